@@ -108,6 +108,46 @@ def mark_owner(mark: int) -> int:
     return mark >> OWNER_SHIFT & 0x3F
 
 
+# What a rule or a classifier wishes for a flow of a balanced group is in its mark too, as "owner
+# chosen" XOR "owner in force". So a mark that names one node twice wishes nothing.
+WISH_NONE, WISH_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
+HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 2, 5))
+"""The numbers of packets that a wish has room for."""
+PINNED_ID_MAX = 32
+
+
+def wish_after(packets: int) -> int:
+    """Hand it off after so many packets, rounded up to one of `HANDOFF_STEPS`."""
+    return _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
+
+
+def wish_owner(node_id: int) -> int:
+    """Hand it to this node, at once."""
+    assert 1 <= node_id <= PINNED_ID_MAX, node_id
+    return _WISH_OWNER + node_id - 1
+
+
+def wished_packets(wish: int, default: int) -> int:
+    if wish == WISH_NONE:
+        return default
+    return HANDOFF_STEPS[wish - _WISH_AFTER] if _WISH_AFTER <= wish < _WISH_OWNER else 1
+
+
+def wished_owner(wish: int) -> int:
+    """A node id; 0: none is named."""
+    return max(0, wish - _WISH_OWNER + 1)
+
+
+def mark_wish(mark: int) -> int:
+    return (mark >> CHOSEN_SHIFT ^ mark >> OWNER_SHIFT) & 0x3F
+
+
+def with_owner(mark: int, owner: int) -> int:
+    """The same group, wish and bits of the user's."""
+    chosen = owner ^ mark_wish(mark)
+    return mark & (GROUP_MASK | USER_MARK_MASK) | owner << OWNER_SHIFT | chosen << CHOSEN_SHIFT
+
+
 @dataclass(frozen=True, slots=True)
 class Tuple:
     """One direction of a flow.

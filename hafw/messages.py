@@ -18,6 +18,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from hafw.flow import FlowKey
+
 HEARS_NOBODY = "hears no other node"
 """So begins hafwd's alarm if this node's own packet filter drops what the others send."""
 
@@ -326,6 +328,14 @@ class RoleChange(Message, frozen=True):
     contiguous: bool
 
 
+class Fitness(Message, frozen=True):
+    """Why this node cannot forward flows of a balanced group; empty: it can. Sent with each
+    `RoleChange`, and when it changes."""
+
+    group: int
+    why_not: str
+
+
 class PositionRequest(Message, frozen=True):
     """In a planned hand-over: drain the event socket, publish, and say the stream position."""
 
@@ -350,6 +360,16 @@ class Standing(Message, frozen=True):
     last: list[int]
     out: list[int]
     cleared: dict[int, int] = {}
+
+
+class Weights(Message, frozen=True):
+    """To syncd, of a balanced group; hafwd repeats it. Until the first one nothing is handed off.
+    `weights` by node id; a node that is not named gets no flow, not even one that is pinned to
+    it. `least_packets`: the fewest after which a rule of the policy has a flow handed off."""
+
+    group: int
+    weights: dict[int, int]
+    least_packets: int | None = None
 
 
 class Blocked(Message, frozen=True):
@@ -492,7 +512,49 @@ class SyncPeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     empty if neither brings anything of it."""
 
 
-class SyncdStatus(Message, frozen=True):
+class OwnerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A candidate of a balanced group as its director sees it; the director is among them."""
+
+    node_id: int
+    share: float
+    """What it should have of the flows, 0 to 1: by weight, health and load."""
+    flows: int
+    """What it has of those that are long enough to be handed off."""
+    packets: int
+    """Of such flows, since this syncd started; some seconds behind."""
+    load: float
+    """The part of its CPUs' time that goes into packets, damped: 0 to 1."""
+    links: list[str]
+    """Over which packets can be dispatched to it."""
+    why_not: str = ""
+    """It takes no flows, whatever its weight."""
+
+
+class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A balanced group on one node. `owners` is empty unless it is the director; `carried` counts
+    the flows that it forwards for another director."""
+
+    group: int
+    owners: list[OwnerStatus]
+    carried: int
+
+
+class FlowRequest(Message, frozen=True):
+    """To syncd: what do you know of this flow? Answered with `FlowReply`."""
+
+    key: FlowKey
+
+
+class FlowReply(Message, frozen=True):
+    """`replicated`: the registry has it. `why` it is where it is, and for `since_s` now: only its
+    director and its owner know, and only in a balanced group."""
+
+    replicated: bool
+    why: str = ""
+    since_s: float | None = None
+
+
+class SyncdStatus(Message, frozen=True, omit_defaults=True):
     """hafw-syncd's answer to `StatusRequest`."""
 
     node_id: int
@@ -508,6 +570,7 @@ class SyncdStatus(Message, frozen=True):
     seals_key: int = 0
     opens_keys: dict[int, int] = {}
     """This node's own keys, as in `SyncPeerStatus`."""
+    balance: list[BalanceStatus] = []
 
 
 class VerifyRequest(Message, frozen=True):
@@ -576,6 +639,10 @@ SyncdMessage = (
     | VerifyReply
     | ResyncRequest
     | ResyncReply
+    | Fitness
+    | Weights
+    | FlowRequest
+    | FlowReply
 )
 
 _leased_decoder = msgspec.msgpack.Decoder(LeasedMessage)

@@ -15,8 +15,8 @@ from typing import Any
 
 # Old package, new package: the modules, with their new names where they have one.
 _MOVED = """
-cluster hafw.kernel: bpf
-cluster cluster.gate: announce bpf_asm=assembler gate_page=deadlines gate_program=program
+cluster hafw.kernel: bpf bpf_asm=bpf_assembler
+cluster cluster.gate: announce gate_page=deadlines gate_program=program
   gate_watch=watch mld vmac
 cluster cluster.lease: acceptor announce_plan=group asks=move_requests claims=candidacy damping
   founding=voters handover heartbeat=wire heir=handover lease_group=group lease_types=events pace

@@ -25,6 +25,9 @@ from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.keyring import Keyring
 from hafw.messages import (
+    Fitness,
+    FlowReply,
+    FlowRequest,
     Position,
     PositionReply,
     PositionRequest,
@@ -37,6 +40,7 @@ from hafw.messages import (
     SyncdStatus,
     VerifyReply,
     VerifyRequest,
+    Weights,
 )
 from hafw.paths import NodePaths
 from sync.assembly import Parts
@@ -208,7 +212,15 @@ class Syncd:
                 self._parts.verifier.ask(sender)
             case ResyncRequest():
                 self._bus.answer(self._parts.resync(now=time.monotonic()), sender)
-            case SyncdStatus() | VerifyReply() | ResyncReply():
+            case (
+                SyncdStatus()
+                | VerifyReply()
+                | ResyncReply()
+                | FlowReply()
+                | Fitness()
+                | Weights()
+                | FlowRequest()
+            ):
                 self._counters["local_unexpected"] += 1
             case _:
                 assert_never(message)

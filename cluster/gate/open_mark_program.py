@@ -20,7 +20,15 @@ virtual MAC device on top will take) stay as they are.
 
 from __future__ import annotations
 
-from cluster.gate.assembler import (
+from cluster.gate.program import (
+    ACCEPT,
+    ANNOUNCE,
+    GATE_HANDOVER_MARK,
+    GROUP_INDEX_MAX,
+    SLOT_BYTES,
+    TCX_NEXT,
+)
+from hafw.kernel.bpf_assembler import (
     Label,
     assemble,
     call,
@@ -34,14 +42,6 @@ from cluster.gate.assembler import (
     mov_imm,
     mov_reg,
     store32,
-)
-from cluster.gate.program import (
-    ACCEPT,
-    ANNOUNCE,
-    GATE_HANDOVER_MARK,
-    GROUP_INDEX_MAX,
-    SLOT_BYTES,
-    TCX_NEXT,
 )
 
 GATE_OPEN_MARK = 0x4843

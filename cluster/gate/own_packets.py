@@ -19,7 +19,11 @@ from functools import cache
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
-from cluster.gate.assembler import (
+from cluster.gate.btf import member_offsets
+from cluster.gate.program import ANNOUNCE, DROPPED_OWN, KTIME_GET_BOOT_NS, MAP_BYTES, SLOT_BYTES
+from hafw.errors import KernelError
+from hafw.kernel import bpf
+from hafw.kernel.bpf_assembler import (
     Label,
     add_imm,
     add_reg,
@@ -40,10 +44,6 @@ from cluster.gate.assembler import (
     store32,
     store64,
 )
-from cluster.gate.btf import member_offsets
-from cluster.gate.program import ANNOUNCE, DROPPED_OWN, KTIME_GET_BOOT_NS, MAP_BYTES, SLOT_BYTES
-from hafw.errors import KernelError
-from hafw.kernel import bpf
 from hafw.paths import NodePaths
 
 Address = IPv4Address | IPv6Address

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from cluster.gate.assembler import (
+from hafw.kernel.bpf_assembler import (
     Insn,
     Label,
     assemble,

@@ -45,6 +45,7 @@ RELATIONS = (
     "Any two nodes have a link of one name.",
     "`sync.segments` names segments of the gateways, each once.",
     "A group's candidates are gateways with all of its segments, each listed once.",
+    "A group's `weights` name its candidates, and not all are 0.",
     "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
     "A VIP is nobody's own address, is used once, and is a unicast address that is not "
     "link-local: the IPv6 virtual link-local address is made by hafw.",
@@ -216,6 +217,11 @@ def _groups(cluster: ClusterConfig) -> Iterator[str]:
                 yield f"groups.{name}.order.{place}: no node is named {candidate}"
             elif cluster.nodes[candidate].role != "gateway":
                 yield f"groups.{name}.order.{place}: {candidate} is not a gateway"
+        for weighed in sorted(group.weights.keys() - set(group.order)):
+            there = ", ".join(group.order)
+            yield f"groups.{name}.weights.{weighed}: no candidate has this name; there are {there}"
+        if not any(map(group.weight, group.order)):
+            yield f"groups.{name}.weights: all are 0, and somebody has to forward"
 
 
 def _vips(cluster: ClusterConfig) -> Iterator[str]:
@@ -366,6 +372,8 @@ SYNC_MULTICAST = IPv4Network("239.0.0.0/8")
 VIPS_MAX = 256
 """Of a group on one segment, both families together."""
 
+WEIGHT, WEIGHT_MAX = 100, 1000
+
 Vip = Address
 
 
@@ -461,6 +469,30 @@ class GroupConfig(Model):
     upstream: dict[SegmentName, UpstreamConfig] = Field(
         default_factory=dict, description="Checks of what lies behind a segment, by segment."
     )
+    balance: Literal["off", "syn-owner"] = Field(
+        "off",
+        description="`syn-owner`: the ACTIVE node treats first packets, and hands flows to the "
+        "other candidates to forward.",
+    )
+    weights: dict[Name, Annotated[int, Field(ge=0, le=WEIGHT_MAX)]] = Field(
+        default={},
+        description=f"With `balance`: shares of the flows, by candidate; {WEIGHT} for one that is "
+        "not named. `hafwctl group weights` changes them at run time.",
+    )
+    handoff_packets: int = Field(
+        200,
+        ge=1,
+        le=1_000_000_000,
+        description="With `balance`: a flow is handed off after so many packets, unless its rule "
+        "says otherwise. Shorter ones are not worth it.",
+    )
+
+    @property
+    def is_balanced(self) -> bool:
+        return self.balance != "off"
+
+    def weight(self, candidate: str) -> int:
+        return self.weights.get(candidate, WEIGHT)
 
     @property
     def segments(self) -> list[str]:

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from cluster.gate.assembler import (
+from hafw.kernel.bpf_assembler import (
     Insn,
     Label,
     assemble,
