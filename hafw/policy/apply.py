@@ -37,6 +37,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     foreign: tuple[str, ...] = ()
     foreign_drops: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    least_packets: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class Ruleset(msgspec.Struct, frozen=True):

@@ -50,6 +50,8 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     generation: int
     loaded_at: str
     warnings: tuple[str, ...] = ()
+    # Unset is not written: the record of a policy that wishes nothing is that of older releases.
+    least_packets: int | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -132,6 +134,12 @@ class PolicyKeeper:
     def in_force(self) -> bool:
         """The kernel has our tables: a policy that hafw loaded, all of it or nothing."""
         return self._present
+
+    @property
+    def least_packets(self) -> int | None:
+        """The fewest after which a rule or a classifier of the loaded policy may have a flow
+        handed off; None if none says."""
+        return (self._record.least_packets or None) if self._record else None
 
     @property
     def wanted_file(self) -> Path:
@@ -296,6 +304,7 @@ class PolicyKeeper:
                 seconds=report.seconds,
                 generation=self._record.generation if self._record else 0,
                 loaded_at="",
+                least_packets=report.least_packets,
             )
         )
 
