@@ -2,7 +2,7 @@
 
 ====================== ======================================================================
 /run/hafw/NODE          hafwd.sock leased.sock syncd.sock raftd.sock, *.pid, *.lock, *.log
-/var/lib/hafw/NODE      era, voters, standing, log/, raft/ (hafw-raftd's own user)
+/var/lib/hafw/NODE      era, voters, standing, weights, log/, raft/ (hafw-raftd's own user)
 /etc/hafw/NODE          lease.key sync.key raft.key (mode 0600)
 /sys/fs/bpf/hafw/NODE   gate, prog-*, link-*
 ====================== ======================================================================
@@ -82,6 +82,11 @@ class NodePaths:
         """What Raft has agreed on last, for the next hafw-leased
         (`cluster.leased.standing_file`)."""
         return self.lib / "standing"
+
+    @property
+    def weights(self) -> Path:
+        """The same for the next hafwd, if a group is balanced (`hafw.node.keepers.weights`)."""
+        return self.lib / "weights"
 
     @property
     def voters(self) -> Path:

@@ -28,6 +28,7 @@ Reason = Annotated[str, msgspec.Meta(max_length=120)]
 Delay = Annotated[float, msgspec.Meta(ge=1, le=86400)]
 NodeId = Annotated[int, msgspec.Meta(ge=0, le=62)]
 Epoch = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+Weight = Annotated[int, msgspec.Meta(ge=0, le=1000)]
 Hash = Annotated[str, msgspec.Meta(max_length=64)]
 
 
@@ -59,7 +60,8 @@ class Group(_Part, frozen=True):
     """A group's candidates, best first: `order` is cluster.yaml's, `preferred` another one of the
     same nodes that an operator has set (empty: none). Without `preempt` (the default) a node that
     comes back leaves the group where it is; with it the group goes to a better node that has been
-    fit for `preempt_after_s`."""
+    fit for `preempt_after_s`. `weights`: an operator's, in place of cluster.yaml's; unset they are
+    not encoded, so the digest is that of a release which knows none."""
 
     name: Name
     index: Annotated[int, msgspec.Meta(ge=1, le=15)]
@@ -67,6 +69,7 @@ class Group(_Part, frozen=True):
     preempt: bool = False
     preempt_after_s: Delay = PREEMPT_AFTER_S
     preferred: tuple[Name, ...] = ()
+    weights: dict[Name, Weight] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def ranked(self) -> tuple[Name, ...]:
@@ -177,6 +180,13 @@ class SetOrder(_Command, frozen=True):
     order: tuple[Name, ...]
 
 
+class SetWeights(_Command, frozen=True):
+    """Other weights of a group's candidates than cluster.yaml's; empty: those again."""
+
+    group: Name
+    weights: dict[Name, Weight]
+
+
 class SetPolicy(_Command, frozen=True):
     """The policy generation in force; it only grows."""
 
@@ -245,6 +255,7 @@ Command = (
     | SetMemberState
     | SetGroup
     | SetOrder
+    | SetWeights
     | SetPolicy
     | SetVotes
     | DropVoter

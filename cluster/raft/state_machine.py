@@ -41,6 +41,7 @@ from cluster.raft.state import (
     SetOrder,
     SetPolicy,
     SetVotes,
+    SetWeights,
     State,
     Token,
 )
@@ -65,6 +66,8 @@ def apply(state: State, command: Command) -> tuple[State, str]:
             ), ""
         case SetOrder(name, order):
             return _set_order(state, name, order)
+        case SetWeights(name, weights):
+            return _set_weights(state, name, weights)
         case SetPolicy(generation, hash_):
             if generation <= state.policy_generation:
                 return state, f"generation {generation} is not above {state.policy_generation}"
@@ -123,11 +126,13 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
     for group in command.groups:
         before = _find(state.groups, group.name)
         if before is not None:
+            kept = {at: n for at, n in (before.weights or {}).items() if at in group.order}
             group = msgspec.structs.replace(
                 group,
                 preempt=before.preempt,
                 preempt_after_s=before.preempt_after_s,
                 preferred=before.preferred if before.order == group.order else (),
+                weights=kept if any(kept.values()) else msgspec.UNSET,
             )
         groups.append(group)
     ids = {member.id for member in members}
@@ -161,6 +166,18 @@ def _set_order(state: State, name: str, order: tuple[str, ...]) -> tuple[State, 
         return state, f"an order of group {name} names each of its candidates once: {candidates}"
     preferred = () if order == group.order else order
     return _with_group(state, msgspec.structs.replace(group, preferred=preferred)), ""
+
+
+def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[State, str]:
+    group = _find(state.groups, name)
+    if group is None:
+        return state, f"there is no group {name}"
+    if strangers := sorted(weights.keys() - set(group.order)):
+        there = ", ".join(group.order)
+        return state, f"{strangers[0]} is no candidate of group {name}; there are {there}"
+    if weights and not any(weights.values()):
+        return state, "all weights would be 0, and somebody has to forward"
+    return _with_group(state, msgspec.structs.replace(group, weights=weights or msgspec.UNSET)), ""
 
 
 def _record(state: State, move: Move) -> tuple[State, str]:

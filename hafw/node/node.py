@@ -41,6 +41,7 @@ from hafw.node.keepers.policy import PolicyKeeper
 from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
 from hafw.node.keepers.raft_relay import RaftRelay
+from hafw.node.keepers.weights import WeightKeeper
 from hafw.node.lasting_logs import LastingLogs, keep_logs
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
@@ -73,6 +74,8 @@ from hafw.node.supervisor import (
 from hafw.paths import NodePaths
 
 ASK_EACH_S = 1.0
+WEIGHTS_PAUSE_S = 0.01
+"""Between two groups: a Unix socket may queue fewer datagrams than there are groups."""
 RAFT_WAIT_S = 5.0
 """How long raftd leaves the CPU to what makes the node forward, at the start of hafwd."""
 
@@ -97,13 +100,20 @@ async def ask_children(node: Node) -> None:
         if syncd is not None and not isinstance(syncd, Unavailable):
             node.tell(ChildAnswered("syncd"))
         await node.reporter.look()
+        report = build_report(node.config, node.answers.facts_of(leased, syncd, raft))
         if not isinstance(raft, Unavailable):
-            facts = node.answers.facts_of(leased, syncd, raft)
-            report = build_report(node.config, facts)
             endpoints = node.tunnels.memory.told()
             await node.reporter.tell(msgspec.structs.replace(report, endpoints=endpoints))
             for heard in node.reporter.heard():
                 node.tunnels.memory.heard(heard.report.endpoints)
+        if node.weights.groups:
+            if not isinstance(raft, Unavailable):
+                await asyncio.to_thread(node.weights.learn, raft)
+            if node.wants_syncd:
+                node.weights.compare(report, node.reporter.heard(), now=time.monotonic())
+                for weights in node.weights.messages(node.policy.least_packets):
+                    node.client.tell_weights(weights)
+                    await asyncio.sleep(WEIGHTS_PAUSE_S)
         await asyncio.sleep(ASK_EACH_S)
 
 
@@ -143,6 +153,7 @@ class Node:
         self.client, self.raft = LocalClient(paths), RaftClient(paths)
         self.relay = RaftRelay(config, name, self.client, self.raft, log)
         self.reporter = Reporter(config, config_file, name, self.raft)
+        self.weights = WeightKeeper(config, paths.weights)
         self.answers = Answers(self)
 
         names = ("leased", "syncd", "raftd") if self.is_gateway else ("leased", "raftd")

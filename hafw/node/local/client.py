@@ -36,6 +36,7 @@ from hafw.messages import (
     VerifyRequest,
     VotersReply,
     VotersRequest,
+    Weights,
     decode_leased,
     decode_syncd,
     encode,
@@ -125,22 +126,26 @@ class LocalClient:
         return self._ask(question, ASK_S)
 
     def tell_standing(self, standing: Standing) -> bool:
-        """See `_tell_leased`."""
-        return self._tell_leased(standing)
+        """See `_tell`."""
+        return self._tell(standing, self._paths.leased_socket)
 
     def tell_heavy_work(self, for_s: float) -> bool:
-        """See `_tell_leased`."""
-        return self._tell_leased(HeavyWork(for_s))
+        """See `_tell`."""
+        return self._tell(HeavyWork(for_s), self._paths.leased_socket)
 
     def tell_blocked(self, reasons: dict[int, str]) -> bool:
-        """See `_tell_leased`."""
-        return self._tell_leased(Blocked(reasons))
+        """See `_tell`."""
+        return self._tell(Blocked(reasons), self._paths.leased_socket)
 
-    def _tell_leased(self, message: Standing | HeavyWork | Blocked) -> bool:
+    def tell_weights(self, weights: Weights) -> bool:
+        """See `_tell`."""
+        return self._tell(weights, self._paths.syncd_socket)
+
+    def _tell(self, message: Standing | HeavyWork | Blocked | Weights, to: Path) -> bool:
         """Without an answer; False if it is not there to hear it."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:
             try:
-                telling.sendto(encode(message), str(self._paths.leased_socket))
+                telling.sendto(encode(message), str(to))
             except OSError:
                 return False
         return True

@@ -21,6 +21,7 @@ from cluster.raft.state import (
     SetMemberState,
     SetOrder,
     SetVotes,
+    SetWeights,
     State,
     decode_state,
     encode,
@@ -48,7 +49,7 @@ LEADER_S = 3.0
 are split (`cluster.raft.log.ELECTION_S`), and a member that was cut off learns of it last."""
 POLL_S = 0.1
 Answer = TypeVar("Answer")
-_TWICE = ClearLosses | DropVoter | SetGroup | SetMemberState | SetOrder | SetVotes
+_TWICE = ClearLosses | DropVoter | SetGroup | SetMemberState | SetOrder | SetVotes | SetWeights
 """What leaves, said twice, what it left the first time."""
 
 

@@ -1,0 +1,98 @@
+"""Who is to get how many flows of a balanced group: what hafwd tells its hafw-syncd each second.
+
+The weights are cluster.yaml's, or those that Raft agreed on. Left out is who is not online, and a
+peer that might not forward as this node does. Without a Raft leader what was agreed on last holds,
+also for the next hafwd: it is kept in a file.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from pathlib import Path
+
+from cluster.raft.state import State, decode_state, encode
+from cluster.raft.state_machine import find_group, find_member
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.instance import write_atomically
+from hafw.messages import RaftStatus, Weights
+from hafw.node.status.differs import differences_of
+from hafw.node.status.facts import HeardFacts
+from hafw.node.status.report import NodeReport
+from hafw.node.status.report_rows import report_row
+
+DIFFERS_S = 15.0
+"""A peer keeps its flows for so long after its last report that was alike: people change one node
+after the other. Not if it lacks a route: flows would end there."""
+_FORWARDING = ("cluster.yaml", "policy", "routes")
+_NOT_ONLINE = {"draining": "drained", "maintenance": "in maintenance", "left": "has left"}
+
+
+def weights_in_force(config: ClusterConfig, state: State, group: str) -> dict[str, int]:
+    """Of every candidate, by name."""
+    agreed, written = find_group(state, group), config.groups[group]
+    over = (agreed.weights if agreed else None) or {}
+    return {name: over.get(name, written.weight(name)) for name in written.order}
+
+
+def not_online(state: State, node: str) -> str:
+    """How, in words; empty if it is, or if nothing was ever agreed on."""
+    member = find_member(state, node)
+    if member is None:
+        return "is no member" if state.members else ""
+    return _NOT_ONLINE.get(member.state, "")
+
+
+class WeightKeeper:
+    """Of one node. `unlike`: the peers that are left out because they differ, and in what."""
+
+    def __init__(self, config: ClusterConfig, file: Path) -> None:
+        self._config, self._file = config, file
+        self.groups = [name for name, group in config.groups.items() if group.is_balanced]
+        self.state = State()
+        with suppress(OSError, ValueError):
+            self.state = decode_state(file.read_bytes())
+        self._written = self.state
+        self.unlike: dict[str, str] = {}
+        self._alike_at: dict[str, float] = {}
+
+    def learn(self, raft: RaftStatus) -> None:
+        """May wait for the disk."""
+        state = decode_state(raft.state)
+        # A raftd that has just started goes through all that was ever agreed on.
+        is_current = not raft.read_only and raft.applied >= raft.commit
+        if state.members and (is_current or not self.state.members):
+            self.state = State(members=state.members, groups=state.groups)
+        if self.state != self._written:
+            with suppress(HafwError):  # `RaftRelay` has the alarm for this folder.
+                write_atomically(self._file, encode(self.state), mode=0o600)
+                self._written = self.state
+
+    def compare(self, own: NodeReport, heard: list[HeardFacts], *, now: float) -> None:
+        """A peer of which there is no report stays what it was."""
+        own_row = report_row(own.node, own, 0.0)
+        for said in heard:
+            peer = said.report.node
+            rows = [own_row, report_row(own.node, said.report, said.age_ms)]
+            found = [at for at in differences_of(rows, peer, own.node) if at.what in _FORWARDING]
+            lasts = now - self._alike_at.get(peer, -math.inf) >= DIFFERS_S
+            if not found:
+                self._alike_at[peer] = now - said.age_ms / 1e3
+                self.unlike.pop(peer, None)
+            elif lasts or any(at.loses for at in found):
+                self.unlike[peer] = f"differs in {', '.join(at.what for at in found)}"
+
+    def messages(self, least_packets: int | None) -> list[Weights]:
+        return [
+            Weights(
+                self._config.groups[group].index,
+                {
+                    self._config.nodes[name].id: weight
+                    for name, weight in weights_in_force(self._config, self.state, group).items()
+                    if not not_online(self.state, name) and name not in self.unlike
+                },
+                least_packets,
+            )
+            for group in self.groups
+        ]
