@@ -85,7 +85,7 @@ class NodePaths:
 
     @property
     def weights(self) -> Path:
-        """The same for the next hafwd, if a group is balanced (`hafw.node.keepers.weights`)."""
+        """The same for the next hafwd, if a group is balanced (`hafw.node.status.weights`)."""
         return self.lib / "weights"
 
     @property

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import re
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.cli.show.render import format_option, render
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
+    from hafw.config.model import ClusterConfig
     from hafw.node.local import api
     from hafw.node.status.document import Document
+
+
+REPORT_S, POLL_S = 5.0, 0.25
+"""How long the first report of a node that has just started is waited for."""
 
 
 @click.group()
@@ -149,6 +157,108 @@ def preempt(
     _agree(node, config_file, SetGroup(name, wanted == "on", after_s))
     delay = f", after {after_s:g} s" if wanted == "on" else ""
     click.echo(f"preempt of group {name} is {wanted}{delay}: hafwctl cluster groups", err=True)
+
+
+@group.command()
+@click.argument("name", metavar="GROUP")
+@click.argument("pairs", metavar="[NODE=WEIGHT]...", nargs=-1)
+@click.option("--reset", is_flag=True, help="cluster.yaml's weights again.")
+@scope_options
+@format_option
+def weights(
+    name: str, pairs: tuple[str, ...], reset: bool,
+    node: str | None, config_file: Path | None, fmt: str,
+) -> None:  # fmt: skip
+    """Show or change how a balanced GROUP shares its flows: gw1=50 gw2=50.
+
+    A weight is 0 to 1000; a candidate that is not named keeps its own. Established flows move too.
+    Kept by Raft, through restarts and changes of cluster.yaml, until --reset.
+    """
+    if reset and pairs:
+        raise click.UsageError("give weights or --reset, not both")
+    given = _parse_weights(pairs)
+    require_root()
+    from cluster.raft.state import SetWeights, decode_state
+    from cluster.raft.state_machine import apply
+    from hafw.cli.raft_asking import ask_raft, propose
+    from hafw.node.local.raft import LEADER_S
+    from hafw.node.status.weights import not_online, weights_in_force
+
+    scope = find_scope(node, config_file)
+    config = scope.config()
+    if name not in config.groups:
+        raise RefusedError(f"no group is named {name}; there are {', '.join(config.groups)}")
+    if not reset:
+        _require_balanced(scope, config, name, everywhere=bool(given))
+    asked, raft = ask_raft(scope, within_s=LEADER_S if given or reset else 0.0)
+    state = decode_state(raft.state)
+    if given or reset:
+        command = SetWeights(name, {} if reset else weights_in_force(config, state, name) | given)
+        after, _ = apply(state, command)
+        if given or after != state or raft.read_only:
+            propose(asked, command)
+        state = after
+        click.echo(f"the weights of group {name} are agreed; its flows: hafwctl status", err=True)
+    elif raft.read_only:
+        click.echo(f"hafwctl: there is no Raft leader: this is what {asked} knew last", err=True)
+    wanted = weights_in_force(config, state, name)
+    online = {owner: weight for owner, weight in wanted.items() if not not_online(state, owner)}
+    rows = [
+        {
+            "node": owner,
+            "weight": weight,
+            "percent": round(100 * online.get(owner, 0) / (sum(online.values()) or 1), 1),
+            "configured": config.groups[name].weight(owner),
+            "state": not_online(state, owner) or "online",
+        }
+        for owner, weight in wanted.items()
+    ]
+    click.echo(render(rows, fmt), nl=False)
+    if not any(online.values()):
+        click.echo("no node with a weight is online: the ACTIVE one forwards all", err=True)
+
+
+def _parse_weights(pairs: tuple[str, ...]) -> dict[str, int]:
+    from hafw.config.model import WEIGHT_MAX
+
+    given: dict[str, int] = {}
+    for pair in " ".join(pairs).replace(",", " ").split():
+        found = re.fullmatch(r"([^=]{1,64})=([0-9]{1,9})", pair)
+        if found is None or int(found[2]) > WEIGHT_MAX:
+            raise click.UsageError(
+                f"{pair}: write NODE=WEIGHT, a whole number of 0 to {WEIGHT_MAX}"
+            )
+        if found[1] in given:
+            raise click.UsageError(f"{found[1]} is named twice")
+        given[found[1]] = int(found[2])
+    return given
+
+
+def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywhere: bool) -> None:
+    """Raises RefusedError. A node that runs without balance may be of a release that knows no
+    weights: its raftd would refuse the command, and follow the log no further."""
+    from hafw.cli.status import collect
+    from hafw.node.status.verdict import newest_reports
+
+    if not config.groups[name].is_balanced:
+        raise RefusedError(
+            f"group {name} is not balanced, its ACTIVE node forwards all: set "
+            f"groups.{name}.balance to syn-owner in cluster.yaml"
+        )
+    deadline = time.monotonic() + REPORT_S
+    while everywhere:
+        document = collect(scope)
+        said = {row["of"]: row.get("balanced", ()) for row in newest_reports(document)}
+        running = {row["peer"] for row in document["peers"] if row["alive"]} | set(said)
+        behind = sorted(peer for peer in running if name not in said.get(peer, ()))
+        if not behind:
+            return
+        if time.monotonic() >= deadline:
+            raise RefusedError(
+                f"group {name} is not known to be balanced on {', '.join(behind)}: restart hafwd "
+                "there, with this release and this cluster.yaml; nothing was changed"
+            )
+        time.sleep(POLL_S)
 
 
 def _agree(node: str | None, config_file: Path | None, command: Command) -> None:

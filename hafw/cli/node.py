@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 
 POLL_S = 0.1
+FLOWS_POLL_S = 0.5
+SAY_EACH_S = 5.0
 WHY_CHARS_MAX = 100
 
 
@@ -64,8 +66,8 @@ def drain(
     """Hand all groups of NODE over, established flows and all, and keep it the last choice.
 
     NODE goes on voting, replicates, and takes a group only if no other synced node is there.
-    Kept through restarts until `hafwctl node online`. Exit 1 if NODE still holds a group after
-    --wait; it goes on trying.
+    Kept through restarts until `hafwctl node online`. Flows that were handed off to it leave it
+    too. Exit 1 if NODE still holds a group or carries a flow after --wait; it goes on trying.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -85,8 +87,9 @@ def maintenance(
 ) -> None:  # fmt: skip
     """Drain NODE; then have it claim no group at all, even if nobody else is left.
 
-    Refused, and NODE stays drained, if a group cannot leave it within --wait: nothing is ever
-    given up to nobody. NODE goes on voting. Kept through restarts until `hafwctl node online`.
+    Refused, and NODE stays drained, if a group or a handed-off flow cannot leave it within --wait:
+    nothing is ever given up to nobody. NODE goes on voting. Kept through restarts until `hafwctl
+    node online`.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -305,7 +308,13 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
         held = [g for g, holder in sorted(holders.items()) if holder == member.name]
         lost = [g for g, holder in sorted(holders.items()) if holder is None]
         if not held and not lost and holders:
-            click.echo(f"{member.name} is drained: it holds no group", err=True)
+            text = f"{member.name} is drained: it holds no group"
+            if any(
+                g.is_balanced and member.name in g.order for g in scope.config().groups.values()
+            ):
+                _wait_for_flows(scope, member.name, deadline, wait_s)
+                text += " and carries no flow"
+            click.echo(text, err=True)
             return
         if time.monotonic() >= deadline:
             break
@@ -321,6 +330,24 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
             f"({reasons}); it goes on trying, until: hafwctl node online {member.name}"
         )
     raise StateError(f"who holds {', '.join(lost) or 'the groups'} is not known: hafwctl status")
+
+
+def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> None:
+    """Until none is handed off to the node, and none will be. Raises RefusedError."""
+    from hafw.cli.show.shares import flows_left
+    from hafw.cli.status import collect
+
+    say_at = 0.0
+    while left := flows_left(collect(scope), name):
+        if time.monotonic() >= deadline:
+            raise RefusedError(
+                f"{name} is to be drained and holds no group, but after {wait_s:g} s {left}; it "
+                f"goes on trying, until: hafwctl node online {name}"
+            )
+        if time.monotonic() >= say_at:
+            click.echo(f"waiting for {name}: {left}", err=True)
+            say_at = time.monotonic() + SAY_EACH_S
+        time.sleep(FLOWS_POLL_S)
 
 
 def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:

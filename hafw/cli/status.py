@@ -182,6 +182,7 @@ def _sections(document: Document) -> list[tuple[str, Rows]]:
         ("raft", [_raft(row) for row in document["raft"]]),
         ("replication", [_replication(row) for row in document["sync"]]),
         ("streams", [_stream(row) for row in document["streams"]]),
+        ("balance", document["balance"]),
         ("policy", [_policy(row) for row in document["policy"]]),
         ("damped", document["damped"]),
         ("would we survive losing", _survival(document, True)),

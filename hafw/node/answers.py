@@ -149,6 +149,8 @@ class Answers:
             },
             host=node.reporter.host,
             heard=node.reporter.heard(),
+            agreed=node.weights.state,
+            unlike=node.weights.unlike,
         )
 
     async def _ask_syncd_if_wanted(self) -> SyncdStatus | Unavailable | None:

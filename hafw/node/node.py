@@ -41,7 +41,6 @@ from hafw.node.keepers.policy import PolicyKeeper
 from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
 from hafw.node.keepers.raft_relay import RaftRelay
-from hafw.node.keepers.weights import WeightKeeper
 from hafw.node.lasting_logs import LastingLogs, keep_logs
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
@@ -58,6 +57,7 @@ from hafw.node.processes import Processes
 from hafw.node.reporter import Reporter
 from hafw.node.run_folder import keep_run_folder
 from hafw.node.status.rows import build_report
+from hafw.node.status.weights import WeightKeeper
 from hafw.node.supervisor import (
     ChildAnswered,
     ChildExited,

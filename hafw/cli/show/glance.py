@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from hafw.cli.show.causes import causes
 from hafw.cli.show.layout import columns, paragraph
+from hafw.cli.show.shares import newest_shares, share_lines
 from hafw.human import format_ago_s
 from hafw.node.status.differs import DIFFERS
 from hafw.node.status.document import SLOW_CODEC
@@ -37,6 +38,8 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
             lines += ["", title, *_problem_lines(found, width)]
     table = [_node_row(document, node, now) for node in _nodes(document)]
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
+    if shares := newest_shares(document):
+        lines += ["", *share_lines(shares, width)]
     if not any(row["problem"].startswith((NOBODY, NOT_KNOWN)) for row in document["problems"]):
         lines += ["", *paragraph(_survival_words(document), width)]
     lines += [

@@ -19,10 +19,13 @@ from typing import Generic, Literal, Self, TypeVar
 
 import msgspec
 
+from hafw.flow import FlowKey
 from hafw.instance import process_state, running_pid
 from hafw.messages import (
     DATAGRAM_BYTES_MAX,
     Blocked,
+    FlowReply,
+    FlowRequest,
     HeavyWork,
     LeasedStatus,
     MoveReply,
@@ -114,6 +117,9 @@ class LocalClient:
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         return self._ask(self._syncd_question(), timeout_s)
 
+    def ask_flow(self, key: FlowKey) -> FlowReply | Unavailable:
+        return self._ask(self._to_syncd(FlowRequest(key), FlowReply), ASK_S)
+
     def move(self, request: MoveRequest) -> MoveReply | Unavailable:
         """Ask leased for a planned hand-over; returns when it is done or refused."""
         return self._ask(self._move_question(request), request.wait_s + MOVE_MARGIN_S)
@@ -191,7 +197,9 @@ class LocalClient:
         return self._to_syncd(ResyncRequest(), ResyncReply)
 
     def _to_syncd(
-        self, request: StatusRequest | VerifyRequest | ResyncRequest, answer: type[Answer]
+        self,
+        request: StatusRequest | VerifyRequest | ResyncRequest | FlowRequest,
+        answer: type[Answer],
     ) -> _Question[Answer]:
         path = self._paths.syncd_socket
         return _Question("hafw-syncd", path, encode(request), decode_syncd, answer)

@@ -61,6 +61,10 @@ COLUMNS: dict[str, tuple[str, ...]] = {
         "beacon_age_ms", "delay_p50_ms", "delay_p99_ms", "at_risk", "confirm_p50_ms",
         "confirm_p99_ms", "over",
     ),
+    "balance": (
+        "node", "group", "director", "owner", "weight", "share", "flows", "packets", "load",
+        "links", "carried", "why_not", "age_ms",
+    ),
     "policy": ("node", "state", "hash", "generation", "rules", "file", "loaded_at", "error"),
     "counters": ("node", "daemon", "counter", "value"),
     "alarms": ("node", "source", "alarm"),
@@ -69,7 +73,7 @@ COLUMNS: dict[str, tuple[str, ...]] = {
         "node", "of", "age_ms", "role", "release", "up", "roles", "not_synced", "synced",
         "lag_deltas", "unfit", "policy", "policy_state", "policy_source", "policy_generation",
         "cluster_hash", "cluster_file", "default_routes", "routes", "routes_hash", "route_names",
-        "sizes", "macs", "problems", "problem_texts",
+        "sizes", "macs", "balanced", "problems", "problem_texts",
     ),
 }  # fmt: skip
 

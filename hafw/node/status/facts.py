@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from cluster.raft.state import State
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
 from hafw.node.status.report import NodeReport
 
@@ -85,3 +86,6 @@ class NodeFacts(msgspec.Struct, frozen=True):
     notes: list[str] = msgspec.field(default_factory=list)
     host: HostFacts = HostFacts()
     heard: list[HeardFacts] = msgspec.field(default_factory=list)
+    agreed: State = State()
+    unlike: dict[str, str] = msgspec.field(default_factory=dict)
+    """These two as `hafw.node.status.weights.WeightKeeper` has them."""

@@ -64,7 +64,7 @@ def gather_directly(
     alarms: list[str] = []
     gates = read_gates(config, node, paths, alarms)
     host = HostFacts()
-    with suppress(HafwError), _inside(node, paths):
+    with suppress(HafwError), inside(node, paths):
         host = HostReader(config, None, node).read()
     return NodeFacts(
         node=node,
@@ -167,7 +167,7 @@ def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[Dev
 def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:
     """The same, from whatever namespace."""
     try:
-        with _inside(node, paths):
+        with inside(node, paths):
             return read_devices(config, node, paths)
     except HafwError:
         return [
@@ -178,7 +178,7 @@ def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) ->
         ]
 
 
-def _inside(node: str, paths: NodePaths) -> AbstractContextManager[None]:
+def inside(node: str, paths: NodePaths) -> AbstractContextManager[None]:
     """The node's network namespace, from whatever namespace: that of a daemon of the node, or of
     the lab's node; without either, this process is taken to be in the right one."""
     home = netns.path_of(f"hafw-{node}")
@@ -209,7 +209,7 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
     if record is None:
         return PolicyFacts("failed", error="hafwd is down and left no record of a loaded policy")
     try:
-        with _inside(node, paths):
+        with inside(node, paths):
             there, error = policy_in_kernel(), ""
     except HafwError as failure:
         there, error = True, f"whether it is still there is unknown: {failure}"

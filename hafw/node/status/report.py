@@ -16,8 +16,8 @@ import msgspec
 from hafw.node.machine.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
-"""Of one report. What is too long loses the names of its routes first, then problems: the digest
-and their count stay."""
+"""Of one report. What is too long loses the names of its routes first, then the owners of
+balanced groups, then problems: the digest and their count stay."""
 
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 
@@ -65,6 +65,24 @@ class ProblemReport(_Part, frozen=True):
     do: str = ""
 
 
+class OwnerReport(_Part, frozen=True, array_like=True):
+    """As `hafw.messages.OwnerStatus`. Sent without names, for there are many: add at the end."""
+
+    share: float = 0.0
+    flows: int = 0
+    packets: int = 0
+    load: float = 0.0
+    links: list[str] = []
+    why_not: str = ""
+
+
+class BalanceReport(_Part, frozen=True):
+    """As `hafw.messages.BalanceStatus`, by name. `carried` None: no syncd says."""
+
+    carried: int | None = None
+    owners: dict[str, OwnerReport] = {}
+
+
 class NodeReport(_Part, frozen=True):
     """`unfit`: why it cannot forward; `defaults`: whether it has a default route, by family (4
     and 6); `sizes`: sysctls that should be alike, by name; `macs`: addresses that should not be,
@@ -88,6 +106,8 @@ class NodeReport(_Part, frozen=True):
     problems: list[ProblemReport] = []
     problem_count: int = 0
     endpoints: list[PeerEndpoint] = []
+    balance: dict[str, BalanceReport] = {}
+    """Every group that is balanced by the cluster.yaml that it runs with."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -101,6 +121,11 @@ def encode_report(report: NodeReport) -> bytes:
         routes = msgspec.structs.replace(report.routes, names=[])
         report = msgspec.structs.replace(report, routes=routes)
         packed = _encoder.encode(report)
+    for name, group in report.balance.items():
+        if len(packed) > REPORT_BYTES:
+            fewer = report.balance | {name: BalanceReport(group.carried)}
+            report = msgspec.structs.replace(report, balance=fewer)
+            packed = _encoder.encode(report)
     while len(packed) > REPORT_BYTES and report.problems:
         report = msgspec.structs.replace(report, problems=report.problems[:-1])
         packed = _encoder.encode(report)
@@ -128,5 +153,17 @@ def change_number(report: NodeReport) -> int:
             msgspec.structs.replace(problem, problem=_NUMBER.sub("#", problem.problem))
             for problem in report.problems
         ],
+        balance={name: _some_or_none(group) for name, group in report.balance.items()},
     )
     return zlib.crc32(_encoder.encode(steady))
+
+
+def _some_or_none(group: BalanceReport) -> BalanceReport:
+    """A drain waits for none."""
+    owners = {
+        name: OwnerReport(
+            at.share > 0, at.flows > 0, links=at.links, why_not=_NUMBER.sub("#", at.why_not)
+        )
+        for name, at in group.owners.items()
+    }
+    return BalanceReport(group.carried and 1, owners)

@@ -121,6 +121,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
         "route_names": [] if routes is None else routes.names,
         "sizes": report.sizes,
         "macs": report.macs,
+        "balanced": list(report.balance),
         "problems": report.problem_count,
         "problem_texts": [
             {"scope": p.scope, "problem": p.problem, "severity": p.severity, "do": p.do}

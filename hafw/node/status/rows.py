@@ -6,9 +6,12 @@ and the kernel's deadlines stand beside what leased says, never instead of it.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import GroupLeaseStatus
+from hafw.node.status.balance_rows import balance_reports, balance_rows
 from hafw.node.status.daemon_rows import add_common, add_leased, add_syncd, left_ms, rounded
 from hafw.node.status.differs import differences_of
 from hafw.node.status.document import Row, Tables, empty_tables
@@ -34,6 +37,7 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
         report_row(facts.node, own, 0.0),
         *(report_row(facts.node, at.report, at.age_ms) for at in heard),
     ]
+    tables["balance"] = balance_rows(config, facts, own, tables)
     if facts.leased is not None:
         unfit = {heard.report.node: heard.report.unfit for heard in facts.heard}
         reports = newest_reports(tables)
@@ -56,7 +60,8 @@ def _add_own_report(config: ClusterConfig, facts: NodeFacts, tables: Tables) -> 
     """Made twice, for why it cannot forward is in it, and counts among the problems in it."""
     bare = own_report(config, facts, tables, [])
     tables["reports"] = [report_row(facts.node, bare, 0.0)]
-    return own_report(config, facts, tables, find_problems(tables, alone=True))
+    report = own_report(config, facts, tables, find_problems(tables, alone=True))
+    return replace(report, balance=balance_reports(config, facts))
 
 
 def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:

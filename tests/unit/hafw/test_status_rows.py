@@ -98,7 +98,7 @@ def test_every_row_has_exactly_the_declared_keys():
     result = document(healthy())
     assert set(result) == {"cluster", "healthy", "problems", *COLUMNS}
     for table, columns in COLUMNS.items():
-        if table in ("alarms", "damped", "notes"):
+        if table in ("alarms", "balance", "damped", "notes"):
             continue
         assert result[table], table
         for row in result[table]:

@@ -1,0 +1,95 @@
+"""Balanced groups in `hafwctl status`: who has how many flows, and who takes none. Pure."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from hafw.cli.show.layout import columns, paragraph
+from hafw.human import first_few
+
+if TYPE_CHECKING:
+    from hafw.node.status.document import Document, Row
+
+HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
+ROWS_MAX = 8
+"""With more, all groups are summed up by owner."""
+
+
+def newest_shares(document: Document) -> list[Row]:
+    """Of the table ``balance``, a row for each group and owner: the director's own if it was
+    asked."""
+    said: dict[tuple[str, str], list[Row]] = {}
+    for row in document["balance"]:
+        said.setdefault((row["group"], row["owner"]), []).append(row)
+    return [
+        min(rows, key=lambda row: math.inf if row["age_ms"] is None else row["age_ms"])
+        for rows in said.values()
+    ]
+
+
+def flows_left(document: Document, node: str) -> str:
+    """Why the node cannot be switched off yet, in words; empty if no flow would notice."""
+    said = []
+    for row in newest_shares(document):
+        if row["owner"] != node:
+            continue
+        group, director = row["group"], row["director"] or "the ACTIVE node"
+        if count := row["flows"] or row["carried"]:
+            said.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
+        elif row["flows"] is None:
+            said.append(f"{director} has not said who has the flows of {group}")
+        elif row["share"]:
+            said.append(f"{director} may still hand it flows of {group}")
+    return first_few(said, 3)
+
+
+def share_lines(rows: list[Row], width: int) -> list[str]:
+    if len(rows) <= ROWS_MAX:
+        table = [_cells(row, rows) for row in rows]
+        lines = columns(HEADS, table, width, drop=("load", "packets", "dispatched over"))
+    else:
+        table = [_sums(owner, rows) for owner in sorted({row["owner"] for row in rows})]
+        lines = columns(("owner", "long flows, all groups", "dispatched to it"), table, width)
+    idle: dict[tuple[str, str], list[str]] = {}
+    for row in rows:
+        if row["why_not"]:
+            idle.setdefault((row["owner"], row["why_not"]), []).append(row["group"])
+    for (owner, why), groups in idle.items():
+        text = f"{owner} takes no flows of {first_few(groups)}: {why}"
+        lines += paragraph(text, width, rest="  ")
+    return lines
+
+
+def _cells(row: Row, rows: list[Row]) -> list[str]:
+    first = [row["group"], row["owner"], str(row["weight"])]
+    if row["flows"] is None:
+        return [*first, "-", "unknown", "-", "-", "-"]
+    return [
+        *first,
+        f"{row['share']:.0%}",
+        _part(row["flows"], [at for at in rows if at["group"] == row["group"]]),
+        _short(row["packets"]),
+        f"{row['load']:.0%}",
+        "(director)" if row["owner"] == row["director"] else ", ".join(row["links"]) or "-",
+    ]
+
+
+def _sums(owner: str, rows: list[Row]) -> list[str]:
+    own = [row for row in rows if row["owner"] == owner]
+    if any(row["flows"] is None for row in own):
+        return [owner, "unknown", "-"]
+    dispatched = sum(row["flows"] for row in own if row["director"] != owner)
+    return [owner, _part(sum(row["flows"] for row in own), rows), str(dispatched)]
+
+
+def _part(flows: int, among: list[Row]) -> str:
+    total = sum(row["flows"] or 0 for row in among)
+    return f"{flows} ({flows / total:.0%})" if flows else "0"
+
+
+def _short(count: int) -> str:
+    for size, letter in ((10**12, "T"), (10**9, "G"), (10**6, "M")):
+        if count >= size:
+            return f"{count / size:.1f}{letter}"
+    return str(count)

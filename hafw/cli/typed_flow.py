@@ -1,0 +1,167 @@
+"""Flows as people type and read them, and which conntrack entries they mean by that."""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import NamedTuple
+
+from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, FlowEntry, FlowKey, Tuple
+
+PROTOCOLS = {
+    1: "icmp", 6: "tcp", 17: "udp", 47: "gre", 50: "esp", 51: "ah", 58: "icmpv6", 132: "sctp",
+    136: "udplite",
+}  # fmt: skip
+_ICMP = (IPPROTO_ICMP, IPPROTO_ICMPV6)
+_NAMED = {name: (number,) for number, name in PROTOCOLS.items()} | {
+    "icmp": _ICMP, "ping": _ICMP, "icmp6": (IPPROTO_ICMPV6,),
+}  # fmt: skip
+_FILLERS = ("from", "to", "port", "id", "ip", "ip6", "-")
+
+
+class End(NamedTuple):
+    """A packed address, and a port or the id of an ICMP query. None: any, or there is none."""
+
+    address: bytes
+    port: int | None = None
+
+    @property
+    def host(self) -> str:
+        return socket.inet_ntop(AF_INET if len(self.address) == 4 else AF_INET6, self.address)
+
+    def covers(self, other: End) -> bool:
+        return self.address == other.address and self.port in (None, other.port)
+
+
+def ends_of(entry: FlowEntry) -> tuple[End, End, End, End]:
+    """Source and destination before translation, then both after it."""
+    orig, reply = entry.key.orig, entry.reply
+    if orig.proto in _ICMP:
+        return (
+            End(orig.src, orig.sport),
+            End(orig.dst),
+            End(reply.dst, reply.sport),
+            End(reply.src),
+        )
+    return (
+        End(orig.src, orig.sport or None),
+        End(orig.dst, orig.dport or None),
+        End(reply.dst, reply.dport or None),
+        End(reply.src, reply.sport or None),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """Flows of one of the `protocols` (none: of any) that have each of the `networks` and `ports`
+    at some end, and are `between` these one or two. Before or after translation, all of it."""
+
+    protocols: tuple[int, ...] = ()
+    networks: tuple[IPv4Network | IPv6Network, ...] = ()
+    ports: tuple[int, ...] = ()
+    between: tuple[End, ...] = ()
+
+    def matches(self, entry: FlowEntry) -> bool:
+        if self.protocols and entry.key.orig.proto not in self.protocols:
+            return False
+        ends = ends_of(entry)
+        return (
+            all(any(end.port == port for end in ends) for port in self.ports)
+            and all(any(ip_address(end.address) in net for end in ends) for net in self.networks)
+            and (self._joins(ends[::2], ends[1::2]) or self._joins(ends[1::2], ends[::2]))
+        )
+
+    def _joins(self, *sides: tuple[End, ...]) -> bool:
+        pairs = zip(self.between, sides, strict=False)
+        return all(any(map(typed.covers, side)) for typed, side in pairs)
+
+    def needles(self) -> list[bytes]:
+        """What the kernel's message of such a flow contains: others need not be parsed."""
+        ports = [*self.ports, *(end.port for end in self.between if end.port is not None)]
+        return [
+            *(port.to_bytes(2, "big") for port in ports),
+            *(end.address for end in self.between),
+            *(net.network_address.packed[: net.prefixlen // 8] for net in self.networks),
+        ]
+
+    def lookups(self) -> list[FlowKey]:
+        """To look up, if both ends are whole. The kernel finds an entry by either of its tuples,
+        so these are a packet's on both sides of the gateway."""
+        return [
+            FlowKey(
+                0, Tuple(AF_INET if len(src) == 4 else AF_INET6, proto, src, dst, sport, dport)
+            )
+            for (src, sport), (dst, dport) in zip(self.between, self.between[::-1], strict=True)
+            if sport and dport and len(self.between) == 2
+            for proto in (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+            if proto in self.protocols or not self.protocols
+        ]
+
+
+def parse_protocol(word: str) -> tuple[int, ...]:
+    """Raises ValueError."""
+    if word.isdecimal() and int(word) <= 255:
+        return (int(word),)
+    if word.lower() not in _NAMED:
+        raise ValueError(f"{word} is no protocol: {', '.join(PROTOCOLS.values())} or 0 to 255")
+    return _NAMED[word.lower()]
+
+
+def parse_port(word: str) -> int:
+    """A number, or a name of /etc/services. Raises ValueError."""
+    if word.isdecimal() and int(word) <= 65535:
+        return int(word)
+    try:
+        return socket.getservbyname(word)
+    except (OSError, ValueError):
+        raise ValueError(f"{word or 'nothing'} is no port: 0 to 65535, or a service") from None
+
+
+def parse_flow(text: str) -> Wanted:
+    """One or two ends, and maybe a protocol; or a line of conntrack, of an nftables log or of
+    ``tcpdump -n``. Raises ValueError."""
+    protocols: tuple[int, ...] = ()
+    ends: list[End] = []
+    for word in _words(text.lower()):
+        if word in _NAMED or (word.isdecimal() and not ends):
+            protocols = parse_protocol(word)
+        elif word.isdecimal() and ends[-1].port is None:
+            ends[-1] = End(ends[-1].address, parse_port(word))
+        elif word not in _FILLERS:
+            ends.append(_end(word))
+    if not 1 <= len(ends) <= 2:
+        raise ValueError(f"name one or two addresses, not {len(ends)}")
+    if len(ends[0].address) != len(ends[-1].address):
+        raise ValueError("one address is IPv4 and the other IPv6")
+    if protocols and protocols[0] in _ICMP:  # The id belongs to neither end.
+        ids = tuple(end.port for end in ends if end.port is not None)
+        return Wanted(protocols, ports=ids, between=tuple(End(end.address) for end in ends))
+    return Wanted(protocols, between=tuple(ends))
+
+
+def _words(text: str) -> list[str]:
+    if dumped := re.search(r"(\S+) > (\S+?):(?: |$)(icmp)?", text):
+        return [word for word in dumped.groups() if word]
+    # Of conntrack's two tuples the first. In a log, an id before the type is that of IP.
+    if said := dict(reversed(re.findall(r"(\w+)=([^\s,]+)", text))):
+        named = [word for word in text.split() if word in _NAMED][:1]
+        keys = ("proto", "src", "sport", "spt", "dst", "dport", "dpt")
+        ids = re.findall(r"code=\d+ id=(\d+)", text)[:1]
+        return [*named, *(said[key] for key in keys if key in said), *ids]
+    return re.sub(r"<?-*>|<-+|[→,]|/(?=[a-z])", " ", text).split()
+
+
+def _end(word: str) -> End:
+    with suppress(ValueError):
+        return End(ip_address(word.strip("[]")).packed)
+    for separator in ":.#":
+        host, _, port = word.rpartition(separator)
+        try:
+            address = ip_address(host.strip("[]"))
+        except ValueError:
+            continue
+        return End(address.packed, None if port == "*" else parse_port(port))
+    raise ValueError(f"{word} is neither a protocol nor an address")
