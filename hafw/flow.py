@@ -78,6 +78,8 @@ NEVER_MARK = 63 << CHOSEN_SHIFT
 """Group 0, and no node has this id: a forwarded flow that is never replicated."""
 
 
+HANDOVER_MARK = 0x4841
+"""The skb mark ("HA") of a packet that may go on in a flow, and begin none."""
 ASKING_MARK = 0x4842
 """The skb mark of what syncd sends in a host's name (`sync.groups.ask_hosts`): conntrack may not
 see it."""

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import zmq
 
@@ -46,6 +47,9 @@ from sync.verify import Verifier
 from sync.wire.datagram import Seals
 from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
+
+if TYPE_CHECKING:
+    from sync.handoff.balance import Balance
 
 EVENTS_RCVBUF_BYTES = 64 << 20
 
@@ -112,7 +116,7 @@ class Parts:
         )
         arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = Reception(self.transport, self.inbox, self.follower, arrivals)
-        self._open_reader(random)
+        self._open_reader(random, self._open_balance(config, node_name))
         self.prober = Prober(
             config, self.reach, self.transport, self.outbox, self.reader, self.server
         )
@@ -121,7 +125,31 @@ class Parts:
             start_dump=self._start_dump, answer=self.bus.answer,
         )  # fmt: skip
 
-    def _open_reader(self, random: RandomBits) -> None:
+    def _open_balance(self, config: ClusterConfig, node_name: str) -> list[Balance]:
+        self.balanced: dict[int, Balance] = {}
+        names = [n for n, g in config.groups.items() if g.is_balanced and node_name in g.order]
+        if not names:
+            return []
+        from sync.handoff.balance import Balance
+        from sync.handoff.ports import Ports
+        from sync.handoff.site import Site
+
+        ports = Ports(
+            self.registry, self.applier, self.holder, self.roles.states, self.timeouts_s,
+            send=lambda word: self.transport.unicast_everywhere(word.to, self.outbox.seal(word)),
+            datagram_bytes=lambda: self.reach.paths.datagram_bytes,
+            has_replicas=lambda group: not self.groups[group].suspect,
+            ask_hosts=self.asker.ask,
+        )  # fmt: skip
+        for name in names:
+            site = Site(config, node_name, name)
+            try:
+                self.balanced[site.group] = Balance(site, ports)
+            except (KernelError, OSError) as error:
+                self.problems.append(f"group {name}: flows cannot be handed off: {error}")
+        return list(self.balanced.values())
+
+    def _open_reader(self, random: RandomBits, balanced: list[Balance]) -> None:
         self.reader = EventReader(
             self.events,
             holder=self.holder,
@@ -130,6 +158,7 @@ class Parts:
             publisher=self.publisher,
             pump=native.make_pump(self.registry, random, own_port=self.applier.port_id),
             sent=native.sending_by_itself(self.outbox),
+            balanced=balanced,
         )
 
     def _open_stream(self, config: ClusterConfig, node_id: int, ring: Keyring) -> None:
@@ -237,6 +266,7 @@ class Parts:
             self.follower.upkeep.counters,
             self.applier.counters, self.roles.counters, self.server.counters,
             self.client.counters, self.verifier.counters,
+            *(balance.counters() for balance in self.balanced.values()),
         ]  # fmt: skip
 
     def close(self) -> None:

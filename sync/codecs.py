@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from sync.conntrack.sockets import Gather
-from sync.flows.registry import Flag, FlowRegistry, Registry
+from sync.flows.registry import OF_HANDOFF, Flag, FlowRegistry, Registry
 from sync.groups.publisher import RandomBits
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.peers.outbox import DELTAS_BYTES_MAX, Outbox
@@ -144,7 +144,7 @@ def make_pump(registry: FlowRegistry, random: RandomBits, *, own_port: int) -> E
         registry.table,
         random,
         room=DELTAS_BYTES_MAX,
-        slow_flags=Flag.ADOPTED | Flag.LIBERAL,
+        slow_flags=Flag.ADOPTED | Flag.LIBERAL | Flag.HANDED,
         passed_by=Flag.PASSED_BY,
         unpassed=Flag.UNPASSED,
         own_port=own_port,
@@ -182,7 +182,7 @@ def make_strict(registry: FlowRegistry) -> StrictMaker | None:
     from sync.native._codec import StrictMaker
 
     assert isinstance(registry, NativeRegistry)
-    return StrictMaker(registry.table, Flag.LIBERAL)
+    return StrictMaker(registry.table, Flag.LIBERAL, OF_HANDOFF)
 
 
 def gather() -> Gather | None:

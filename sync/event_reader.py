@@ -8,11 +8,11 @@ everything is said in the order in which the kernel said it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 from hafw.errors import KernelError
-from sync.conntrack.expectations import parse_mixed_events
+from sync.conntrack.expectations import ExpectEvent, parse_mixed_events
 from sync.conntrack.replies import CtEvent
 from sync.conntrack.sockets import EventSocket, Overrun
 from sync.groups.holder import Holder
@@ -21,6 +21,7 @@ from sync.groups.repair import Upkeep
 from sync.peers.outbox import Outbox, deltas_room
 
 if TYPE_CHECKING:
+    from sync.handoff.balance import Balance
     from sync.native._codec import Drained, EventPump
     from sync.peers.outbox import NativeOutbox
 
@@ -45,6 +46,7 @@ class EventReader:
         publisher: Publisher,
         pump: EventPump | None,
         sent: NativeOutbox | None = None,
+        balanced: Collection[Balance] = (),
     ) -> None:
         """`sent`: the outbox, if the pump is to send by itself."""
         self._events = events
@@ -54,6 +56,7 @@ class EventReader:
         self._publisher = publisher
         self._pump = pump
         self._sent = sent
+        self._balanced = balanced
         self._echoes = 0
         if pump is not None and sent is not None:
             pump.connect(sent.sender)
@@ -85,12 +88,23 @@ class EventReader:
         except Overrun:
             self._holder.on_overrun()
             self._upkeep.on_overrun(now=time.monotonic())
+            for balance in self._balanced:
+                balance.on_overrun(now=time.monotonic())
             raise
+
+    def _deliver(self, events: list[CtEvent | ExpectEvent]) -> list[CtEvent]:
+        now = time.monotonic()
+        others = self._holder.on_events(events, now=now)
+        for balance in self._balanced:
+            for event in events:
+                if isinstance(event, CtEvent):
+                    balance.on_event(event, now=now)
+        return others
 
     def _slice(self, others: list[CtEvent]) -> bool:
         events = self._events.drain_all(EVENTS_PER_TURN)
         if events:
-            others += self._holder.on_events(events, now=time.monotonic())
+            others += self._deliver(events)
         return len(events) >= EVENTS_PER_TURN
 
     @property
@@ -153,7 +167,7 @@ class EventReader:
             self._holder.on_deaths(drained.deaths)
         if drained.why == pump.RAW:
             events = parse_mixed_events(drained.raw)
-            others += self._holder.on_events(events, now=time.monotonic())
+            others += self._deliver(events)
         elif drained.why == pump.OVERRUN:
             self._events.overruns += 1
             raise Overrun(self._events.overruns)

@@ -92,6 +92,7 @@ class Syncd:
         self._inbox = parts.inbox
         self._roles = parts.roles
         self._groups = parts.groups
+        self._balanced = parts.balanced
         self._holder = parts.holder
         self._follower = parts.follower
         self._reception = parts.reception
@@ -161,10 +162,20 @@ class Syncd:
         self._server.work(now=now)
         self._follower.work(now=now)
         self._beacons()
+        self._hand_off()
         self._holder.work(now=time.monotonic())
         self._parts.verifier.work(now=time.monotonic())
         self._outbox.flush()
         self._every_second()
+
+    def _hand_off(self) -> None:
+        words, self._inbox.handoffs = self._inbox.handoffs, []
+        for sender_id, session, word in words:
+            if word.group in self._balanced:
+                self._balanced[word.group].on_word(sender_id, session, word, now=time.monotonic())
+        for balance in self._balanced.values():
+            balance.work(now=time.monotonic())
+            self._beacons()
 
     def _wait(self) -> set[object]:
         """Until something is to be done. What is readable."""
@@ -178,7 +189,7 @@ class Syncd:
         parts = (self._server, self._follower, self._parts.verifier)
         if any(part.busy for part in parts) or self._holder.busy(now=now):
             return now
-        times = [now + IDLE_S_MAX, self._beacon_at]
+        times = [now + IDLE_S_MAX, self._beacon_at, *(b.next_at for b in self._balanced.values())]
         times += [t for t in (self._inbox.deadline(), self._holder.next_at()) if t is not None]
         return min(times)
 
@@ -212,15 +223,16 @@ class Syncd:
                 self._parts.verifier.ask(sender)
             case ResyncRequest():
                 self._bus.answer(self._parts.resync(now=time.monotonic()), sender)
-            case (
-                SyncdStatus()
-                | VerifyReply()
-                | ResyncReply()
-                | FlowReply()
-                | Fitness()
-                | Weights()
-                | FlowRequest()
-            ):
+            case Fitness() | Weights():
+                if message.group in self._balanced:
+                    self._balanced[message.group].on_local(message, now=time.monotonic())
+            case FlowRequest(key):
+                record = self._parts.registry.get(key)
+                reply = FlowReply(replicated=record is not None)
+                if record is not None and record.group in self._balanced:
+                    reply = self._balanced[record.group].explain(key, now=time.monotonic())
+                self._bus.answer(reply, sender)
+            case SyncdStatus() | VerifyReply() | ResyncReply() | FlowReply():
                 self._counters["local_unexpected"] += 1
             case _:
                 assert_never(message)
@@ -232,12 +244,16 @@ class Syncd:
         now = time.monotonic()
         for effect in effects:
             name = self._names[effect.group]
+            if (balance := self._balanced.get(effect.group)) is not None:
+                balance.on_role(effect, now=now)
             match effect:
                 case StartHolding():
                     clean = effect.first and self._parts.clean_epochs.was_clean(
                         effect.group, effect.epoch
                     )
-                    effect = replace(effect, contiguous=effect.contiguous or clean)
+                    # The process before may have ended in the middle of a hand-off.
+                    stale = effect.first and balance is not None
+                    effect = replace(effect, contiguous=(effect.contiguous or clean) and not stale)
                     self._log.info(
                         "group_held",
                         group=name,
@@ -396,6 +412,7 @@ class Syncd:
         alarms = [self._key_problem] if self._key_problem else []
         alarms += [*self._parts.problems, *self._transport.problems(), *self._server_problems]
         alarms += self._parts.prober.alarms(now=time.monotonic())
+        alarms += [alarm for balance in self._balanced.values() for alarm in balance.alarms()]
         return self._reporter.status(
             session=self._outbox.session,
             seq=self._outbox.position,

@@ -37,6 +37,7 @@ class Reporter:
         self._roles: dict[int, RoleState] = parts.roles.states
         self._groups: dict[int, ReplicaGroup] = parts.groups
         self._registry = parts.registry
+        self._balanced = parts.balanced
         self._holder = parts.holder
         self._follower = parts.follower
         self._inbox = parts.inbox
@@ -123,6 +124,7 @@ class Reporter:
             alarms=[*alarms, *self._key_alarms(now)],
             seals_key=self._outbox.sealer.key_id,
             opens_keys=ring.fingerprints,
+            balance=[balance.status(now=now) for balance in self._balanced.values()],
         )
 
     def _key_alarms(self, now: float) -> list[str]:
@@ -153,7 +155,8 @@ class Reporter:
             reason=reason,
             owned=count if state.active else 0,
             replicas=0 if state.active else count,
-            liberal=0 if held is None else len(held.liberal),
+            liberal=(0 if held is None else len(held.liberal))
+            + self._registry.count_flag(number, Flag.UNPROVED),
             stale=self._stale(number),
             own_pass=self._holder.progress(number, now=now),
             digest=None

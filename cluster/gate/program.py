@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from enum import Enum
 
+from hafw.flow import HANDOVER_MARK
 from hafw.kernel.bpf_assembler import (
     Insn,
     Label,
@@ -48,7 +49,7 @@ from hafw.kernel.bpf_assembler import (
     store32,
 )
 
-GATE_HANDOVER_MARK = 0x4841
+GATE_HANDOVER_MARK = HANDOVER_MARK
 """skb mark ("HA") of what comes in while accept is open and announce is not."""
 MAGIC = 0x6574_6167_7766_6168
 VERSION = 1

@@ -74,6 +74,7 @@ from hafw.keyring import read_key
 from hafw.local_socket import LocalSocket
 from hafw.logs import configure_logs
 from hafw.messages import (
+    Fitness,
     LeasedStatus,
     PositionRequest,
     StatusRequest,
@@ -127,6 +128,7 @@ class Leased:
             group.index: Announcer(announced_ports(config, name, node_name))
             for name, group in config.groups.items()
         }
+        self._balanced = [group.index for group in config.groups.values() if group.is_balanced]
         self._has_syncd = node.role == "gateway"
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
@@ -333,6 +335,15 @@ class Leased:
             self._seen, (faults, bare, _) = seen, seen
             faults = replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *bare))
             self._do(self._core.handle(faults, now_ns=now_ns))
+            for group in self._balanced:
+                self._tell_fitness(group)
+
+    def _tell_fitness(self, group: int) -> None:
+        """Whether this node may forward for the group's director."""
+        if group in self._balanced:
+            fitness = self._core.view.fitness
+            why_not = fitness.why_not(group) or fitness.upstream(group)
+            self._local.send(encode(Fitness(group, why_not)), self._syncd)
 
     def _on_signal(self, _signum: int, _frame: object) -> None:
         self._stopping = True
@@ -354,6 +365,7 @@ class Leased:
                 case TellSyncd(message):
                     if self._has_syncd:
                         self._local.send(encode(message), self._syncd)
+                        self._tell_fitness(message.group)
                 case AskPosition(group, epoch):
                     question = encode(PositionRequest(group=group, epoch=epoch))
                     self._local.send(question, self._syncd)

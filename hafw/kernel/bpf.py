@@ -16,10 +16,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from hafw.errors import KernelError
 
 _MAP_CREATE, _MAP_UPDATE, _PROG_LOAD, _OBJ_PIN, _OBJ_GET = 0, 2, 5, 6, 7
+_MAP_LOOKUP, _MAP_DELETE, _MAP_POP = 1, 3, 21
 _PROG_ATTACH, _PROG_DETACH = 8, 9
 _OBJ_GET_INFO, _PROG_QUERY, _LINK_CREATE = 15, 16, 28
 _PROG_BY_ID, _LINK_DETACH = 13, 34
@@ -31,6 +33,12 @@ _LINK_TYPE_TCX = 11
 _F_MMAPABLE = 1 << 10
 _F_BEFORE = 1 << 3
 """Attach in front of every program that is there (kernel/bpf/mprog.c)."""
+
+_MAP_KINDS = {"hash": (_MAP_TYPE_HASH, 1), "lru": (9, 0), "queue": (22, 0)}
+"""Type and flags. A hash takes memory as it fills (BPF_F_NO_PREALLOC)."""
+TCX_INGRESS = 46
+ADMIT_NAME = "hafw_admit_"
+"""So begin the names of the programs that hafw-syncd leaves on links."""
 
 _LOG_BYTES = 65536
 _PROGRAMS_MAX = 64
@@ -100,7 +108,7 @@ def _address(buffer: ctypes.Array[ctypes.c_char]) -> int:
 
 
 def create_array(name: str, value_bytes: int) -> int:
-    """An array of one entry whose memory can be mapped (mmap(2)); one page at most."""
+    """An array of one entry whose memory can be mapped (mmap(2))."""
     attr = struct.pack(
         "=IIIIIII16s", _MAP_TYPE_ARRAY, 4, value_bytes, 1, _F_MMAPABLE, 0, 0, name.encode()
     )
@@ -111,15 +119,58 @@ def create_array(name: str, value_bytes: int) -> int:
 def create_hash(name: str, entries: Mapping[bytes, bytes]) -> int:
     """A hash with these entries; keys are of one size, and so are values."""
     key, value = next(iter(entries.items()), (bytes(4), bytes(4)))
-    sizes = (len(key), len(value), max(1, len(entries)))
-    attr = struct.pack("=IIIIIII16s", _MAP_TYPE_HASH, *sizes, 0, 0, 0, name.encode())
-    fd = _bpf(_MAP_CREATE, attr, "the creation of a BPF hash", name)
+    made = Map(name, "hash", len(key), len(value), max(1, len(entries)))
     for key, value in entries.items():
-        texts = ctypes.create_string_buffer(key + value, len(key) + len(value))
-        at = _address(texts)
-        attr = struct.pack("=IIQQQ", fd, 0, at, at + len(key), 0)
-        _bpf(_MAP_UPDATE, attr, "an entry of a BPF hash", name)
-    return fd
+        made.put(key, value)
+    return made.fd
+
+
+class Map:
+    """A new hash, one that forgets its least used entries, or a queue, which has no keys."""
+
+    def __init__(
+        self,
+        name: str,
+        kind: Literal["hash", "lru", "queue"],
+        key_bytes: int,
+        value_bytes: int,
+        entries: int,
+    ) -> None:
+        of, flags = _MAP_KINDS[kind]
+        attr = struct.pack(
+            "=7I16s", of, key_bytes, value_bytes, entries, flags, 0, 0, name.encode()
+        )
+        self.fd = _bpf(_MAP_CREATE, attr, "the creation of a BPF map", name)
+        self._name = name
+        self._key = ctypes.create_string_buffer(key_bytes)
+        self._value = ctypes.create_string_buffer(value_bytes)
+        self._of_key = struct.pack("=IIQ", self.fd, 0, _address(self._key) if key_bytes else 0)
+        self._of_both = self._of_key + struct.pack("=Q", _address(self._value))
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._value.raw if self._ask(_MAP_LOOKUP, key, self._of_both) else None
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self._value.raw = value
+        self._ask(_MAP_UPDATE, key, self._of_both)
+
+    def delete(self, key: bytes) -> None:
+        self._ask(_MAP_DELETE, key, self._of_key)
+
+    def pop(self) -> bytes | None:
+        return self._value.raw if self._ask(_MAP_POP, b"", self._of_both) else None
+
+    def _ask(self, command: int, key: bytes, attr: bytes) -> bool:
+        """False: there is no such entry."""
+        assert len(key) == len(self._key), key
+        self._key.raw = key
+        try:
+            _bpf(command, attr, "an entry of a BPF map", self._name)
+        except KernelError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return False
+        return True
 
 
 def load_program(name: str, code: bytes, *, netfilter: bool = False) -> int:
@@ -165,9 +216,12 @@ def open_pin(path: Path) -> int:
     return _bpf(_OBJ_GET, attr, "opening a BPF pin", str(path))
 
 
-def tcx_attach(program_fd: int, ifindex: int, attach_type: int, device: str) -> int:
-    """Attach by link, in front of any other program of that hook. Returns the link."""
-    attr = struct.pack("=IIIIIIQ", program_fd, ifindex, attach_type, _F_BEFORE, 0, 0, 0)
+def tcx_attach(
+    program_fd: int, ifindex: int, attach_type: int, device: str, *, first: bool = True
+) -> int:
+    """Attach by link, in front of any other program of that hook, or behind. Returns the link."""
+    flags = _F_BEFORE if first else 0
+    attr = struct.pack("=IIIIIIQ", program_fd, ifindex, attach_type, flags, 0, 0, 0)
     hint = "tcx needs Linux 6.6 or newer with CONFIG_NET_XGRESS" if not probe_tcx() else None
     return _bpf(_LINK_CREATE, attr, "a tcx attachment", device, hint)
 
@@ -192,6 +246,14 @@ def tcx_remove(program_fd: int, ifindex: int, attach_type: int, device: str) -> 
     """Take off what `tcx_add` attached."""
     attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, 0, 0, 0, 0)
     _bpf(_PROG_DETACH, attr, "the removal of a tcx program", device)
+
+
+def tcx_remove_named(beginning: str, ifindex: int, device: str) -> None:
+    """The same of all programs at a device's ingress whose names begin so."""
+    for program_id, link_id in query_tcx(ifindex, TCX_INGRESS, device):
+        with closing(open_program(program_id)) as fd:
+            if not link_id and program_info(fd).name.startswith(beginning):
+                tcx_remove(fd, ifindex, TCX_INGRESS, device)
 
 
 def detach_link(link_fd: int) -> None:

@@ -1,4 +1,4 @@
-"""A BPF assembler for programs of some ten instructions. Pure.
+"""A BPF assembler for small programs without loops. Pure.
 
 One instruction is 8 bytes: ``u8 opcode; u8 dst | src << 4; s16 offset; s32 immediate``, in the
 machine's byte order (linux/bpf.h, struct bpf_insn). A program is a list of instructions with
@@ -58,6 +58,21 @@ def load16(dst: int, src: int, offset: int) -> Insn:
     return Insn(0x69, dst=dst, src=src, offset=offset)
 
 
+def load8(dst: int, src: int, offset: int) -> Insn:
+    """``dst = *(u8 *)(src + offset)`` (BPF_LDX | BPF_MEM | BPF_B)."""
+    return Insn(0x71, dst=dst, src=src, offset=offset)
+
+
+def shift_left(dst: int, bits: int) -> Insn:
+    """``dst <<= bits`` (BPF_ALU64 | BPF_LSH | BPF_K)."""
+    return Insn(0x67, dst=dst, immediate=bits)
+
+
+def shift_right(dst: int, bits: int) -> Insn:
+    """``dst >>= bits`` (BPF_ALU64 | BPF_RSH | BPF_K)."""
+    return Insn(0x77, dst=dst, immediate=bits)
+
+
 def add_imm(dst: int, immediate: int) -> Insn:
     """``dst += immediate`` (BPF_ALU64 | BPF_ADD | BPF_K)."""
     return Insn(0x07, dst=dst, immediate=immediate)
@@ -83,6 +98,16 @@ def store32(dst: int, offset: int, src: int) -> Insn:
     return Insn(0x63, dst=dst, src=src, offset=offset)
 
 
+def store16(dst: int, offset: int, src: int) -> Insn:
+    """``*(u16 *)(dst + offset) = src`` (BPF_STX | BPF_MEM | BPF_H)."""
+    return Insn(0x6B, dst=dst, src=src, offset=offset)
+
+
+def store8(dst: int, offset: int, src: int) -> Insn:
+    """``*(u8 *)(dst + offset) = src`` (BPF_STX | BPF_MEM | BPF_B)."""
+    return Insn(0x73, dst=dst, src=src, offset=offset)
+
+
 def atomic_add64(dst: int, offset: int, src: int) -> Insn:
     """``lock *(u64 *)(dst + offset) += src`` (BPF_STX | BPF_ATOMIC | BPF_DW, BPF_ADD)."""
     return Insn(0xDB, dst=dst, src=src, offset=offset, immediate=_ATOMIC_ADD)
@@ -106,6 +131,21 @@ def jump_equal(dst: int, immediate: int, target: str) -> Insn:
 def jump_not_zero(dst: int, target: str) -> Insn:
     """``if dst != 0 goto target`` (BPF_JMP | BPF_JNE | BPF_K)."""
     return Insn(0x55, dst=dst, target=target)
+
+
+def jump(target: str) -> Insn:
+    """``goto target`` (BPF_JMP | BPF_JA)."""
+    return Insn(0x05, target=target)
+
+
+def jump_unequal(dst: int, immediate: int, target: str) -> Insn:
+    """``if dst != immediate goto target`` (BPF_JMP | BPF_JNE | BPF_K)."""
+    return Insn(0x55, dst=dst, immediate=immediate, target=target)
+
+
+def jump_any(dst: int, bits: int, target: str) -> Insn:
+    """``if dst & bits goto target`` (BPF_JMP | BPF_JSET | BPF_K)."""
+    return Insn(0x45, dst=dst, immediate=bits, target=target)
 
 
 def call(function: int) -> Insn:

@@ -21,7 +21,7 @@ from hafw.kernel.netlink import attributes, dump, text
 _GETLINK, _GETADDR = 18, 22
 _IFF_UP = 1
 _SIOCGIFFLAGS = 0x8913
-_SIOCGIFHWADDR = 0x8927
+_SIOCGIFMTU, _SIOCGIFHWADDR, _SIOCGIFINDEX = 0x8921, 0x8927, 0x8933
 _TENTATIVE_OR_FAILED = 0x40 | 0x08
 _ADDRESS, _IFNAME, _LINK, _LINKINFO = 1, 3, 5, 18
 _INFO_KIND, _INFO_DATA, _MACVLAN_MODE = 1, 2, 1
@@ -61,6 +61,16 @@ def mac_of(device: str) -> str | None:
     """Of one alone. None if there is no such device."""
     answer = _ask(device, _SIOCGIFHWADDR)
     return None if answer is None else answer[18:24].hex(":")
+
+
+def mtu_of(device: str) -> int:
+    """0 if there is no such device."""
+    return _number((_ask(device, _SIOCGIFMTU) or b"")[16:20])
+
+
+def index_of(device: str) -> int:
+    """0 if there is no such device."""
+    return _number((_ask(device, _SIOCGIFINDEX) or b"")[16:20])
 
 
 def _ask(device: str, question: int) -> bytes | None:

@@ -38,6 +38,7 @@ from sync.conntrack.operations import (
     Create,
     CreateExpectation,
     KernelOp,
+    Loosen,
     MakeStrict,
     Pristine,
     Remove,
@@ -48,7 +49,13 @@ from sync.conntrack.operations import (
     op_key,
 )
 from sync.conntrack.replies import parse_dump
-from sync.conntrack.requests import build_create, build_delete, build_update, clear_liberal
+from sync.conntrack.requests import (
+    build_create,
+    build_delete,
+    build_update,
+    clear_liberal,
+    set_liberal,
+)
 from sync.conntrack.sockets import RequestSocket
 from sync.wire.delta import Destroy, Upsert
 from sync.wire.delta_codec import decode_deltas
@@ -179,6 +186,8 @@ class Applier:
                 return [build_update(key, timeout_s=timeout_s)]
             case MakeStrict(key):
                 return [clear_liberal(key)]
+            case Loosen(key):
+                return [set_liberal(key)]
             case CreateExpectation(expectation):
                 return _expect(expectation)
             case RemoveExpectation(key=key):
@@ -231,7 +240,7 @@ class Applier:
                 done = True  # ctnetlink_change_conntrack takes labels last.
             case Create() | Replace() | Update() | Pristine():
                 done = False
-            case Remove() | Adopt() | SetTimeout() | MakeStrict():
+            case Remove() | Adopt() | SetTimeout() | MakeStrict() | Loosen():
                 return
             case CreateExpectation() | RemoveExpectation():
                 return

@@ -60,6 +60,12 @@ class MakeStrict(msgspec.Struct, frozen=True):
     key: FlowKey
 
 
+class Loosen(msgspec.Struct, frozen=True):
+    """Make a TCP entry liberal, and forget that its windows were learnt. They stay."""
+
+    key: FlowKey
+
+
 class CreateExpectation(msgspec.Struct, frozen=True):
     """Make an expectation, or refresh it. Its master must have come before."""
 
@@ -82,6 +88,7 @@ KernelOp = (
     | SetTimeout
     | Pristine
     | MakeStrict
+    | Loosen
     | CreateExpectation
     | RemoveExpectation
 )
@@ -92,7 +99,7 @@ def op_key(op: KernelOp) -> FlowKey:
     match op:
         case Create(entry) | Update(entry) | Replace(entry) | Pristine(entry):
             return entry.key
-        case Remove(key) | Adopt(key=key) | SetTimeout(key=key) | MakeStrict(key):
+        case Remove(key) | Adopt(key=key) | SetTimeout(key=key) | MakeStrict(key) | Loosen(key):
             return key
         case CreateExpectation(expectation):
             return expectation.master

@@ -67,6 +67,7 @@ _H_MARK_MASK = nl.attribute(nl.CTA_MARK_MASK, 4)
 _H_TCP = nl.nest(nl.CTA_PROTOINFO, 44)
 _TCP_FLAGS_ONLY = nl.nest(nl.CTA_PROTOINFO, 20) + nl.nest(nl.CTA_PROTOINFO_TCP, 16)
 _LIBERAL_OFF = bytes((0, TCP_FLAG_BE_LIBERAL, 0, 0))
+_LIBERAL_ON = bytes((TCP_FLAG_BE_LIBERAL, TCP_FLAG_BE_LIBERAL | TCP_FLAG_MAXACK_SET, 0, 0))
 _u32 = nl.U32.pack
 _u16 = nl.U16.pack
 _tcp_info = nl.TCP_INFO.pack
@@ -180,8 +181,16 @@ def build_update(
 
 def clear_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
     """A request that makes a TCP flow strict again; its state is not touched."""
-    parts = _address(key)
-    parts += [_TCP_FLAGS_ONLY, nl.TCP_D, _LIBERAL_OFF, nl.TCP_E, _LIBERAL_OFF]
+    return _tcp_flags(key, _LIBERAL_OFF, seq)
+
+
+def set_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
+    """One that makes it liberal, and clears MAXACK_SET."""
+    return _tcp_flags(key, _LIBERAL_ON, seq)
+
+
+def _tcp_flags(key: FlowKey, change: bytes, seq: int) -> bytes:
+    parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, change]
     return _message(nl.CT_NEW, nl.NLM_F_REQUEST, seq, key.orig.family, parts)
 
 

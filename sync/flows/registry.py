@@ -119,6 +119,14 @@ class Flag(IntEnum):
     """Ours, and its windows are still to be learnt."""
     UNVERIFIED = 1 << 7
     """Known when a verification began, and not shown by its dumps yet."""
+    HANDED = 1 << 8
+    """This node has handed it off, or forwards it for its director (`sync.handoff`)."""
+    UNPROVED = 1 << 9
+    """Liberal since a hand-off: `sync.handoff.windows` makes it strict."""
+
+
+OF_HANDOFF = Flag.HANDED | Flag.UNPROVED
+"""Nobody else makes such a flow strict."""
 
 
 class Rich(msgspec.Struct, frozen=True):

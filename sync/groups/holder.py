@@ -403,6 +403,11 @@ class Holder:
 
     # -- publications
 
+    def say_again(self, entry: FlowEntry) -> None:
+        """This process has changed it, so no event tells."""
+        if (held := self.held.get(mark_group(entry.mark))) is not None:
+            self._publish(self._publisher.publish(entry, held.epoch, refresh=True, looked_up=True))
+
     def _publish(self, effects: list[PublishEffect]) -> None:
         for effect in effects:
             if not isinstance(effect, LookUp):

@@ -22,7 +22,7 @@ from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import MakeStrict
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.requests import tcp_is_learnt
-from sync.flows.registry import Flag, FlowRegistry
+from sync.flows.registry import OF_HANDOFF, Flag, FlowRegistry
 from sync.groups.own_pass import is_liberal
 
 if TYPE_CHECKING:
@@ -66,6 +66,8 @@ class LiberalFlows:
 
     def add(self, key: FlowKey) -> None:
         """A flow in the registry is liberal."""
+        if self._is_of_handoff(key):
+            return
         if self._registry.set(key, Flag.LIBERAL) and len(self._keys) < BY_GET_MAX:
             self._keys.add(key)
 
@@ -139,7 +141,7 @@ class LiberalFlows:
         for entry in entries:
             if entry.tcp is None:
                 continue
-            if not is_liberal(entry):
+            if not is_liberal(entry) or self._is_of_handoff(entry.key):
                 self._forget(entry.key)
             elif tcp_is_learnt(entry):
                 learnt.append(entry.key)
@@ -150,6 +152,10 @@ class LiberalFlows:
             self._forget(key)
         applier.counters["made_strict"] += len(learnt)
         return len(learnt)
+
+    def _is_of_handoff(self, key: FlowKey) -> bool:
+        record = self._registry.get(key)
+        return record is not None and bool(record.flags & OF_HANDOFF)
 
     def _forget(self, key: FlowKey) -> None:
         self._keys.discard(key)

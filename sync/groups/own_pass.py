@@ -39,7 +39,9 @@ from hafw.flow import (
     FlowEntry,
     FlowKey,
     hafw_mark,
+    mark_group,
     mark_owner,
+    with_owner,
 )
 from hafw.human import epoch_node
 from sync.conntrack.operations import Adopt, KernelOp, Pristine
@@ -181,14 +183,15 @@ class OwnPass:
             if touched and replaces and not current:
                 again.append(key)
                 continue
-            adopt = None if replaces else self._own(entry, record, touched=touched)
+            dispatched = self._is_dispatched(record)
+            adopt = None if replaces or dispatched else self._own(entry, record, touched=touched)
             if replaces:
                 ops.append(self._pristine(entry))
             elif adopt is not None:
                 ops.append(adopt)
             if not touched:
                 publications += self._publisher.publish(
-                    replace(entry, mark=self._own_mark(entry.mark)),
+                    entry if dispatched else replace(entry, mark=self._own_mark(entry.mark)),
                     self.epoch,
                     refresh=self._refresh,
                     looked_up=True,
@@ -221,11 +224,19 @@ class OwnPass:
             return None
         fixed = entry.key.orig.proto == IPPROTO_GRE  # EPERM; `sync.conntrack.requests` says why.
         timeout_s = None if touched or fixed else normal_timeout_s(entry, self._timeouts_s)
-        return Adopt(entry.key, self._mark, timeout_s)
+        return Adopt(entry.key, self._own_mark(entry.mark) & MARK_MASK, timeout_s)
 
     def _to_replace(self, entry: FlowEntry, record: Record | None) -> bool:
         stale = self._group.suspect if record is None else bool(record.flags & Flag.STALE)
         return stale and entry.key.orig.proto == IPPROTO_TCP and publishable(entry)
 
+    def _is_dispatched(self, record: Record | None) -> bool:
+        """By this node, to the owner that its mark names."""
+        if record is None or not record.flags & Flag.HANDED:
+            return False
+        return epoch_node(record.version.epoch) == self._node_id
+
     def _own_mark(self, mark: int) -> int:
+        if mark_group(mark) == self.number:
+            return with_owner(mark, self._node_id)
         return self._mark & MARK_MASK | mark & USER_MARK_MASK

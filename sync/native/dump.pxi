@@ -150,13 +150,16 @@ cdef class StrictMaker:
 
     cdef FlowTable table
     cdef uint64_t liberal
+    cdef uint64_t others
     cdef readonly Batch batch
 
-    def __cinit__(self, FlowTable table not None, unsigned int liberal):
-        """`liberal` is the registry's flag of a flow that is to be asked for again."""
+    def __cinit__(self, FlowTable table not None, unsigned int liberal, unsigned int others=0):
+        """`liberal` is the registry's flag of a flow that is to be asked for again. Flows with
+        a flag of `others` are left alone."""
         assert 0 < liberal <= SLOT_FLAG_MASK, liberal
         self.table = table
         self.liberal = liberal
+        self.others = others
         self.batch = Batch()
 
     def judge(self, bytes dump not None, uint32_t at, int group, int wanted):
@@ -189,7 +192,9 @@ cdef class StrictMaker:
             if not d.flow.has_tcp or not is_family(d.flow.family):
                 continue
             slot = self.table.find(flow_hash(&self.table.secret, &d.flow))
-            if not (d.flow.flags_orig | d.flow.flags_reply) & TCPF_LIBERAL:
+            if not (d.flow.flags_orig | d.flow.flags_reply) & TCPF_LIBERAL or (
+                slot != NULL and slot.hashed & self.others
+            ):
                 self.flag(slot, False)
             elif d.flow.flags_orig & d.flow.flags_reply & TCPF_MAXACK:
                 self.batch.add(&d, APPLY_STRICT, write_strict(self.batch.next(), &d.flow))

@@ -201,7 +201,7 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
             return SLOW if group else DONE
         if slot.group_tcp >> 4 != group and not holding.held[slot.group_tcp >> 4]:
             return SLOW
-        return SLOW if kind == EVENT_DESTROY else DONE
+        return SLOW if kind == EVENT_DESTROY or slot.hashed & holding.slow_flags else DONE
     if kind == EVENT_DESTROY and heard.by_hand and slot != NULL:
         return SLOW  # An order, or the whole table was flushed (`sync.groups.deleted`).
     if flow.tcp_state > TCP_ESTABLISHED and flow.has_tcp and kind == EVENT_UPDATE and (

@@ -34,10 +34,12 @@ from sync.peers.transport import Transport
 from sync.wire.control import (
     CHALLENGE_BYTES,
     Ack,
+    Answer,
     Beacon,
     Challenge,
     ChallengeReply,
     Nack,
+    Order,
     Probe,
     decode_control,
     nack_ranges,
@@ -110,6 +112,8 @@ class Inbox:
         self._challenges_left: dict[int, int] = {}
         self._answered: dict[int, OrderedDict[bytes, None]] = {}
         self.counters: Counter[str] = Counter()
+        self.handoffs: list[tuple[int, int, Order | Answer]] = []
+        """With sender and session. The loop takes them when the deltas before are applied."""
         self.peer_keys = PeerKeys()
         self.beacon_at: dict[int, float] = {}
         """When a peer's last authentic beacon of an accepted session came."""
@@ -225,6 +229,9 @@ class Inbox:
                     size = HEADER_BYTES + header.payload_bytes + TAG_BYTES
                     self._reach.on_probe(sender_id, way, size, control.heard, now=now)
                 return self._carry_out(self.stream.on_sign(sender_id, session, now=now), now)
+            case Order() | Answer():
+                if accepted and control.to == self._node_id and self._fresh(header):
+                    self.handoffs.append((sender_id, session, control))
             case Nack(stated, ranges):
                 if not accepted:
                     self.counters["nacks_unaccepted_session"] += 1

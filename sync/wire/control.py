@@ -16,6 +16,7 @@ KEYS_MAX = 8
 WAYS_MAX = 16
 """Eight links, eight segments."""
 PADDING_BYTES_MAX = 2048
+WHY_BYTES_MAX = 120
 
 Seq = Annotated[int, msgspec.Meta(ge=0)]
 Nonce = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
@@ -93,7 +94,51 @@ class Probe(msgspec.Struct, frozen=True, array_like=True):
     padding: Annotated[bytes, msgspec.Meta(max_length=PADDING_BYTES_MAX)] = b""
 
 
-Control = Beacon | Nack | Challenge | ChallengeReply | Probe
+class Offer(msgspec.Struct, frozen=True, array_like=True):
+    """A flow: the director's number for it, its original tuple (`sync.handoff.programs`), and its
+    contribution."""
+
+    flow: Seq
+    orig: Annotated[bytes, msgspec.Meta(max_length=40)]
+    life: int
+
+
+class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """By unicast from a director to an owner (`sync.handoff.director`)."""
+
+    to: NodeId
+    group: GroupIndex
+    number: Seq
+    run: Seq
+    releases: list[Seq]
+    offers: list[Offer]
+
+
+class End(msgspec.Struct, frozen=True, array_like=True):
+    """Take this flow back: it closes, and is in this state; or, with 0, its entry is gone.
+    `doubtful`: the kernel did not know the windows, so anybody may have sent that."""
+
+    flow: Seq
+    tcp_state: Annotated[int, msgspec.Meta(ge=0, le=8)] = 0
+    doubtful: bool = False
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """To the order of this number, which was carried out if it named this run. `why_not`: the
+    owner can have no flows. `macs`: of its links, by their names."""
+
+    to: NodeId
+    group: GroupIndex
+    number: Seq
+    run: Seq
+    why_not: Annotated[str, msgspec.Meta(max_length=WHY_BYTES_MAX)]
+    load: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    macs: list[Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]]
+    refused: list[Seq]
+    ends: list[End]
+
+
+Control = Beacon | Nack | Challenge | ChallengeReply | Probe | Order | Answer
 
 _decoders: dict[MessageType, msgspec.msgpack.Decoder[Control]] = {
     MessageType.BEACON: msgspec.msgpack.Decoder(Beacon),
@@ -101,6 +146,7 @@ _decoders: dict[MessageType, msgspec.msgpack.Decoder[Control]] = {
     MessageType.CHALLENGE: msgspec.msgpack.Decoder(Challenge),
     MessageType.CHALLENGE_REPLY: msgspec.msgpack.Decoder(ChallengeReply),
     MessageType.PROBE: msgspec.msgpack.Decoder(Probe),
+    MessageType.HANDOFF: msgspec.msgpack.Decoder(Order | Answer),
 }
 _encoder = msgspec.msgpack.Encoder()
 
@@ -118,6 +164,8 @@ def control_type(control: Control) -> MessageType:
             return MessageType.CHALLENGE_REPLY
         case Probe():
             return MessageType.PROBE
+        case Order() | Answer():
+            return MessageType.HANDOFF
         case _:
             assert_never(control)
 
@@ -132,6 +180,17 @@ def nack_ranges(datagram_bytes: int) -> int:
     # msgpack: an array of two, the session, the head of an array; an array of two seqs each.
     room = datagram_bytes - HEADER_BYTES - TAG_BYTES - 13
     return min(room // 19, NACK_RANGES_MAX)
+
+
+def offers_room(datagram_bytes: int) -> int:
+    """How many offers an order may have: 63 bytes each at most, as seven releases."""
+    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 63
+
+
+def ends_room(datagram_bytes: int) -> int:
+    """How many ends an answer may have, beside eight links and a refusal of each offer."""
+    rest = 104 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
+    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 12
 
 
 def padded(probe: Probe, payload_bytes: int) -> Probe:

@@ -6,7 +6,7 @@ offset bytes field (big-endian)
 0      4     magic ``hCTS``
 4      1     version, 2
 5      1     type: 1 DELTAS, 2 BEACON, 3 NACK, 4 CHALLENGE, 5 CHALLENGE_REPLY,
-              6 PROBE
+              6 PROBE, 7 HANDOFF
 6      2     length of the payload, without header and tag
 8      4     cluster id
 12     1     sender: node id, 1 to 62
@@ -80,6 +80,7 @@ class MessageType(IntEnum):
     CHALLENGE = 4
     CHALLENGE_REPLY = 5
     PROBE = 6
+    HANDOFF = 7
 
 
 class WireError(PeerError):

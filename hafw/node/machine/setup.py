@@ -54,8 +54,8 @@ from hafw.config.virtual_devices import VirtualDevice, virtual_devices
 from hafw.errors import HafwError, StateError
 from hafw.instance import ensure_run_folder, running_pid
 from hafw.kernel import sysctl
-from hafw.kernel.bpf import closing
-from hafw.kernel.device_list import DeviceState
+from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
+from hafw.kernel.device_list import DeviceState, index_of
 from hafw.kernel.features import missing_features
 from hafw.kernel.links import Links
 from hafw.node.machine.interfaces import (
@@ -146,6 +146,9 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
             links.delete(device.name)
         changes = [f"removed {device.name}" for device in own]
         mark_open(paths, {})  # Devices that stay.
+        for link in config.nodes[node_name].links.values():
+            if paths.bpf.is_dir() and (index := index_of(link.device)):
+                tcx_remove_named(ADMIT_NAME, index, link.device)
         if paths.bpf.is_dir():
             gate_page.check_bpffs(paths)
             gate.forget_all(paths)

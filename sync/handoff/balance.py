@@ -1,0 +1,179 @@
+"""A balanced group in hafw-syncd: director or owner by its role, in bounded ticks. Shell."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from hafw.errors import KernelError
+from hafw.flow import FlowKey
+from hafw.kernel.device_list import mtu_of
+from hafw.messages import BalanceStatus, Fitness, FlowReply, Weights
+from sync.conntrack.replies import CtEvent, EventKind
+from sync.flows.registry import Flag
+from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
+from sync.handoff.directing import Directing
+from sync.handoff.director import SILENT
+from sync.handoff.owning import Owning
+from sync.handoff.ports import Ports
+from sync.handoff.shares import Load
+from sync.handoff.site import Site
+from sync.handoff.windows import Windows
+from sync.wire.control import Answer, Order
+
+TICK_S = 0.01
+"""While there is work; else a heartbeat."""
+ALARM_SECONDS = 3
+"""For so long a link has to fail probes while its owner answers."""
+
+
+class Balance:
+    """Raises KernelError and OSError when it is made."""
+
+    def __init__(self, site: Site, ports: Ports) -> None:
+        self._site, self._ports = site, ports
+        self._role = ports.roles[site.group]
+        self.windows = Windows(ports.registry, ports.applier, self._leave_to_holder)
+        self._directing = Directing(site, ports, self.windows)
+        self._owning = Owning(site, ports, self.windows)
+        self._load = Load()
+        self._unfit, self._fit_until = "", 0.0
+        self._overrun_until = self._wipe_at = 0.0
+        self._beat_at = self._second_at = self.next_at = 0.0
+        self._problem = ""
+        self._failing: Counter[tuple[int, str]] = Counter()
+
+    # -- what comes
+
+    def on_local(self, message: Fitness | Weights, *, now: float) -> None:
+        if isinstance(message, Fitness):
+            self._unfit, self._fit_until = message.why_not, now + LEASED_SILENT_S
+            return
+        self._directing.core.weights = message.weights
+        usual = self._site.handoff_packets
+        self._directing.table.report_from(min(message.least_packets or usual, usual))
+
+    def on_role(self, effect: RoleEffect, *, now: float) -> None:
+        directing = self._directing
+        if isinstance(effect, BecomeStale):
+            # Until the gate is shut, packets under way go where their windows are.
+            directing.void, self._wipe_at = True, now + self._site.patience_s / 4
+            self.windows.forget_all(effect.group)
+            self._ports.registry.clear_all(effect.group, Flag.HANDED)
+        elif isinstance(effect, StartHolding):
+            self._owning.let_go()
+            self._wipe_at = self.next_at = now
+        elif isinstance(effect, Follow) and effect.holder_id != self._owning.core.director:
+            self._owning.let_go()
+
+    def on_word(self, sender: int, session: int, word: Order | Answer, *, now: float) -> None:
+        directing = self._directing
+        if isinstance(word, Answer):
+            if self._directs:
+                directing.carry_out(directing.core.on_answer(sender, word, now=now), now)
+        elif sender == self._role.last_holder_id:
+            why_not, load = self._why_not(now), self._load.value
+            self._owning.on_order(sender, session, word, why_not=why_not, load=load, now=now)
+
+    def on_event(self, event: CtEvent, *, now: float) -> None:
+        if event.pid == self._ports.applier.port_id:
+            return
+        self._owning.on_event(event, now=now)
+        if event.kind is EventKind.DESTROY:
+            self._directing.on_destroyed(event.entry.key, now=now)
+
+    def on_overrun(self, *, now: float) -> None:
+        self._overrun_until = now + self._site.patience_s
+
+    def _why_not(self, now: float) -> str:
+        if now >= self._fit_until:
+            return "its hafw-leased is silent"
+        if now < self._overrun_until:
+            return "it has lost conntrack events"
+        synced = self._ports.has_replicas(self._site.group)
+        return self._unfit or self._problem or ("" if synced else "it is not synced yet")
+
+    # -- time
+
+    @property
+    def _directs(self) -> bool:
+        """Also between two leases of its own: nobody else has forwarded."""
+        return self._role.dirty and not self._directing.void
+
+    def work(self, *, now: float) -> None:
+        if now < self.next_at:
+            return
+        directing, beat_s = self._directing, self._site.beat_s
+        if now >= self._beat_at:
+            self._beat_at = max(self._beat_at + beat_s, now + beat_s / 2)
+            if self._directs:
+                directing.probe(now=now)
+        if now >= self._second_at:
+            self._every_second(now)
+        busy = self._owning.tick(now=now)
+        if directing.void and now >= self._wipe_at:
+            busy |= directing.wipe(now=now)
+        if not self._owning.released:
+            busy |= self.windows.tick(now=now)
+            busy |= self._directs and directing.tick(now=now)
+        self.next_at = min(self._beat_at, now + TICK_S) if busy else self._beat_at
+
+    def _every_second(self, now: float) -> None:
+        directing = self._directing
+        self._second_at = now + 1.0
+        try:
+            if directing.table.attach_next():
+                directing.carry_out(directing.core.lose_all(), now)
+                self._second_at = now
+                return
+            self._owning.look_at_devices()
+            directing.links.look_at_devices()
+            with Path("/proc/stat").open(encoding="ascii") as file:
+                self._load.sample(file.readline())
+        except (KernelError, OSError) as error:
+            self._problem = str(error)
+            directing.carry_out(directing.core.lose_all(), now)
+            return
+        self._problem, directing.core.load = "", self._load.value
+        self._failing = Counter({
+            (node, way.link): self._failing[node, way.link] + 1
+            for node, ways in directing.links.ways.items()
+            if self._directs and directing.core.peers[node].why_not(now) != SILENT
+            for way in ways
+            if not way.works
+        })  # fmt: skip
+
+    def _leave_to_holder(self, key: FlowKey) -> None:
+        if (held := self._ports.holder.held.get(self._site.group)) is not None:
+            held.liberal.add(key)
+
+    # -- for people
+
+    def status(self, *, now: float) -> BalanceStatus:
+        owners = self._directing.owners(now=now) if self._role.active else []
+        return BalanceStatus(self._site.group, owners, len(self._owning.core.flows))
+
+    def counters(self) -> Counter[str]:
+        return self._directing.core.counters + self.windows.counters
+
+    def alarms(self) -> list[str]:
+        site, mtu = self._site, self._directing.links.mtu
+        alarms = [f"flows cannot be handed off: {self._problem}"] if self._problem else []
+        small = {name for name, device in site.links.items() if 0 < mtu_of(device) < mtu}
+        alarms += [
+            f"link {name} is too narrow for dispatched packets: "
+            f"ip link set {site.links[name]} mtu {mtu}"
+            for name in sorted(small)
+        ]
+        alarms += [
+            f"link {link} carries no dispatched packets to {site.node_name(node)}: it has to pass "
+            f"an MTU of {mtu}, and frames from more than one MAC address"
+            for (node, link), seconds in self._failing.items()
+            if seconds >= ALARM_SECONDS * site.patience_s and link not in small
+        ]
+        return [f"group {site.name}: {alarm}" for alarm in alarms]
+
+    def explain(self, key: FlowKey, *, now: float) -> FlowReply:
+        if self._directs and (entry := self._ports.applier.look_up(key)) is not None:
+            return self._directing.explain(entry, now=now)
+        return self._owning.explain(key, now=now)

@@ -1,0 +1,387 @@
+"""The director's side: find long flows, have them dispatched, keep their entries right. Shell.
+
+The director's own entry of a dispatched flow sees no packet. It is kept able to take them back at
+any moment: a TCP entry is made anew, without windows, once the packets have left, and every entry
+gets its timeout again while the kernel counts packets. Its mark names the owner, and is published.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import islice
+from typing import assert_never
+
+import msgspec
+
+from hafw.errors import KernelError
+from hafw.flow import (
+    IPPROTO_TCP,
+    IPPROTO_UDP,
+    IPS_ASSURED,
+    IPS_EXPECTED,
+    IPS_SEEN_REPLY,
+    MARK_MASK,
+    TCP_FLAG_CLOSE_INIT,
+    TCP_STATES,
+    WISH_DIRECTOR,
+    FlowEntry,
+    FlowKey,
+    Tuple,
+    mark_group,
+    mark_wish,
+    wished_owner,
+    wished_packets,
+    with_owner,
+)
+from hafw.messages import FlowReply, OwnerStatus
+from sync.conntrack.operations import SetTimeout
+from sync.conntrack.requests import build_update
+from sync.flows.registry import Flag, Record
+from sync.groups.closings import UNANSWERED_S
+from sync.groups.own_pass import normal_timeout_s
+from sync.handoff.director import Director, Dispatch, Effect, Open, Send, TakeBack
+from sync.handoff.links import Links
+from sync.handoff.ports import Ports
+from sync.handoff.programs import FLOWS_MAX, STOP_SYN, STOP_UNUSUAL, pack_tuple
+from sync.handoff.site import Site
+from sync.handoff.tables import DispatchTable
+from sync.handoff.windows import Windows
+from sync.wire.control import End, Offer, offers_room
+
+REPORTS_PER_TICK = 40
+FORGOTTEN_PER_TICK = 40
+LOOKS_PER_TICK = 400
+LOOK_S = 4.0
+"""Between two looks at a flow's count of packets."""
+LEFT_S = 0.02
+"""So long after the hand-off no packet of the flow is on its way up this stack."""
+SILENT_S_MAX = 240.0
+"""A flow comes back after half of its timeout without a packet, or after this."""
+TIMEOUT_S_MIN = 20
+OPEN = TCP_STATES.index("ESTABLISHED")
+
+
+class LongFlow(msgspec.Struct):
+    """One that the kernel's map knows."""
+
+    number: int
+    key: FlowKey
+    reply: Tuple
+    life: int
+    """Its contribution in the registry."""
+    timeout_s: int
+    stays: str
+    """Why it is never handed off."""
+    since: float
+    """It is where it is."""
+    heard_at: float
+    refreshed_at: float = 0.0
+    packets: int = 0
+    owner: int = 0
+
+    @property
+    def slot(self) -> int:
+        return self.number % FLOWS_MAX
+
+
+def is_alive(record: Record | None, life: int) -> bool:
+    """The same flow still, and if it is TCP an open one."""
+    return record is not None and record.contribution == life and record.tcp_state in (-1, OPEN)
+
+
+class Directing:
+    """Of one group. Raises KernelError and OSError when it is made."""
+
+    def __init__(self, site: Site, ports: Ports, windows: Windows) -> None:
+        self._site, self._ports, self._windows = site, ports, windows
+        self.table = DispatchTable(site)
+        self.links = Links(site)
+        self.core = Director(
+            site.group, site.node, site.peers, poll_s=site.beat_s * 0.9, patience_s=site.patience_s
+        )
+        self.flows: dict[int, LongFlow] = {}
+        self._by_tuple: dict[Tuple, LongFlow] = {}
+        self._free: deque[int] = deque()
+        """Numbers for slots that were used before."""
+        self._looks: deque[tuple[float, int]] = deque()
+        self._leaving: OrderedDict[int, float] = OrderedDict()
+        """Dispatched flows whose entries are as they were, and until when."""
+        self._packets: Counter[int] = Counter()
+        self.void = False
+        """Another node has directed since these flows were found: their entries are replicas."""
+
+    def probe(self, *, now: float) -> None:
+        peers = self.core.peers
+        self.links.probe({node: peer.answer.macs for node, peer in peers.items() if peer.answer})
+        for node in peers:
+            lanes = self.links.lanes(node)
+            self.table.set_lanes(node, lanes)
+            self.carry_out(self.core.on_links(node, linked=bool(lanes), now=now), now)
+
+    def tick(self, *, now: float) -> bool:
+        """Whether more is to be done."""
+        self.core.offers_max = offers_room(self._ports.datagram_bytes())
+        effects = self.core.tick(now=now)
+        self.carry_out(effects, now)
+        while self._leaving and next(iter(self._leaving.values())) <= now:
+            self._rewrite(self.flows[next(iter(self._leaving))], now)
+        moves = any(
+            isinstance(one, TakeBack) or (isinstance(one, Send) and one.order.offers)
+            for one in effects
+        )
+        return self._look(now) | self._take_reports(now) | moves
+
+    def wipe(self, *, now: float) -> bool:
+        """A tick while all is `void`."""
+        self.carry_out(self.core.lose_all(), now)
+        for flow in list(islice(reversed(self.flows.values()), 5 * FORGOTTEN_PER_TICK)):
+            self._forget(flow, now)
+        self.void = bool(self.flows)
+        return self.void
+
+    def carry_out(self, effects: Sequence[Effect], now: float) -> None:
+        for effect in effects:
+            match effect:
+                case Send(order):
+                    self._ports.send(order)
+                case Open(owner, until):
+                    self.table.open(owner, until)
+                case Dispatch(number, owner):
+                    self._move(self.flows[number], owner, now)
+                case TakeBack(number):
+                    self._move(self.flows[number], 0, now)
+                case End():
+                    self._on_end(effect, now)
+                case _:
+                    assert_never(effect)
+
+    def on_destroyed(self, key: FlowKey, *, now: float) -> None:
+        if not key.zone and (flow := self._by_tuple.get(key.orig)) is not None:
+            self._forget(flow, now)
+
+    # -- flows come and go
+
+    def _take_reports(self, now: float) -> bool:
+        if self._ports.holder.ready_epoch(self._site.group) is None:
+            return False  # Adoption comes first.
+        for _ in range(REPORTS_PER_TICK):
+            one = self.table.next_report()
+            if one is None:
+                return False
+            if len(self.flows) >= FLOWS_MAX:
+                self.core.counters["handoff_no_room"] += 1
+            elif one not in self._by_tuple and (
+                entry := self._ports.applier.look_up(FlowKey(0, one))
+            ):
+                self._consider(entry, now)
+        return True
+
+    def _consider(self, entry: FlowEntry, now: float) -> None:
+        record, wish = self._ports.registry.get(entry.key), mark_wish(entry.mark)
+        if not record or record.group != self._site.group or not entry.status & IPS_SEEN_REPLY:
+            return
+        tuples = entry.key.orig, entry.reply
+        # One direction that comes another way (a tunnel, another group) would not follow.
+        counts = [0 if one in self._by_tuple else self.table.counted(one) for one in tuples]
+        if not all(counts) or sum(counts) < wished_packets(wish, self._site.handoff_packets):
+            return
+        if not is_alive(
+            record, self._ports.registry.hashes.contribution(entry, record.incarnation)
+        ):
+            return
+        as_stream = replace(entry, status=entry.status | IPS_ASSURED)
+        timeout_s = max(normal_timeout_s(as_stream, self._ports.timeouts_s), entry.timeout_s or 0)
+        stays = ""
+        if wish == WISH_DIRECTOR or wished_owner(wish) == self._site.node:
+            stays = "its rule keeps it on the director"
+        elif record.is_rich or entry.status & IPS_EXPECTED:
+            stays = "flows with a helper, labels or SYNPROXY stay on the director"
+        elif timeout_s < TIMEOUT_S_MIN:
+            stays = f"flows with a timeout below {TIMEOUT_S_MIN} s stay on the director"
+        number = self._free.popleft() if self._free else len(self.flows)
+        life = record.contribution
+        flow = LongFlow(number, entry.key, entry.reply, life, timeout_s, stays, now, now)
+        self.flows[number] = self._by_tuple[tuples[0]] = self._by_tuple[tuples[1]] = flow
+        self._looks.append((now + LOOK_S, number))
+        try:
+            self.table.add(flow.slot, tuples)
+        except KernelError:
+            self.core.counters["handoff_no_room"] += 1
+            self._forget(flow, now)
+            return
+        if not stays:
+            self.core.add(Offer(number, pack_tuple(tuples[0]), life), wished_owner(wish))
+
+    def _forget(self, flow: LongFlow, now: float) -> None:
+        self._count(flow, now)
+        self.carry_out(self.core.remove(flow.number), now)
+        tuples = flow.key.orig, flow.reply
+        self.table.remove(tuples)
+        for one in tuples:
+            self._by_tuple.pop(one, None)
+        del self.flows[flow.number]
+        self._free.append(flow.number + FLOWS_MAX)
+
+    def _look(self, now: float) -> bool:
+        """At the flows whose turn it is."""
+        enough = len(self.flows) - FORGOTTEN_PER_TICK
+        for _ in range(LOOKS_PER_TICK):
+            if not self._looks or self._looks[0][0] > now:
+                return False
+            flow = self.flows.get(self._looks.popleft()[1])
+            if flow is not None:
+                self._look_at(flow, now)
+            if len(self.flows) <= enough:
+                break
+        return True
+
+    def _look_at(self, flow: LongFlow, now: float) -> None:
+        self._count(flow, now)
+        stop = self.table.stopped(flow.slot)
+        silent = now - flow.heard_at > min(flow.timeout_s / 2, SILENT_S_MAX)
+        record = self._ports.registry.get(flow.key)
+        if silent or stop == STOP_SYN or not is_alive(record, flow.life):
+            self._forget(flow, now)
+            return
+        self._looks.append((now + LOOK_S, flow.number))
+        if stop == STOP_UNUSUAL:
+            flow.stays = "TCP flows with fragments or IP options stay on the director"
+            self.carry_out(self.core.remove(flow.number), now)
+        elif flow.owner and flow.heard_at - flow.refreshed_at > flow.timeout_s / 4:
+            self._ports.applier.apply([SetTimeout(flow.key, _refreshed(flow, now))])
+
+    def _count(self, flow: LongFlow, now: float) -> None:
+        packets = self.table.packets(flow.slot)
+        if packets != flow.packets:
+            self._packets[flow.owner or self._site.node] += (packets - flow.packets) % (1 << 32)
+            flow.packets, flow.heard_at = packets, now
+
+    # -- entries
+
+    def _move(self, flow: LongFlow, owner: int, now: float) -> None:
+        registry = self._ports.registry
+        self._count(flow, now)
+        flow.owner, flow.since = owner, now
+        if self.void:
+            self._leaving.pop(flow.number, None)
+        elif owner:
+            self._windows.forget(flow.key)
+            registry.set(flow.key, Flag.HANDED)
+            registry.clear(flow.key, Flag.LIBERAL | Flag.ADOPTED)
+            self._leaving[flow.number] = now + LEFT_S
+        else:
+            self.core.counters["handoff_taken_back"] += 1
+            self._rewrite(flow, now)
+            registry.clear(flow.key, Flag.HANDED)
+            if flow.key.orig.proto == IPPROTO_TCP:
+                self._windows.watch(flow.key, now=now)
+        self.table.set_owner(flow.slot, owner)
+
+    def _entry(self, flow: LongFlow) -> FlowEntry | None:
+        entry = self._ports.applier.look_up(flow.key)
+        same = entry and entry.reply == flow.reply and mark_group(entry.mark) == self._site.group
+        return entry if same else None
+
+    def _rewrite(self, flow: LongFlow, now: float) -> None:
+        """The entry names who has the flow now."""
+        just_left = self._leaving.pop(flow.number, None) is not None
+        entry = self._entry(flow)
+        if entry is None:
+            return
+        entry = replace(entry, mark=with_owner(entry.mark, flow.owner or self._site.node))
+        status = timeout_s = None
+        if just_left and (entry.tcp is None or entry.tcp.state == OPEN):
+            timeout_s = _refreshed(flow, now)
+            if flow.key.orig.proto == IPPROTO_UDP:
+                # The owner's entry will be assured, and no later delta could take that back.
+                status = entry.status | IPS_ASSURED
+            entry = replace(entry, timeout_s=timeout_s, status=status or entry.status)
+        if just_left and entry.tcp is not None and entry.tcp.state >= OPEN:
+            self._windows.make_anew(entry)
+        else:
+            mark = entry.mark & MARK_MASK, MARK_MASK
+            update = build_update(flow.key, mark=mark, status=status, timeout_s=timeout_s)
+            self._ports.applier.ask([update])
+        self._ports.holder.say_again(entry)
+
+    def _on_end(self, end: End, now: float) -> None:
+        """What its owner saw of the end holds here, unless a SYN has begun another connection."""
+        flow = self.flows.get(end.flow)
+        if flow is None:
+            return
+        self.core.counters["handoff_closed" if end.tcp_state else "handoff_entries_gone"] += 1
+        entry = self._entry(flow)
+        closes = entry and entry.tcp and OPEN <= entry.tcp.state < end.tcp_state
+        if entry is None or not closes or self.table.stopped(flow.slot) == STOP_SYN:
+            self._forget(flow, now)
+        elif end.doubtful:  # As `sync.groups.closings` does.
+            self._forget(flow, now)
+            self._ports.applier.apply([SetTimeout(flow.key, UNANSWERED_S)])
+            self._ports.ask_hosts(entry)
+        else:
+            closed = self._set_state(entry, end.tcp_state)
+            if self.table.stopped(flow.slot) == STOP_SYN and self._entry_has(flow, end.tcp_state):
+                self._set_state(entry, OPEN)  # The SYN came between the look and the write.
+            elif not flow.owner:
+                self._ports.holder.say_again(closed)
+            self._forget(flow, now)
+
+    def _entry_has(self, flow: LongFlow, tcp_state: int) -> bool:
+        entry = self._entry(flow)
+        return entry is not None and entry.tcp is not None and entry.tcp.state == tcp_state
+
+    def _set_state(self, entry: FlowEntry, state: int) -> FlowEntry:
+        assert entry.tcp is not None
+        entry = replace(entry, tcp=replace(entry.tcp, state=state))
+        timeout_s = normal_timeout_s(entry, self._ports.timeouts_s)
+        update = build_update(
+            entry.key, tcp=entry.tcp, tcp_flags_mask=TCP_FLAG_CLOSE_INIT, timeout_s=timeout_s
+        )
+        self._ports.applier.ask([update])
+        return replace(entry, timeout_s=timeout_s)
+
+    # -- for people
+
+    def owners(self, *, now: float) -> list[OwnerStatus]:
+        core, node, shares = self.core, self._site.node, self.core.shares(now)
+        others = [
+            OwnerStatus(
+                peer.node,
+                shares.get(peer.node, 0.0),
+                0 if peer.lost else peer.count,
+                self._packets[peer.node],
+                peer.answer.load if peer.answer else 0.0,
+                [way.link for way in self.links.ways[peer.node] if way.works],
+                peer.why_not(now),
+            )
+            for peer in core.peers.values()
+        ]
+        here = len(core.flows) - sum(other.flows for other in others)
+        own = OwnerStatus(node, shares.get(node, 0.0), here, self._packets[node], core.load, [])
+        return [own, *others]
+
+    def explain(self, entry: FlowEntry, *, now: float) -> FlowReply:
+        flow, wish = self._by_tuple.get(entry.key.orig), mark_wish(entry.mark)
+        if flow is not None:
+            why = flow.stays or "by the weights"
+            if not flow.stays and (pinned := wished_owner(wish)):
+                why = f"its rule pins it to {self._site.node_name(pinned)}"
+                why += "" if flow.owner else ", which has not taken it"
+            return FlowReply(True, why, now - flow.since)
+        counts = [self.table.counted(one) for one in (entry.key.orig, entry.reply)]
+        wanted = wished_packets(wish, self._site.handoff_packets)
+        if entry.tcp is not None and entry.tcp.state > OPEN:
+            return FlowReply(True, "flows that close stay on the director")
+        return FlowReply(
+            True,
+            f"a hand-off needs {wanted} packets of TCP, UDP or ping, in both directions by the "
+            f"group's virtual MAC; it has had {counts[0]} and {counts[1]} lately",
+        )
+
+
+def _refreshed(flow: LongFlow, now: float) -> int:
+    """A timeout with which the entry ends no sooner than if it saw each packet."""
+    flow.refreshed_at = now
+    return flow.timeout_s + flow.timeout_s // 4

@@ -1,0 +1,105 @@
+"""The flows that this node forwards for a director, and its answers to orders. Pure.
+
+`sync.handoff.director` has the protocol. An owner publishes nothing: it tells the director of a
+flow that closes, or whose entry is gone, and the director takes the flow back.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import msgspec
+
+from sync.wire.control import Answer, End, Offer, Order
+
+CLOSING_S = 0.3
+"""From the first FIN or RST until it is told: most connections are over by then."""
+
+
+class Admit(msgspec.Struct, frozen=True):
+    """The kernel takes this director's packets until then."""
+
+    director: int
+    until: float
+
+
+class Release(msgspec.Struct, frozen=True):
+    """Its packets take another way now."""
+
+    flow: int
+
+
+class Prepare(msgspec.Struct, frozen=True):
+    """Ready the entries of these, then call `Owner.answer`."""
+
+    offers: list[Offer]
+
+
+Effect = Admit | Release | Prepare | Answer
+
+
+class Owner:
+    """Of one group."""
+
+    def __init__(self, *, run: int, patience_s: float) -> None:
+        """`run`: drawn at each start."""
+        self._run = run
+        self._patience_s = patience_s
+        self.director = 0
+        self._session = 0
+        self._until = 0.0
+        self._last: Answer | None = None
+        self.flows: set[int] = set()
+        self._ends: dict[int, tuple[float, End]] = {}
+        """With when they are told; oldest first."""
+
+    def on_order(self, director: int, session: int, order: Order, *, now: float) -> list[Effect]:
+        """Of the node that holds the group."""
+        effects = self.tick(now=now)
+        if (director, session) != (self.director, self._session):
+            effects += self.let_go()
+            self.director, self._session = director, session
+        if self._last is not None and order.number <= self._last.number:
+            return [self._last] if order.number == self._last.number else []
+        self._until = now + 3 * self._patience_s
+        if order.run != self._run:
+            return [*effects, Prepare([])]
+        effects.append(Admit(director, self._until))
+        effects += [Release(flow) for flow in order.releases if flow in self.flows]
+        self.flows.difference_update(order.releases)
+        return [*effects, Prepare(order.offers)]
+
+    def answer(
+        self,
+        order: Order,
+        ready: set[int],
+        *,
+        why_not: str,
+        load: float,
+        macs: list[bytes],
+        ends_max: int,
+        now: float,
+    ) -> Answer:
+        self.flows |= ready
+        refused = [offer.flow for offer in order.offers if offer.flow not in ready]
+        ends = [end for at, end in islice(self._ends.values(), ends_max) if at <= now]
+        for end in ends:
+            del self._ends[end.flow]
+        self._last = Answer(
+            self.director, order.group, order.number, self._run, why_not, load, macs, refused, ends
+        )
+        return self._last
+
+    def on_end(self, end: End, *, now: float) -> None:
+        at = now + CLOSING_S if end.tcp_state else now
+        self._ends[end.flow] = self._ends.get(end.flow, (at,))[0], end
+
+    def tick(self, *, now: float) -> list[Effect]:
+        return self.let_go() if self.director and now >= self._until else []
+
+    def let_go(self) -> list[Effect]:
+        """Of all flows: their director is none any more. What is under way is still let in."""
+        flows, self.flows = self.flows, set()
+        self._run += 1
+        self.director, self._last, self._ends = 0, None, {}
+        return [Release(flow) for flow in sorted(flows)]

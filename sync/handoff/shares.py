@@ -1,0 +1,48 @@
+"""How many flows each gateway should have: by weights and by load. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+LOAD_EASY = 0.6
+"""Up to this load a node has its whole weight."""
+WEIGHT_LEFT_MIN = 0.5
+"""At full load it has this part of it: load never empties a node."""
+LOAD_SAMPLES = 10
+"""A load is about the mean of so many, one a second."""
+
+
+def shares(weights: Mapping[int, int], loads: Mapping[int, float]) -> dict[int, float]:
+    """Of the nodes that `loads` names. Empty if none of them has a weight."""
+    eased = {}
+    for node, load in loads.items():
+        strain = max(0.0, load - LOAD_EASY) / (1 - LOAD_EASY)
+        eased[node] = weights.get(node, 0) * (1 - strain * (1 - WEIGHT_LEFT_MIN))
+    total = sum(eased.values())
+    return {node: weight / total for node, weight in eased.items() if weight}
+
+
+def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
+    """Whole numbers whose sum is `flows`: the largest remainders get what is left."""
+    whole = {node: int(part * flows) for node, part in parts.items()}
+    by_remainder = sorted(parts, key=lambda node: (whole[node] - parts[node] * flows, node))
+    for node in by_remainder[: flows - sum(whole.values())]:
+        whole[node] += 1
+    return whole
+
+
+class Load:
+    """The part of a machine's CPU time that goes into interrupts, where packets are forwarded."""
+
+    def __init__(self) -> None:
+        self.value = 0.0
+        self._last: tuple[int, int] | None = None
+
+    def sample(self, line: str) -> None:
+        """The first of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal."""
+        ticks = [int(word) for word in line.split()[1:9]]
+        busy, total = ticks[5] + ticks[6], sum(ticks)
+        if self._last is not None and total > self._last[1]:
+            part = (busy - self._last[0]) / (total - self._last[1])
+            self.value += (min(max(part, 0.0), 1.0) - self.value) / LOAD_SAMPLES
+        self._last = busy, total

@@ -1,0 +1,53 @@
+"""A balanced group as one of its candidates sees it in cluster.yaml. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+from hafw.config.gated_devices import judged_devices
+from hafw.config.model import ClusterConfig
+from sync.handoff.programs import SEGMENTS_MAX
+
+PATIENCE_S_MIN = 1.0
+PATIENCE_BEATS = 50
+
+
+class Segment(msgspec.Struct, frozen=True):
+    device: str
+    virtual: str
+    judged: bool
+    """Its own device forwards nothing without a mark of the gate."""
+    ipv4: bool
+    """Not where a VIP is outside the own networks: its router may answer the ACTIVE node alone."""
+
+
+class Site:
+    def __init__(self, config: ClusterConfig, node_name: str, group_name: str) -> None:
+        node, group = config.nodes[node_name], config.groups[group_name]
+        self.name, self.group, self.node = group_name, group.index, node.id
+        self.node_name = config.node_name
+        self.handoff_packets = group.handoff_packets
+        self.hold_s = config.sync.hold_s
+        self.beat_s = config.lease.heartbeat_ms / 1e3
+        self.patience_s = max(PATIENCE_S_MIN, PATIENCE_BEATS * self.beat_s)
+        self.links = {name: link.device for name, link in sorted(node.links.items())}
+        self.peers = {
+            config.nodes[name].id: sorted(config.nodes[name].links)
+            for name in group.order
+            if name != node_name
+        }
+        """The other candidates, and their links."""
+        names = sorted(group.vips)[:SEGMENTS_MAX]
+        judged = judged_devices(config, node_name)
+        self.segments: list[Segment] = []
+        for name in names:
+            port = node.segments[name]
+            vips = [vip for vip in group.vips[name] if vip.version == 4]
+            inside = all(any(vip in own.network for own in port.addresses) for vip in vips)
+            segment = Segment(port.device, group.device(name), port.device in judged, inside)
+            self.segments.append(segment)
+        said = " ".join((config.name, str(group.index), *names))
+        self.tag = hashlib.sha256(said.encode()).digest()[:3]
+        """Nodes that number the segments differently take no packets of each other."""

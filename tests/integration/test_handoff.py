@@ -1,0 +1,299 @@
+"""Single flows that gw1 directs and gw2 owns, in both families, through SNAT and strict TCP."""
+
+import os
+import signal
+import socket
+import struct
+import subprocess
+from contextlib import ExitStack
+from itertools import count
+
+import pytest
+
+from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES, FlowKey, Tuple, mark_owner
+from hafw.lab.namespaces import call_in
+from hafw.node.local.client import LocalClient
+from sync.conntrack.requests import build_delete
+from sync.conntrack.sockets import RequestSocket
+from sync.groups.own_pass import is_liberal
+from tests.integration.commands import hafwctl, well
+from tests.integration.ct_traffic import both_ways
+from tests.integration.helper_world import FAMILY
+from tests.integration.own_lab import own_lab
+from tests.integration.policy_spaces import tcp_segment
+from tests.integration.waiting import wait_20s
+
+pytestmark = [pytest.mark.integration, pytest.mark.timed]
+CLIENT = {4: "192.0.2.10", 6: "2001:db8:1::10"}
+SERVER = {4: "198.51.100.10", 6: "2001:db8:2::10"}
+TCP, UDP = socket.IPPROTO_TCP, socket.IPPROTO_UDP
+MORE = """\
+    balance: syn-owner
+    weights: {gw1: 0}
+    handoff_packets: 6
+lease: {lease_ms: 1000}"""
+PORTS = count(20000)
+
+
+@pytest.fixture(scope="module")
+def lab(lab_alone, tmp_path_factory):
+    with own_lab(tmp_path_factory.mktemp("lab"), MORE) as lab:
+        direct(lab, "gw1")
+        yield lab
+
+
+def direct(lab, node):
+    def does():
+        status = LocalClient(lab.paths(node)).ask_syncd()
+        if getattr(status, "balance", None) and status.balance[0].owners:
+            return True
+        hafwctl("group", "move", "main", node, "--yes")
+        return False
+
+    wait_20s(f"{node} directs", does)
+
+
+def run(lab, host, command):
+    argv = [*lab.nsenter(host), "sh", "-c", command]
+    return subprocess.run(argv, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def forwarded(lab, node):
+    """Packets, by its kernel's own count."""
+    names, values = run(lab, node, "head -2 /proc/net/snmp").splitlines()
+    four = values.split()[names.split().index("ForwDatagrams")]
+    return int(four) + int(run(lab, node, "grep Ip6OutForwDatagrams /proc/net/snmp6").split()[1])
+
+
+class Flow:
+    def __init__(self, stack, version, protocol, ports=None):
+        self.stack, self.version, self.protocol = stack, version, protocol
+        self.ports = ports or (next(PORTS), next(PORTS))
+        ends = [socket.inet_pton(FAMILY[version], host[version]) for host in (CLIENT, SERVER)]
+        self.key = FlowKey(0, Tuple(int(FAMILY[version]), protocol, *ends, *self.ports))
+        kind = socket.SOCK_STREAM if protocol == TCP else socket.SOCK_DGRAM
+        self.client, self.server = self.open("client", kind), self.open("server", kind)
+        self.client.bind((CLIENT[version], self.ports[0]))
+        self.server.bind((SERVER[version], self.ports[1]))
+        if protocol == TCP:
+            self.server.listen()
+        self.client.connect((SERVER[version], self.ports[1]))
+        if protocol == TCP:
+            with self.server as waiting:
+                self.server = stack.enter_context(waiting.accept()[0])
+            self.server.settimeout(10)
+        else:
+            self.client.send(b"?")
+            self.server.connect(self.server.recvfrom(1)[1])
+
+    def open(self, host, kind, protocol=0):
+        made = call_in(f"hafw-{host}", lambda: socket.socket(FAMILY[self.version], kind, protocol))
+        made.settimeout(10)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        return self.stack.enter_context(made)
+
+    def talk(self, size=1000):
+        both_ways(self.client, self.server, size)
+
+    def entry(self, node):
+        with call_in(f"hafw-{node}", RequestSocket) as kernel:
+            return kernel.get(self.key)
+
+    def delete(self, node):
+        with call_in(f"hafw-{node}", RequestSocket) as kernel:
+            assert kernel.execute([build_delete(self.key)]) == [0]
+
+    def reset(self):
+        self.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.client.close()
+        with self.server, pytest.raises(ConnectionResetError):
+            self.server.recv(1)
+
+    def forge(self, flags):
+        ends = CLIENT[self.version], SERVER[self.version]
+        raw = self.open("client", socket.SOCK_RAW, TCP)
+        raw.bind((ends[0], 0))
+        raw.sendto(tcp_segment(self.version, *ends, *self.ports, flags), (ends[1], 0))
+
+
+def until(flows, node, claim, *, talking=True):
+    def holds():
+        for flow in flows if talking else ():
+            flow.talk()
+        return all((entry := flow.entry(node)) and claim(entry) for flow in flows)
+
+    wait_20s(lambda: f"on {node}: {[flow.entry(node) for flow in flows]}", holds)
+
+
+def owned_by(owner):
+    return lambda entry: mark_owner(entry.mark) == owner
+
+
+def in_state(name):
+    return lambda entry: TCP_STATES[entry.tcp.state] == name
+
+
+def is_strict(entry):
+    return not is_liberal(entry)
+
+
+def is_pristine(entry):
+    flags = entry.tcp.flags_orig | entry.tcp.flags_reply
+    return is_liberal(entry) and not flags & TCP_FLAG_MAXACK_SET
+
+
+@pytest.fixture
+def stack(lab):
+    with ExitStack() as stack:
+        yield stack
+
+
+def handed(stack, *protocols):
+    flows = [Flow(stack, version, protocol) for protocol in protocols for version in (4, 6)]
+    until(flows, "gw2", lambda entry: owned_by(2)(entry) and is_strict(entry))
+    return flows
+
+
+def who_forwards(lab, flows, size=1000):
+    before = {node: forwarded(lab, node) for node in lab.gateways}
+    for flow in flows * 20:
+        flow.talk(size)
+    return [node for node in lab.gateways if forwarded(lab, node) >= before[node] + 20]
+
+
+def test_flows_go_to_their_owner_and_back_with_windows_that_are_right(lab, stack):
+    flows = handed(stack, TCP, UDP)
+    streams = flows[:2]
+    assert who_forwards(lab, flows) == who_forwards(lab, streams, 1_000_000) == ["gw2"]
+    assert all(is_pristine(flow.entry("gw1")) for flow in streams)
+    well("group", "weights", "main", "gw1=1", "gw2=0")
+    try:
+        until(flows, "gw1", lambda entry: owned_by(1)(entry) and is_strict(entry))
+        until(streams, "gw2", is_pristine)
+        until(flows, "gw2", lambda entry: entry.timeout_s > 800)
+        assert who_forwards(lab, streams, 1_000_000) == ["gw1"]
+    finally:
+        well("group", "weights", "main", "--reset")
+    until(flows, "gw2", lambda entry: owned_by(2)(entry) and is_strict(entry))
+    assert who_forwards(lab, streams, 1_000_000) == ["gw2"]
+
+
+def test_pings_are_dispatched(lab, stack):
+    handed(stack, UDP)
+    for server in SERVER.values():
+
+        def mostly(server=server):
+            before = forwarded(lab, "gw2")
+            assert " 100 received" in run(lab, "client", f"ping -q -c 100 -i 0.004 {server}")
+            return forwarded(lab, "gw2") - before > 100
+
+        wait_20s("gw2 forwards pings", mostly)
+
+
+def test_short_flows_helpers_and_fragments_stay(lab, stack):
+    short = [Flow(stack, version, UDP) for version in (4, 6)]
+    helped = [Flow(stack, version, UDP, (next(PORTS), 69)) for version in (4, 6)]
+    for flow in short * 2 + helped * 20:
+        flow.talk()
+    later = handed(stack, UDP)
+    assert all(owned_by(1)(flow.entry("gw1")) for flow in short + helped)
+    assert who_forwards(lab, helped) == who_forwards(lab, later, 4000) == ["gw1"]
+    assert who_forwards(lab, later) == ["gw2"]
+
+
+def test_a_stream_that_begins_to_use_ip_options_comes_back(lab, stack):
+    flows = handed(stack, TCP)
+    flows[0].client.setsockopt(socket.IPPROTO_IP, socket.IP_OPTIONS, bytes((1, 1, 1, 1)))
+    padding = bytes((0, 0, 1, 4, 0, 0, 0, 0))
+    flows[1].client.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_DSTOPTS, padding)
+    assert who_forwards(lab, flows) == ["gw1"]
+
+
+def test_the_director_hears_of_ends_and_a_strangers_reset_is_none(lab, stack):
+    flows = handed(stack, TCP, TCP, TCP, TCP)
+    forged, closed, reset, half = flows[:2], flows[2:4], flows[4:6], flows[6:]
+    for number in (0, 1):
+        forged[number].forge(0x04)
+        closed[number].client.close()
+        assert closed[number].server.recv(1) == b""
+        closed[number].server.close()
+        reset[number].reset()
+        half[number].client.shutdown(socket.SHUT_WR)
+    until(closed, "gw1", in_state("TIME_WAIT"), talking=False)
+    until(reset, "gw1", in_state("CLOSE"), talking=False)
+    until(half, "gw1", owned_by(1), talking=False)
+    assert all(flow.entry("gw1").timeout_s <= 120 for flow in closed)
+    for flow in half:
+        flow.server.send(b"!")
+        assert flow.client.recv(1) == b"!"
+    assert who_forwards(lab, forged) == ["gw2"]
+
+
+def test_ports_are_used_again_before_the_director_has_heard_of_the_end(lab, stack):
+    again = []
+    for flow in handed(stack, TCP):
+        flow.reset()
+        again.append(Flow(stack, flow.version, TCP, flow.ports))
+    wait_20s("they are handed off", lambda: who_forwards(lab, again) == ["gw2"])
+    until(again, "gw2", lambda entry: is_strict(entry) and in_state("ESTABLISHED")(entry))
+    assert all(in_state("ESTABLISHED")(flow.entry("gw1")) for flow in again)
+
+
+def test_an_owner_without_the_entry_gives_the_flow_back(lab, stack):
+    flows = handed(stack, TCP)
+    for flow in flows:
+        flow.delete("gw2")
+    until(flows, "gw1", owned_by(1), talking=False)
+    until(flows, "gw2", owned_by(2))
+
+
+def test_a_flow_that_is_deleted_on_the_director_begins_anew_there(lab, stack):
+    flows = handed(stack, UDP)
+    for flow in flows:
+        flow.delete("gw1")
+    wait_20s("replicas go", lambda: not any(flow.entry("gw2") for flow in flows))
+    until(flows, "gw2", owned_by(2))
+
+
+def test_an_owner_that_cannot_forward_has_no_flows(lab, stack):
+    flows = handed(stack, TCP)
+    run(lab, "sw", "ip link set gw2-wan0 down")
+    try:
+        until(flows, "gw1", owned_by(1))
+    finally:
+        run(lab, "sw", "ip link set gw2-wan0 up")
+    until(flows, "gw2", owned_by(2))
+
+
+def test_a_narrow_link_is_left_and_named(lab, stack):
+    flows = handed(stack, TCP, TCP)
+    run(lab, "sw", "ip link set gw2-sync0 mtu 1450")
+    try:
+        ask, alarm = LocalClient(lab.paths("gw1")).ask_syncd, "link sync0 carries no dispatched"
+        wait_20s(alarm, lambda: alarm in str(ask()))
+        assert who_forwards(lab, flows, 1428) == ["gw2"]
+    finally:
+        run(lab, "sw", "ip link set gw2-sync0 mtu 1500")
+
+
+@pytest.mark.parametrize("node", ["gw1", "gw2"])
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_streams_outlive_a_syncd(lab, stack, node, how):
+    flows = handed(stack, TCP)
+    pid = lab.pids(node)["syncd"]
+    os.kill(pid, how)
+    wait_20s("gw1 carries on", lambda: "gw1" in who_forwards(lab, flows, 100_000))
+    if how == signal.SIGSTOP:
+        os.kill(pid, signal.SIGCONT)
+    wait_20s("gw2 has them again", lambda: who_forwards(lab, flows, 100_000) == ["gw2"])
+
+
+def test_an_owner_becomes_the_director_and_an_owner_again(lab, stack):
+    flows = handed(stack, TCP, UDP)
+    direct(lab, "gw2")
+    assert who_forwards(lab, flows[:2], 1_000_000) == ["gw2"]
+    until(flows, "gw2", is_strict)
+    direct(lab, "gw1")
+    wait_20s("gw2 has them again", lambda: who_forwards(lab, flows) == ["gw2"])
+    until(flows, "gw2", is_strict)
+    assert who_forwards(lab, flows[:2], 1_000_000) == ["gw2"]
