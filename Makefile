@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 # Debian's is built with all optimizations, what lies before it in PATH often is not.
 PYTHON ?= /usr/bin/python3
 DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping conntrack procps util-linux \
-  gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 \
+  gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
   iptables sip-tester dnsmasq-base curl wireguard-go wireguard-tools
 
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
@@ -149,6 +149,7 @@ requirements: ## export the pinned requirements again (needs uv)
 	  --all-extras pyproject.toml -o requirements.txt
 	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
 	  -c requirements.txt pyproject.toml -o requirements-run.txt
+	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
 
 wheel: install ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .

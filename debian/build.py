@@ -2,8 +2,8 @@
 this machine.
 
 All Python that hafw needs lies in /usr/lib/hafw, a virtual environment of the system's Python:
-what requirements-run.txt pins, and hafw's wheel with its native codec. Run it by a Python that has
-hafw.
+what requirements-run.txt and requirements-classifier.txt pin, and hafw's wheel with its native
+codec. Run it by a Python that has hafw.
 """
 
 from __future__ import annotations
@@ -130,11 +130,12 @@ def environment(stage: Path, wheel: Path, python: tuple[int, int]) -> None:
         "--no-deps",
         "--no-warn-script-location",
     ]
-    run(*pip, "--require-hashes", "-r", ROOT / "requirements-run.txt")
+    for pinned in ("requirements-run.txt", "requirements-classifier.txt"):
+        run(*pip, "--require-hashes", "-r", ROOT / pinned)
     run(*pip, wheel)
     if not (codec := list(packages.glob("sync/native/_codec.*.so"))):
         sys.exit(f"{wheel} has no native codec: install a C compiler and build it again")
-    run("strip", "--strip-unneeded", *codec)
+    run("strip", "--strip-unneeded", *codec, *packages.glob("netfilterqueue/*.so"))
     for script in (home / "bin").iterdir():
         if not script.is_symlink():
             script.unlink()
@@ -246,6 +247,7 @@ def depends(python: tuple[int, int]) -> list[str]:
     major, minor = python
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
+        *("libnetfilter-queue1", "libnfnetlink0"),
         f"libc6 (>= {libc})",
         f"python3 (>= {major}.{minor}~)",
         f"python3 (<< {major}.{minor + 1}~)",

@@ -160,6 +160,8 @@ class _Page:
             return "port or range (80, 8000-8010)"
         if schema.get("format") == "rate":
             return "number and time (5/minute)"
+        if schema.get("format") == "handoff":
+            return "`at-once` or `never` or `{after: 10}`"
         if schema.get("format") == "target":
             return "address or address:port"
         if schema.get("format") == "addresses":

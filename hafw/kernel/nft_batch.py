@@ -75,6 +75,13 @@ def make_batch(
     return b"".join(batch)
 
 
+def only_rule(table: str, chain: str, expression: bytes) -> bytes:
+    """What leaves a chain of an inet table with one rule of one expression. Pure."""
+    named = attribute(1, table.encode() + b"\0") + attribute(2, chain.encode() + b"\0")
+    rule = named + attribute(4, attribute(1, expression))
+    return _remove(_DELRULE, named) + _make(_NEWRULE, rule)
+
+
 def _settable(rule: bytes) -> bytes:
     """Without what the kernel lists of an expression and does not take back. nft_exthdr.c,
     nft_exthdr_tcp_set_init: what writes a TCP option (a clamped MSS) must not have flags."""

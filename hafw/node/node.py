@@ -37,6 +37,7 @@ from hafw.kernel.events import KernelEvents
 from hafw.kernel.nft_tables import OWN_TABLES
 from hafw.messages import LeasedStatus
 from hafw.node.answers import Answers
+from hafw.node.classifiers import ClassifierKeeper
 from hafw.node.keepers.policy import PolicyKeeper
 from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
@@ -194,6 +195,7 @@ class Node:
             config, name, self.client, lambda: parts.dead_ends(config, name), log
         )
         self.tunnels = Tunnels(config, name, paths, log)
+        self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
         self._foreign_logged: tuple[str, ...] = ()
         self.serving, self.to_stop = asyncio.Event(), asyncio.Event()
         self.stop_children = True
@@ -233,7 +235,7 @@ class Node:
                 tasks.append(group.create_task(self.others_chains.run()))
                 keeping = keep_run_folder(self, self._own, self._config_file)
                 tasks.append(group.create_task(keeping))
-                logs = LastingLogs(self.paths, self._child_names)
+                logs = LastingLogs(self.paths, [*self._child_names, "classd"])
                 logging = group.create_task(keep_logs(logs))
                 serving = group.create_task(self.api.serve())
                 if self.is_gateway:
@@ -242,6 +244,7 @@ class Node:
                         tasks.append(group.create_task(answer_questions(strict)))
                     tasks.append(group.create_task(self.group_devices.run()))
                     tasks.append(group.create_task(self.tunnels.run()))
+                    tasks.append(group.create_task(self.classifiers.run()))
                 self.serving.set()
                 await self.to_stop.wait()
                 for task in tasks:
@@ -249,6 +252,7 @@ class Node:
                 if self.stop_children:
                     self._events.put_nowait(StopAll())
                     await self._gone.wait()
+                    await self.classifiers.stop()
                 supervising.cancel()
                 serving.cancel()
                 logging.cancel()
@@ -256,6 +260,7 @@ class Node:
         finally:
             kernel.close()
             self._processes.close()
+            self.classifiers.close()
             self.api.close()
             self.paths.hafwd_socket.unlink(missing_ok=True)
 
@@ -416,7 +421,7 @@ class Node:
             alarms.append(f"other nftables chains may drop what the policy accepts: {chains}")
         if self.forwarding.error:
             alarms.append(f"forwarding cannot be set: {self.forwarding.error}")
-        return alarms + self._mended.alarms(now=now)
+        return alarms + self.classifiers.alarms() + self._mended.alarms(now=now)
 
     def in_a_line(self) -> str:
         """For `systemctl status`."""
@@ -444,4 +449,5 @@ class Node:
             "policy_vanished": self.policy.vanished,
             "moves_made": self.relay.moved,
             "moves_refused": self.relay.refused,
+            **self.classifiers.counters(),
         }

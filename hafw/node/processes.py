@@ -27,7 +27,12 @@ from hafw.node.local.worker import children_on, set_oom_score
 from hafw.node.supervisor import ChildStarted, StartFailed
 from hafw.paths import NodePaths
 
-_OOM_SCORES = {"leased": (-950, 0), "syncd": (-800, 100), "raftd": (-600, 200)}
+_OOM_SCORES = {
+    "leased": (-950, 0),
+    "syncd": (-800, 100),
+    "raftd": (-600, 200),
+    "classd": (-600, 200),
+}
 """Whom the kernel ends last when memory runs out, and the same order for a hafwd that may spare
 nobody. Without syncd a node still holds its groups; for raftd nothing waits."""
 LEASED_NICE = -10
@@ -109,7 +114,11 @@ class Processes:
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             # leased pins itself to its CPU later; raftd keeps off it.
-            own = {"syncd": self._cpus.syncd, "raftd": self._cpus.hafwd}
+            own = {
+                "syncd": self._cpus.syncd,
+                "raftd": self._cpus.hafwd,
+                "classd": self._cpus.hafwd,
+            }
             with children_on(own.get(name, self._cpus.all)):
                 popen = subprocess.Popen(
                     list(self._commands[name]),

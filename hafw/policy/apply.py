@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.classifier.terms import Order
 from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 
@@ -38,6 +39,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     foreign_drops: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    classifiers: tuple[Order, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Ruleset(msgspec.Struct, frozen=True):

@@ -52,7 +52,10 @@ def compile_policy(policy: Policy, cluster: ClusterConfig, node_name: str) -> di
 def policy_hash(policy: Policy) -> str:
     """16 hex digits over what the policy says: the same on every node with the same file, however
     it is laid out."""
-    return _hash(json.loads(policy.model_dump_json(by_alias=True)))
+    said = json.loads(policy.model_dump_json(by_alias=True))
+    for name, classifier in policy.classifiers.items():
+        said["classifiers"][name]["code"] = classifier.code
+    return _hash(said)
 
 
 def document_hash(document: dict[str, Any]) -> str:

@@ -17,7 +17,9 @@ from hafw.config.text_file import read_text
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.checks.coverage import disagreements
 from hafw.policy.file.addresses import AddressList, read_lines
-from hafw.policy.file.model import Policy
+from hafw.policy.file.model import Classifier, Policy
+
+CODE_BYTES_MAX = 1 << 20
 
 
 def policy_file(config_file: Path, cluster: ClusterConfig) -> Path:
@@ -49,15 +51,32 @@ def _read_list(file: Path) -> AddressList:
     return made
 
 
+def _read_code(folder: Path, classifier: Classifier) -> Classifier:
+    """It is compiled, and not run: this process may be root's."""
+    file = folder / classifier.file
+    code = read_text(file, bytes_max=CODE_BYTES_MAX)
+    try:
+        names = compile(code, file, "exec", dont_inherit=True).co_names
+    except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
+        words, line = getattr(error, "msg", error), getattr(error, "lineno", None)
+        raise ConfigError(str(file), [ConfigProblem("", f"is no Python: {words}", line)]) from None
+    if classifier.function not in names:
+        raise ConfigError(str(file), [ConfigProblem("", f"has no function {classifier.function}")])
+    return classifier.with_code(code)
+
+
 def validate_policy(document: Document, cluster: ClusterConfig | None = None) -> Policy:
-    """Reads the address files that the document names, too."""
+    """Reads the address files and classifiers that the document names, too."""
     if files := _list_files(document):
         # The model sees empty lists there: it asks for names alone, and files are long.
         lists = document.value["addresses"] | {name: [] for name in files}
         document = replace(document, value={**document.value, "addresses": lists})
     policy = validate(document, Policy)
+    folder = Path(document.file).parent
+    if policy.classifiers:
+        coded = {name: _read_code(folder, each) for name, each in policy.classifiers.items()}
+        policy = policy.model_copy(update={"classifiers": coded})
     if files:
-        folder = Path(document.file).parent
         read = {name: _read_list(folder / file) for name, file in files.items()}
         policy = policy.model_copy(update={"addresses": policy.addresses | read})
     if cluster is not None and (found := disagreements(policy, cluster)):

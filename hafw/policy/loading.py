@@ -6,7 +6,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from pathlib import Path
+
+from msgspec import UNSET
 
 from hafw.config.document import Document, locate, read_document
 from hafw.config.model import ClusterConfig
@@ -15,6 +18,7 @@ from hafw.instance import claim_instance
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft_batch import make_batch, send_batch
 from hafw.kernel.nft_dump import TableContents
+from hafw.kernel.nft_queue import write_queues
 from hafw.kernel.nftables import Nftables, NftError
 from hafw.paths import NodePaths
 from hafw.policy.apply import HASHED, PolicyResult, Ruleset, write_batch, write_ruleset
@@ -24,12 +28,15 @@ from hafw.policy.culprit import find_culprit
 from hafw.policy.file.model import Policy
 from hafw.policy.load import validate_policy
 from hafw.policy.loaded import expected_counts, kernel_contents, loaded_marker
-from hafw.policy.tables.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
+from hafw.policy.tables.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
+from hafw.policy.tables.wishes import least_packets, orders, queues
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
     """Raises HafwError; then nothing has changed (but see `_Load.verify`)."""
     made = _Load(cluster, paths.node, file)
+    if made.policy.asked and find_spec("netfilterqueue") is None:
+        raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
     wanted = made.try_apart()
     if not only_try:
         batch = make_batch(
@@ -45,6 +52,8 @@ def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool
         rules=document_rules(made.document),
         file=str(file),
         warnings=tuple(policy_warnings(made.policy, cluster)),
+        least_packets=least_packets(made.policy, cluster) or UNSET,
+        classifiers=orders(made.policy, cluster) or UNSET,
     )
 
 
@@ -72,6 +81,7 @@ class _Load:
                 except NftError as error:
                     raise self._blamed(nft, error) from None
             with entered(apart):
+                write_queues(POLICY_TABLE, queues(self.policy))
                 return kernel_contents()
 
     def _blamed(self, nft: Nftables, error: NftError) -> HafwError:
@@ -99,6 +109,7 @@ class _Load:
                 return True
         with Nftables() as nft:
             nft.json_cmd(self.document)
+        write_queues(POLICY_TABLE, queues(self.policy))
         return False
 
     def verify(self) -> str:

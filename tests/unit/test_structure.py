@@ -20,6 +20,7 @@ hafw.node.machine hafw.policy sync
 sync.handoff
 cluster.leased hafw.node.local hafw.policy.checks sync.groups
 cluster.gate cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
+hafw.classifier
 cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
 hafw.config sync.wire
 cluster hafw sync.native

@@ -21,6 +21,7 @@ from typing import Literal
 import msgspec
 
 import hafw.policy
+from hafw.classifier.terms import Order
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.instance import write_atomically
@@ -52,6 +53,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     # Unset is not written: the record of a policy that wishes nothing is that of older releases.
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    classifiers: tuple[Order, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -140,6 +142,10 @@ class PolicyKeeper:
         """The fewest after which a rule or a classifier of the loaded policy may have a flow
         handed off; None if none says."""
         return (self._record.least_packets or None) if self._record else None
+
+    def classifiers(self) -> tuple[Order, ...] | None:
+        """Those that the loaded policy asks; None if it is not known what is loaded."""
+        return (self._record.classifiers or ()) if self._record else None
 
     @property
     def wanted_file(self) -> Path:
@@ -295,7 +301,7 @@ class PolicyKeeper:
         self._failure = None
         self.drift = ""
         self._current = file
-        return self._keep_record(
+        record = self._keep_record(
             PolicyRecord(
                 file=str(file),
                 source=source,
@@ -305,8 +311,10 @@ class PolicyKeeper:
                 generation=self._record.generation if self._record else 0,
                 loaded_at="",
                 least_packets=report.least_packets,
+                classifiers=report.classifiers,
             )
         )
+        return msgspec.structs.replace(record, warnings=report.warnings)
 
     async def _work(self, file: Path, *options: str) -> WorkerResult:
         async with heavy_work(LocalClient(self._paths)):

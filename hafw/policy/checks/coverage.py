@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from hafw.config.model import ClusterConfig
+from hafw.policy.checks.wishes import impossible_wishes
 from hafw.policy.file.model import (
     Dnat,
     Masquerade,
@@ -41,6 +42,7 @@ def disagreements(policy: Policy, cluster: ClusterConfig) -> list[str]:
         *(p for path, rule in policy.nat.destinations for p in _destination(path, rule, sites)),
         *(p for path, rule in _sources(policy) for p in _unused(path, rule, sites)),
     ]
+    found += impossible_wishes(policy, cluster)
     if found:
         return found
     gaps = _untranslated(policy, sites)

@@ -9,6 +9,7 @@ from hafw.config.model import ClusterConfig
 from hafw.policy.checks.closed_dnat import refused_translations
 from hafw.policy.checks.shadowed import late_parts
 from hafw.policy.checks.unmet import unmet_conditions
+from hafw.policy.checks.wishes import idle_wishes
 from hafw.policy.file.model import Policy
 
 WARNINGS_MAX = 20
@@ -19,6 +20,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         refused_translations(policy, cluster),
         late_parts(policy, cluster),
         unmet_conditions(policy, cluster),
+        idle_wishes(policy, cluster),
     )
     shown = list(islice(found, WARNINGS_MAX))
     return [*shown, "there are more such warnings"] if next(found, None) else shown

@@ -255,6 +255,35 @@ RateLimit = Annotated[
 ]
 
 
+_PACKETS = r"([1-9][0-9]{0,11})(?: *packets?)?"
+
+
+def _parse_handoff(value: Any) -> int | str:
+    """A number of packets, or `never`."""
+    if value in ("at-once", "at once", "never"):
+        return "never" if value == "never" else 1
+    if isinstance(value, dict) and value.keys() == {"after"}:
+        value = value["after"]
+    if found := re.fullmatch(f"(?:after:? *)?{_PACKETS}", str(value)):
+        return int(found[1])
+    raise ValueError("must be at-once, never, or a number of packets from 1 on: {after: 10}")
+
+
+_AFTER = {"type": ["integer", "string"], "minimum": 1}
+Handoff = Annotated[
+    int | str,
+    PlainValidator(_parse_handoff),
+    WithJsonSchema(
+        {
+            "type": ["integer", "string", "object"],
+            "format": "handoff",
+            "patternProperties": {"^after$": _AFTER},
+            "additionalProperties": False,
+        }
+    ),
+]
+
+
 def _as_list(value: Any) -> Any:
     """An emptied key is an empty list, which the length refuses."""
     if value is None:
@@ -298,6 +327,12 @@ def _not_null(value: Any) -> Any:
     return value
 
 
+def _said(value: Any) -> Any:
+    if value is None:
+        raise ValueError("is empty; give it a value, or take the key out")
+    return value
+
+
 class _NeverNull:
     """Takes null out of the JSON Schema."""
 
@@ -313,4 +348,6 @@ IfGiven = (BeforeValidator(_not_emptied), _NeverNull())
 """Annotates ``X | None`` where None means *no condition*: only a key that is left out says so. A
 list whose last entry was taken out must not open what it narrowed down."""
 LimitIfGiven = (BeforeValidator(_not_null), _NeverNull())
-"""The same for a single value."""
+"""The same for a limit."""
+ValueIfGiven = (BeforeValidator(_said), _NeverNull())
+"""The same for any other single value."""

@@ -29,6 +29,7 @@ from hafw.config.fields import (
 )
 from hafw.policy.file.addresses import TAKEN, AddressEntry, NamedAddresses
 from hafw.policy.file.fields import (
+    Handoff,
     IcmpType,
     Icmpv6Type,
     IfGiven,
@@ -39,6 +40,7 @@ from hafw.policy.file.fields import (
     RateLimit,
     ServiceName,
     Target,
+    ValueIfGiven,
 )
 from hafw.policy.file.services import BUILT_IN
 from hafw.policy.file.snippets import Snippet
@@ -55,6 +57,9 @@ RELATIONS = (
     "The node's own packets are not translated.",
     "Only a rule that accepts forwarded packets has a class of replication (`sync`); only a rule "
     "that accepts has `limit_per_source`.",
+    "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
+    "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
+    "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
     "Translations have at most one address a family; never a node's own address.",
     "With a port in `to`, a dnat or redirect has a single port.",
     "Segments exist in cluster.yaml. Where masquerade leads, a group has a VIP.",
@@ -71,7 +76,7 @@ RESERVED_ZONES = ("any", "self")
 
 def policy_problems(policy: Policy) -> list[str]:
     """Empty if the parts agree."""
-    return [*_zones(policy), *_lists(policy), *_rules(policy), *_nat(policy)]
+    return [*_zones(policy), *_lists(policy), *_rules(policy), *_nat(policy), *_wishes(policy)]
 
 
 def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -157,6 +162,7 @@ def _rules(policy: Policy) -> Iterator[str]:
         if "self" in rule.from_ and "self" in rule.to:
             yield f"{path}.to: from self to self never leaves the node"
         yield from _sync(path, rule)
+        yield from _ask(f"{path}.ask", rule, policy)
         unknown = [name for name in rule.services or [] if name not in known_services]
         for name in unknown:
             yield _unknown(f"{path}.services", "service", name, known_services)
@@ -173,6 +179,30 @@ def _sync(path: str, rule: Rule) -> Iterator[str]:
         yield f"{path}.sync: a rule that does not accept leaves nothing to replicate"
     elif set(rule.from_) == {"self"} or set(rule.to) == {"self"}:
         yield f"{path}.sync: flows of the node itself are never replicated"
+
+
+def _ask(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
+    if rule.ask is None:
+        return
+    if not policy.classifiers:
+        yield f"{path}: no classifier is named {rule.ask}; declare it under classifiers"
+    elif rule.ask not in policy.classifiers:
+        yield _unknown(path, "classifier", rule.ask, list(policy.classifiers))
+    if rule.action != "accept":
+        yield f"{path}: only a rule that accepts asks; the classifier may still drop"
+    if "self" in (*rule.from_, *rule.to):
+        yield f"{path}: only forwarded packets are asked about; give self a rule of its own"
+
+
+def _wishes(policy: Policy) -> Iterator[str]:
+    for path, rule in policy.wishing:
+        key = f"{path}.{'owner' if rule.owner else 'handoff'}"
+        if isinstance(rule, Rule) and rule.action != "accept":
+            yield f"{key}: a rule that does not accept leaves nothing to hand off"
+        elif isinstance(rule, Rule) and {"self"} in (set(rule.from_), set(rule.to)):
+            yield f"{key}: flows of the node itself are never handed off"
+        elif rule.sync != "always":
+            yield f"{key}: a flow with sync: {rule.sync} cannot have one; take one key out"
 
 
 def _possible_families(policy: Policy, rule: Rule) -> set[int]:
@@ -375,6 +405,29 @@ class Service(Model):
         return self
 
 
+class Classifier(Model):
+    """A Python function that judges first packets ([classifiers](classifier.md))."""
+
+    file: str = Field(min_length=1, description="Its source, relative to policy.yaml.")
+    function: str = Field("classify", description="Its name in that file.")
+    fail: Literal["drop", "accept"] = Field(
+        "drop", description="What becomes of a packet that it does not judge in time."
+    )
+    timeout_ms: int = Field(100, ge=2, le=1000, description="The longest that a packet waits.")
+    queue_packets: int = Field(256, ge=1, le=4096, description="The most packets that wait.")
+    _code: str = ""
+
+    @property
+    def code(self) -> str:
+        """What `file` had when the policy was read."""
+        return self._code
+
+    def with_code(self, code: str) -> Self:
+        made = self.model_copy()
+        made._code = code
+        return made
+
+
 class Rule(Model):
     """What happens to first packets. Rules are tried in file order; the first that matches
     decides. Later packets of an accepted flow, and what is related to it, pass by themselves."""
@@ -410,6 +463,23 @@ class Rule(Model):
         None,
         description="Of a rule that accepts: new flows from each source address (of IPv6 each "
         "/64). What is more is dropped.",
+        exclude_if=operator.not_,
+    )
+    owner: Annotated[Name | None, *ValueIfGiven] = Field(
+        None,
+        description="In a balanced group, who forwards these flows: `director`, or a gateway, "
+        "which gets them at once.",
+        exclude_if=operator.not_,
+    )
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
+        None,
+        description="In a balanced group, when these flows are handed off, in the place of its "
+        "`handoff_packets`. Packets are rounded up to 1, 2, 5, 10, 20, 50 and so on.",
+        exclude_if=operator.not_,
+    )
+    ask: Annotated[Name | None, *ValueIfGiven] = Field(
+        None,
+        description="Of a rule that accepts: the classifier that has the last word.",
         exclude_if=operator.not_,
     )
     nft: list[Snippet] = Field(
@@ -462,6 +532,15 @@ class Dnat(Model):
     )
     sync: SyncClass = Field("always", description="As of a rule.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
+    owner: Annotated[Name | None, *ValueIfGiven] = Field(
+        None,
+        description="As of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
+        "`sync`, the rule's keys count.",
+        exclude_if=operator.not_,
+    )
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
+        None, description="The same.", exclude_if=operator.not_
+    )
 
 
 class Redirect(Model):
@@ -546,6 +625,22 @@ class Policy(Model):
         description="From here the node's own addresses answer ssh (TCP port 22) on every "
         "device, whatever the rules say.",
     )
+    classifiers: dict[Name, Classifier] = Field(
+        default={}, max_length=16, description="Whom rules may `ask`.", exclude_if=operator.not_
+    )
+
+    @property
+    def asked(self) -> dict[str, Classifier]:
+        """The classifiers that a rule asks."""
+        return {rule.ask: self.classifiers[rule.ask] for rule in self.rules if rule.ask}
+
+    @property
+    def wishing(self) -> list[tuple[str, Rule | Dnat]]:
+        """What has `owner` or `handoff`, with its dotted path."""
+        return [
+            *((f"rules.{n}", r) for n, r in enumerate(self.rules) if r.owner or r.handoff),
+            *((f"nat.dnat.{n}", r) for n, r in enumerate(self.nat.dnat) if r.owner or r.handoff),
+        ]
 
     @model_validator(mode="after")
     def _relations(self) -> Self:

@@ -48,6 +48,7 @@ from hafw.policy.tables.expressions import (
     ct_status_has,
     event_set,
     jump,
+    mark_flip,
     meta,
     payload_bits,
     tcp_flags,
@@ -91,8 +92,7 @@ def mask_chain(table: TableWriter) -> None:
     )
     table.rule(CHAIN, ct_status_has("assured"), ours, event_set(*_TCP_ESTABLISHED, "protoinfo"))
 
-    flip = {"^": [{"ct": {"key": "mark"}}, 1 << CHOSEN_SHIFT]}
-    flipped: Expression = {"mangle": {"key": {"ct": {"key": "mark"}}, "value": flip}}
+    flipped = mark_flip(1 << CHOSEN_SHIFT)
     table.chain(TAGS_CHAIN)
     for chunk in _NEW_TAGS:  # Always the first of its packet, behind a header of 12 bytes.
         first = payload_bits("th", 96, 8, chunk)

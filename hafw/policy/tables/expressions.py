@@ -116,6 +116,10 @@ def ct_mark_is(mask: int, value: int, op: str = "==") -> Expression:
     return _match({"&": [{"ct": {"key": "mark"}}, mask]}, value, op)
 
 
+def meta_mark_is(mask: int, value: int, op: str = "==") -> Expression:
+    return _match({"&": [{"meta": {"key": "mark"}}, mask]}, value, op)
+
+
 def ct_not_confirmed() -> Expression:
     """The flow has no entry in the table yet: this is its first packet."""
     return ct_status_lacks("confirmed")
@@ -208,6 +212,12 @@ def mark_set(keep_mask: int, value: int) -> Expression:
     kept: Expression = {"&": [{"ct": {"key": "mark"}}, keep_mask]}
     made = {"|": [kept, value]} if value else kept
     return {"mangle": {"key": {"ct": {"key": "mark"}}, "value": made}}
+
+
+def mark_flip(bits: int) -> Expression:
+    """``ct mark set ct mark ^ bits``."""
+    mark = {"ct": {"key": "mark"}}
+    return {"mangle": {"key": mark, "value": {"^": [mark, bits]}}}
 
 
 def count(name: str | None = None) -> Expression:

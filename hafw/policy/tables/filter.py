@@ -61,6 +61,7 @@ from hafw.policy.tables.own_protocols import accept_own, peer_sets
 from hafw.policy.tables.site import Site
 from hafw.policy.tables.sync_classes import accept_as, class_chains
 from hafw.policy.tables.ways import ROUTED, rule_ways, to_gateway, zone_set, zone_sets
+from hafw.policy.tables.wishes import accept_by, wish_chains
 
 COUNTERS = {
     "forward_refused": "first packets that no rule accepts, to be forwarded",
@@ -109,6 +110,7 @@ def filter_part(table: TableWriter, site: Site) -> None:
     if site.policy.clamp_mss:
         _clamp_mss(table)
     class_chains(table, site)
+    wish_chains(table, site)
     _before_rules(table, site)
     _routed_input(table, site)
     for number, rule in enumerate(site.policy.rules):
@@ -322,7 +324,7 @@ def _verdict(
     counter = count() if rule.counter else None
     if rule.action == "accept":
         # For flows of the node itself the chains of classes do nothing but accept.
-        verdict = ACCEPT if chain in ("input", ROUTED, "output") else accept_as(rule.sync)
+        verdict = ACCEPT if chain in ("input", ROUTED, "output") else accept_by(rule)
         table.rule(chain, *matches, counter, verdict, comment=comment)
     elif rule.action == "drop":
         table.rule(chain, *matches, counter, DROP, comment=comment)

@@ -44,6 +44,7 @@ from hafw.policy.tables.expressions import (
 )
 from hafw.policy.tables.site import Ip, Site
 from hafw.policy.tables.ways import zone_set
+from hafw.policy.tables.wishes import write_wish
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,16 +120,16 @@ def _destination(table: TableWriter, site: Site, rule: Dnat | Redirect, comment:
         if part.target.port is not None:
             made["port"] = part.target.port
         for protocol in rule.protocol:
-            table.rule(
-                "nat_prerouting",
+            matches = [
                 iifname(one_of(site.ways_in(part.segments))),
                 *sources,
                 *_asked(site, rule, part),
                 ports_in(protocol, "dport", rule.ports),
-                count(),
-                {"dnat": made},
-                comment=comment,
-            )
+            ]
+            # Here, for in chain forward a rule or another dnat may be the one that accepts it.
+            if isinstance(rule, Dnat) and (wished := write_wish(site, rule)):
+                table.rule("nat_prerouting", *matches, wished, comment=comment)
+            table.rule("nat_prerouting", *matches, count(), {"dnat": made}, comment=comment)
 
 
 def _asked(site: Site, rule: Dnat | Redirect, part: DestinationPart) -> list[Expression | None]:

@@ -86,11 +86,19 @@ def class_chains(table: TableWriter, site: Site) -> None:
     table.rule(UNGROUPED, no_owner, grouped, mark_set(0xFFFFFFFF & ~GROUP_MASK, 0))
     if "never" in used:
         table.chain(NEVER)
-        keep = GROUP_MASK | USER_MARK_MASK
-        table.rule(NEVER, grouped, event_set(), mark_set(keep, NEVER_MARK))
+        class_rules(table, site, NEVER, "never")
         table.rule(NEVER, ACCEPT)
     if "delayed" in used:
         _delayed(table, site)
+
+
+def class_rules(table: TableWriter, site: Site, chain: str, sync: str) -> None:
+    """Rules without a verdict that give a flow its class."""
+    if sync == "never":
+        never = mark_set(GROUP_MASK | USER_MARK_MASK, NEVER_MARK)
+        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(), never)
+    elif sync == "delayed":
+        _wait(table, site, chain)
 
 
 def _delayed(table: TableWriter, site: Site) -> None:
@@ -99,7 +107,7 @@ def _delayed(table: TableWriter, site: Site) -> None:
         of = ["inet_proto", address, address, "inet_service", "inet_service"]
         table.set(name, of, [], flags=["timeout"], size=WAITING_MAX)
     table.chain(DELAYED)
-    _wait(table, site)
+    _wait(table, site, DELAYED)
     table.rule(DELAYED, ACCEPT)
 
 
@@ -124,13 +132,13 @@ def _ready(table: TableWriter, site: Site, *, delayed: bool) -> None:
         )
 
 
-def _wait(table: TableWriter, site: Site) -> None:
+def _wait(table: TableWriter, site: Site, chain: str) -> None:
     keep = GROUP_MASK | USER_MARK_MASK
     for group in site.groups.values():
         of_group = ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)
         for family, name in DELAYED_SETS.items():
             table.rule(
-                DELAYED,
+                chain,
                 of_group,
                 family_is(family),
                 meta("l4proto", one_of(["tcp", "udp"])),

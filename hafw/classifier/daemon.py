@@ -1,0 +1,319 @@
+"""hafw-classd: between the kernel's queues and the workers that run classifiers. Shell.
+
+A verdict takes CAP_NET_ADMIN, and code that hangs cannot keep its own time limit. So this process
+gives the verdicts, and neither runs the user's code nor looks into a packet. Like the other
+daemons it outlives hafwd.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import math
+import os
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from hafw.classifier import terms
+from hafw.classifier.line import Line
+from hafw.classifier.terms import Order, Report
+from hafw.errors import HafwError, StateError
+from hafw.instance import Instance, claim_instance, write_atomically
+from hafw.logs import configure_logs
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    import structlog
+    from netfilterqueue import Packet
+
+LOOK_S = 0.25
+"""Between two looks at the orders and the workers, and two reports."""
+HUNG_S = 2.0
+"""A worker that is at one packet for so long is killed."""
+START_S_MAX = 30.0
+RESTART_S = 1.0
+"""Between two starts of a worker, at least."""
+ALARM_S = 60.0
+"""So long after a packet went by the fail mode."""
+COUNTERS = ("accepted", "dropped", "failed", "late", "overflowed", "starts")
+_CAPABILITIES = (2, 5, 6, 7, 12)
+"""DAC_READ_SEARCH, KILL, SETGID and SETUID for workers; NET_ADMIN."""
+_CAPABILITY_VERSION_3, _PR_SET_NO_NEW_PRIVS = 0x20080522, 38
+
+
+class _Worker:
+    """Raises OSError."""
+
+    def __init__(self, order: Order) -> None:
+        self.socket, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.socket.setblocking(False)
+        with its, open(os.memfd_create("order"), "w+b") as given:
+            given.write(msgspec.json.encode(order))
+            given.seek(0)
+            self._process = subprocess.Popen(
+                [sys.executable, "-u", "-m", "hafw.classifier.worker", str(its.fileno())],
+                stdin=given,
+                pass_fds=[its.fileno()],
+                process_group=0,
+            )
+
+    def hear(self) -> tuple[bytes, bytes]:
+        """The kind of its message, and the rest; both empty if it has ended."""
+        said = b""
+        with suppress(OSError):
+            said = self.socket.recv(1024)
+        return said[:1], said[1:]
+
+    def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self.socket.close()
+        with suppress(subprocess.TimeoutExpired):  # Else the next Popen reaps it.
+            self._process.wait(0.005)
+
+
+class _Classifier:
+    """Its queue, its worker, and one that starts. Raises OSError without the queue."""
+
+    def __init__(self, order: Order, log: structlog.stdlib.BoundLogger) -> None:
+        from hafw.classifier.queue import Queue
+
+        self._order, self._log = order, log.bind(child=order.name)
+        self.line: Line[Packet] = Line(order.queue_packets, order.timeout_ms / 1000)
+        self._counts = dict.fromkeys(COUNTERS, 0)
+        self._worker: _Worker | None = None
+        self._starting: _Worker | None = None
+        self._started_at = self._failed_at = -math.inf
+        self._why_down = self._why_failed = ""
+        self._queue = Queue(order.queue, self._came)
+        self._begin()
+
+    def follow(self, order: Order) -> None:
+        """The old worker answers until the new one is ready, or has failed."""
+        if order != self._order:
+            self._order, self._failed_at = order, -math.inf
+            self._begin()
+
+    def _begin(self) -> None:
+        order = self._order
+        self.line.packets_max, self.line.timeout_s = order.queue_packets, order.timeout_ms / 1000
+        # Longer than ours, for the kernel does not count what it accepts.
+        self._queue.limit(2 * order.queue_packets, accept_more=order.fail == "accept")
+        self._start()
+
+    def readers(self) -> Iterator[tuple[socket.socket, Callable[[], None]]]:
+        if self._worker:
+            yield self._worker.socket, self._hear_answer
+        if self._starting:
+            yield self._starting.socket, self._hear_start
+        yield self._queue.socket, self._queue.read
+
+    def close(self) -> None:
+        self._kill()
+        for packet in self.line.overdue(now=math.inf):
+            self._fail(packet, "failed", "it was stopped")
+        self._queue.close()
+
+    # ---- packets ---------------------------------------------------------------------------
+
+    def _came(self, packet: Packet) -> None:
+        if self._why_down:
+            self._fail(packet, "failed", self._why_down)
+        elif self.line.add(packet, now=time.monotonic()):
+            packet.retain()
+        else:
+            self._fail(packet, "overflowed", "its queue was full")
+
+    def advance(self, now: float) -> None:
+        for late in self.line.overdue(now=now):
+            self._fail(late, "late", f"no answer within {self._order.timeout_ms} ms")
+        if self._worker and (packet := self.line.ask(now=now)):
+            try:
+                self._worker.socket.send(packet.get_payload())
+            except OSError:
+                self._down("its process ended")
+
+    def _hear_answer(self) -> None:
+        assert self._worker
+        kind, rest = self._worker.hear()
+        if not kind:
+            self._down("its process ended")
+        elif (packet := self.line.answered()) is None:
+            return
+        elif kind == terms.ACCEPTED:
+            if bits := int.from_bytes(rest[:4]) & ~terms.ANSWER_TAG_MASK:
+                packet.set_mark(terms.ANSWER_TAG | bits)
+            packet.accept()
+            self._counts["accepted"] += 1
+        elif kind == terms.DROPPED:
+            packet.drop()
+            self._counts["dropped"] += 1
+        else:
+            self._fail(packet, "failed", _printable(rest))
+
+    def _fail(self, packet: Packet, counter: str, why: str) -> None:
+        if self._order.fail == "accept":
+            packet.accept()
+        else:
+            packet.drop()
+        self._counts[counter] += 1
+        now = time.monotonic()
+        if now - self._failed_at >= ALARM_S:
+            self._log.error("classifier_failed", why=why, fail=self._order.fail)
+        self._failed_at, self._why_failed = now, why
+
+    # ---- workers ---------------------------------------------------------------------------
+
+    def look(self, now: float) -> None:
+        if self.line.asked_at is not None and now - self.line.asked_at >= HUNG_S:
+            self._down("it hung, and was killed")
+        if self._starting and now - self._started_at >= START_S_MAX:
+            self._down(f"it did not start within {START_S_MAX:g} s")
+        if not (self._worker or self._starting) and now - self._started_at >= RESTART_S:
+            self._start()
+
+    def _start(self) -> None:
+        if self._starting:
+            self._starting.kill()
+        self._starting, self._started_at = None, time.monotonic()
+        try:
+            self._starting = _Worker(self._order)
+        except OSError as error:
+            self._down(f"it cannot be started: {error.strerror}")
+
+    def _hear_start(self) -> None:
+        assert self._starting
+        kind, rest = self._starting.hear()
+        if kind != terms.READY:
+            self._down(_printable(rest) or "its process ended")
+            return
+        if self._worker:
+            self._worker.kill()
+        self._worker, self._starting, self._why_down = self._starting, None, ""
+        self.line.ask_anew()
+        self._counts["starts"] += 1
+        self._log.info("classifier_started")
+
+    def _down(self, why: str) -> None:
+        self._log.error("classifier_ended", why=why)
+        self._why_down = why
+        self._kill()
+        self.line.ask_anew()
+        for packet in self.line.overdue(now=math.inf):
+            self._fail(packet, "failed", why)
+
+    def _kill(self) -> None:
+        for worker in filter(None, (self._worker, self._starting)):
+            worker.kill()
+        self._worker = self._starting = None
+
+    def add_to(self, report: Report) -> None:
+        name, fail = self._order.name, self._order.fail
+        for counter, count in self._counts.items():
+            report.counters[f"classifier_{name}_{counter}"] = count
+        report.counters[f"classifier_{name}_overflowed"] += self._queue.dropped()
+        if self._why_down:
+            report.alarms.append(f"classifier {name} is down (fail: {fail}): {self._why_down}")
+        elif report.at - self._failed_at < ALARM_S:
+            why = self._why_failed
+            report.alarms.append(f"classifier {name} left packets unjudged (fail: {fail}): {why}")
+
+
+def _printable(said: bytes) -> str:
+    """An exception may quote a packet, and alarms reach terminals."""
+    return "".join(c if c.isprintable() else "?" for c in said.decode(errors="replace"))
+
+
+class _Classd:
+    def __init__(self, paths: NodePaths, own: Instance) -> None:
+        self._paths, self._own = paths, own
+        self._log = configure_logs(terms.DAEMON, paths.node)
+        self._orders: list[Order] = []
+        self._running: dict[str, _Classifier] = {}
+        self._stops = False
+
+    def stop(self, *_signal: object) -> None:
+        self._stops = True
+
+    def run(self) -> None:
+        look_at = 0.0
+        classifiers = self._running.values()
+        while not self._stops:
+            now = time.monotonic()
+            if now >= look_at:
+                look_at = now + LOOK_S
+                self._look(now)
+            for classifier in classifiers:
+                classifier.advance(now)
+            until = min([look_at, *filter(None, (c.line.deadline() for c in classifiers))])
+            readers = dict(reader for c in classifiers for reader in c.readers())
+            for ready in select.select(readers, [], [], max(0.0, until - time.monotonic()))[0]:
+                if ready.fileno() >= 0:  # Not closed by a reader before it.
+                    readers[ready]()
+        for classifier in classifiers:
+            classifier.close()
+
+    def _look(self, now: float) -> None:
+        with suppress(OSError, msgspec.MsgspecError):  # Then the last ones hold.
+            said = (self._paths.run / terms.ORDERS_FILE).read_bytes()
+            self._orders = msgspec.json.decode(said, type=list[Order])
+        for name in self._running.keys() - {order.name for order in self._orders}:
+            self._running.pop(name).close()
+        report = Report(now, {}, [])
+        for order in self._orders:
+            if order.name not in self._running:
+                try:
+                    self._running[order.name] = _Classifier(order, self._log)
+                except (OSError, ImportError) as error:
+                    report.alarms.append(f"classifier {order.name} has no queue: {error}")
+                    continue
+            classifier = self._running[order.name]
+            classifier.follow(order)
+            classifier.look(now)
+            classifier.add_to(report)
+        with suppress(StateError, OSError):  # A full /run; the sign of life needs no room.
+            if not self._own.in_place():
+                self._own.renew()
+            self._paths.lock(terms.DAEMON).touch()
+            file = self._paths.run / terms.REPORT_FILE
+            write_atomically(file, msgspec.json.encode(report), mode=0o600)
+
+
+def _give_up_capabilities() -> None:
+    """With no_new_privs no program that is started gets them back. Raises StateError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    header = ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
+    held = (ctypes.c_uint32 * 6)()
+    libc.capget(header, held)
+    kept = held[1] & sum(1 << capability for capability in _CAPABILITIES)
+    wanted = (ctypes.c_uint32 * 6)(kept, kept)
+    if libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or libc.capset(header, wanted):
+        raise StateError(f"cannot give up privileges: {os.strerror(ctypes.get_errno())}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="hafw-classd", description="Run the classifiers.")
+    parser.add_argument("--node", required=True)
+    try:
+        paths = NodePaths(parser.parse_args().node)
+        with claim_instance(paths, terms.DAEMON) as own:
+            _give_up_capabilities()
+            classd = _Classd(paths, own)
+            signal.signal(signal.SIGTERM, classd.stop)
+            classd.run()
+    except HafwError as error:
+        sys.exit(f"hafw-classd: error: {error}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,68 @@
+"""One queue of the kernel, by NetfilterQueue. Shell; only hafw-classd imports it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import cast
+
+from netfilterqueue import NetfilterQueue, Packet
+
+from hafw.kernel.netlink import attribute, message
+
+COPY_BYTES_MAX = 3072
+"""NetfilterQueue reads 4,096 bytes, the kernel's own words included. A message that does not fit
+is lost, and its packet would stay in the queue for ever."""
+_SOCKET_BYTES = 32 << 20
+"""So much that the queue's length is the bound."""
+_READS_MAX = 8
+# linux/netfilter/nfnetlink_queue.h
+_CONFIG, _MAXLEN, _MASK, _FLAGS, _FAIL_OPEN = 3 << 8 | 2, 3, 4, 5, 1
+
+
+class Queue:
+    """Raises OSError if somebody else has the number."""
+
+    def __init__(self, number: int, on_packet: Callable[[Packet], None]) -> None:
+        self._number = number
+        self._queue = NetfilterQueue()
+        self._queue.bind(number, on_packet, range=COPY_BYTES_MAX, sock_len=_SOCKET_BYTES)
+        self.socket = socket.socket(fileno=os.dup(self._queue.get_fd()))
+        self._reads_left = 0
+
+    def limit(self, packets_max: int, *, accept_more: bool) -> None:
+        """What the kernel does by itself while nobody reads. The library has no word for it."""
+        values = {_MAXLEN: packets_max, _MASK: _FAIL_OPEN, _FLAGS: _FAIL_OPEN * accept_more}
+        said = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
+        self.socket.send(message(_CONFIG, 1, struct.pack("!BBH", 0, 0, self._number) + said))
+
+    def read(self) -> None:
+        """A few packets. The library reads until none is left: under a flood, for ever."""
+        self._reads_left = _READS_MAX
+        self._queue.run_socket(cast("socket.socket", self))
+
+    def recv(self, size: int) -> bytes:
+        """For `run_socket`."""
+        if not self._reads_left:
+            raise BlockingIOError(errno.EAGAIN, "others' turn")
+        self._reads_left -= 1
+        return self.socket.recv(size, socket.MSG_DONTWAIT)
+
+    def dropped(self) -> int:
+        """By the kernel, for want of room (nfnetlink_queue.c: seq_show)."""
+        with suppress(OSError):
+            for line in Path("/proc/net/netfilter/nfnetlink_queue").read_text().splitlines():
+                fields = [int(field) for field in line.split()]
+                if fields[0] == self._number:
+                    return fields[5] + fields[6]
+        return 0
+
+    def close(self) -> None:
+        """The kernel drops what waits."""
+        self.socket.close()
+        self._queue.unbind()
