@@ -368,7 +368,7 @@ def _in_words(row: Row) -> str:
         "why": row["why"],
         "since": row["since_s"] is not None and format_ago_s(row["since_s"]),
         "replicas": ", ".join(replicas) or "none",
-        "none known": ", ".join(row["replicas_missing"]),
+        "not seen on": ", ".join(row["replicas_missing"]),
     }
     lines = [f"{row['protocol']} {_between(row)}, {row['state']}"]
     for name, text in said.items():

@@ -294,7 +294,10 @@ def _say_differences(scope: Scope, member: Member, state: State, held: list[str]
 def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -> None:
     holders = _holders(scope)
     held = sorted(group for group, holder in holders.items() if holder == member.name)
-    click.echo(f"{member.name} {what} {', '.join(held) or 'nothing, it holds no group'}", err=True)
+    rest = (
+        "the flows that it carries" if _may_carry(scope, member) else "nothing, it holds no group"
+    )
+    click.echo(f"{member.name} {what} {', '.join(held) or rest}", err=True)
     if held:
         _say_differences(scope, member, state, held)
     if not yes and held:
@@ -309,9 +312,7 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
         lost = [g for g, holder in sorted(holders.items()) if holder is None]
         if not held and not lost and holders:
             text = f"{member.name} is drained: it holds no group"
-            if any(
-                g.is_balanced and member.name in g.order for g in scope.config().groups.values()
-            ):
+            if _may_carry(scope, member):
                 _wait_for_flows(scope, member.name, deadline, wait_s)
                 text += " and carries no flow"
             click.echo(text, err=True)
@@ -330,6 +331,11 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
             f"({reasons}); it goes on trying, until: hafwctl node online {member.name}"
         )
     raise StateError(f"who holds {', '.join(lost) or 'the groups'} is not known: hafwctl status")
+
+
+def _may_carry(scope: Scope, member: Member) -> bool:
+    """Flows of a group that it does not hold."""
+    return any(at.is_balanced and member.name in at.order for at in scope.config().groups.values())
 
 
 def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> None:
