@@ -35,7 +35,7 @@ RELEASES_PER_OFFER = 7
 REST_S = 1.0
 """Before a flow that came back is offered again: no packet of it is under way by then."""
 SLACK = 0.005
-"""Of all flows: so many more than its share an owner keeps, and one."""
+"""Of all flows: so many more than its share an owner keeps."""
 IDLE_POLLS = 10
 """An owner without flows is asked so many times more rarely."""
 SILENT, NO_LINK = "its hafw-syncd does not answer", "no link carries dispatched packets to it"
@@ -168,6 +168,8 @@ class Director:
         order, peer.order, peer.answer = peer.order, None, answer
         peer.trusted_until = peer.first_sent_at + self._patience_s
         carried_out = answer.run == order.run
+        if not carried_out:
+            peer.releases[:0] = order.releases
         effects += self._judge(peer, now) if carried_out else self._lose(peer)
         takes = carried_out and not peer.lost and not peer.why_not(now)
         if takes:
@@ -220,7 +222,7 @@ class Director:
         elif quota is None:
             surplus = len(peer.flows)
         else:
-            surplus = len(peer.flows) - quota - 1 - int(SLACK * self._unpinned)
+            surplus = len(peer.flows) - quota - int(SLACK * self._unpinned)
         effects: list[Effect] = []
         for _ in range(min(surplus, LOST_PER_TICK if peer.lost else MOVES_PER_TICK)):
             number, _ = (peer.flows or peer.pinned).popitem()

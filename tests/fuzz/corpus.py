@@ -10,7 +10,17 @@ import msgspec
 
 from hafw.flow import AF_INET6, FlowEntry, FlowKey, SeqAdj, SynProxy, Tuple, inverse
 from sync.snapshots.messages import SnapshotChunk, SnapshotHead, SnapshotRefused, encode_snapshot
-from sync.wire.control import Challenge, ChallengeReply, Control, Nack, encode_control
+from sync.wire.control import (
+    Answer,
+    Challenge,
+    ChallengeReply,
+    Control,
+    End,
+    Nack,
+    Offer,
+    Order,
+    encode_control,
+)
 from sync.wire.control import control_type as type_of
 from sync.wire.datagram import MessageType, Sealer
 from sync.wire.delta import ExpectUpsert, GroupDigest
@@ -42,11 +52,13 @@ DELTAS = [
 REFUSAL = struct.pack("=IHHIIi", 36, 2, 0, 1, 77, -17) + struct.pack("=IHHII", 200, 0x100, 0, 1, 0)
 MESSAGES = [bytes.fromhex(golden) for golden in (*GOLDEN, MADE_V4, MADE_V6)] + [REFUSAL]
 SAID: list[Control] = [
+    Order(2, 1, 7, 99, [3], [Offer(4, bytes(16), 1 << 63)]),
     Nack(7, [(1, 5), (9, 9)]),
     Challenge(bytes(16)),
     ChallengeReply(bytes(16), 7, 9),
 ]
 CONTROLS = [encode_control(one) for one in SAID]
+CONTROLS.append(encode_control(Answer(1, 1, 7, 99, "no", 0.5, [bytes(6)], [4], [End(3, 7)])))
 SNAPSHOTS = [
     encode_snapshot(one)
     for one in (SnapshotHead(1, 2, 3, 4, 5), SnapshotRefused(1, "no"), SnapshotChunk(1, 0, b"\0"))

@@ -11,10 +11,11 @@ READY_S = 60.0
 
 
 @contextmanager
-def own_lab(folder, more, policy=None):
+def own_lab(folder, more, policy=None, cluster=None):
     """Ready, and gone afterwards. `more` comes after the last lines, which are those of `main`."""
     file = folder / "cluster.yaml"
-    file.write_text(f"{(FOLDER / 'cluster.yaml').read_text().rstrip()}\n{more}\n")
+    cluster = cluster or (FOLDER / "cluster.yaml").read_text()
+    file.write_text(f"{cluster.rstrip()}\n{more}\n")
     rules = (FOLDER / "policy.yaml").read_text() if policy is None else policy
     file.with_name("policy.yaml").write_text(rules)
     lab = Lab(file)

@@ -11,11 +11,16 @@ from itertools import count
 import pytest
 
 from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES, FlowKey, Tuple, mark_owner
+from hafw.lab.judges.forwarding import build_frame
 from hafw.lab.namespaces import call_in
+from hafw.lab.probes.stream import MARKED_PORT
 from hafw.node.local.client import LocalClient
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket
 from sync.groups.own_pass import is_liberal
+from sync.handoff.programs import dispatch_address
+from sync.handoff.site import Site
+from sync.handoff.tables import mac_bytes
 from tests.integration.commands import hafwctl, well
 from tests.integration.ct_traffic import both_ways
 from tests.integration.helper_world import FAMILY
@@ -253,6 +258,55 @@ def test_a_flow_that_is_deleted_on_the_director_begins_anew_there(lab, stack):
         flow.delete("gw1")
     wait_20s("replicas go", lambda: not any(flow.entry("gw2") for flow in flows))
     until(flows, "gw2", owned_by(2))
+
+
+def test_an_owner_takes_known_flows_alone_and_only_from_its_director_over_a_link(lab, stack):
+    (flow,) = flows = [Flow(stack, 4, UDP, (next(PORTS), MARKED_PORT))]
+    until(flows, "gw2", owned_by(2))
+    flow.server.close()
+    server = flow.open("server", socket.SOCK_DGRAM)
+    server.bind((SERVER[4], MARKED_PORT))
+    wire = call_in("hafw-sw", lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+    stack.enter_context(wire)
+    mac = call_in("hafw-gw2", lambda: mac_bytes("sync0"))
+    tag = Site(lab.config, "gw2", "main").tag
+    for text, port, source, sport in [
+        (b"of another node.", "sync0", dispatch_address(tag, 9), flow.ports[0]),
+        (b"of a stranger.", "sync0", dispatch_address(b"abc", 1), flow.ports[0]),
+        (b"by a segment", "wan0", dispatch_address(tag, 1), flow.ports[0]),
+        (b"spoofed.", "sync0", dispatch_address(tag, 1, segment=1), flow.ports[0]),
+        (b"a first packet", "sync0", dispatch_address(tag, 1), next(PORTS)),
+        (b"right.", "sync0", dispatch_address(tag, 1), flow.ports[0]),
+    ]:
+        frame = build_frame(mac, CLIENT[4], SERVER[4], text, sport)
+        wire.sendto(mac + source + frame[12:], (f"gw2-{port}", 0))
+    assert server.recv(100) == b"right."
+
+
+def test_an_owner_says_that_a_packet_is_too_large(lab, stack):
+    flows = handed(stack, TCP)
+    narrow = [f"{host} dev lan0 mtu lock 1300" for host in CLIENT.values()]
+    run(lab, "gw2", "; ".join(f"ip route add {route} proto bird" for route in narrow))
+    try:
+        assert who_forwards(lab, flows, 20_000) == ["gw2"]
+        assert flows[0].server.getsockopt(socket.IPPROTO_IP, 14) == 1300  # IP_MTU
+    finally:
+        run(lab, "gw2", "; ".join(f"ip route del {host}" for host in CLIENT.values()))
+        run(lab, "server", "ip route flush cache; ip -6 route flush cache")
+
+
+@pytest.mark.long
+def test_the_directors_entry_lives_while_the_owner_has_packets_and_no_longer(lab, stack):
+    handed(stack, UDP)
+
+    def entries():
+        return run(lab, "gw1", "conntrack -L -p icmp --icmp-id 77 2>/dev/null")
+
+    before = forwarded(lab, "gw1")
+    assert " 250 received" in run(lab, "client", f"ping -q -e 77 -c 250 -i 0.2 {SERVER[4]}")
+    assert forwarded(lab, "gw1") - before <= 10
+    assert entries()
+    wait_20s("it ends", lambda: not entries(), 45)
 
 
 def test_an_owner_that_cannot_forward_has_no_flows(lab, stack):

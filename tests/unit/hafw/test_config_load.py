@@ -273,7 +273,11 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
     ("key", "hint"),
     [
         ("ordre", "did you mean order?"),
-        ("quux", "known keys: index, order, own_next_hop, upstream, vips, vrid"),
+        (
+            "quux",
+            "known keys: balance, handoff_packets, index, order, own_next_hop, upstream, vips, "
+            "vrid, weights",
+        ),
     ],
 )
 def test_an_unknown_key_and_the_one_it_leaves_missing(tmp_path, key, hint):

@@ -82,6 +82,20 @@ def test_a_replica_becomes_ours_and_is_said_under_the_new_epoch(bench):
     assert said.entry.mark == OURS | 0x42, "with the owner it has from now on"
 
 
+def test_a_wish_outlives_adoption(bench):
+    entry = bench.replica(replace(udp(), mark=hafw_mark(GROUP, 2, 2 ^ 40)))
+    (adopt,) = bench.begin().on_entries([entry]).ops
+    assert adopt.mark == hafw_mark(GROUP, ME, ME ^ 40)
+
+
+def test_what_this_node_dispatches_keeps_its_owner(bench):
+    entry = udp(owner=2)
+    bench.registry.put(entry, 5, Version(E2, 0), add=Flag.HANDED)
+    output = bench.begin(refresh=True).on_entries([entry])
+    assert output.ops == []
+    assert [mark_owner(said.entry.mark) for said in output.publications] == [2]
+
+
 def test_what_is_ours_already_is_left_alone(bench):
     entry = udp()
     bench.registry.put(entry, 5, Version(E2, 0))
