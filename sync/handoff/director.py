@@ -164,13 +164,12 @@ class Director:
         peer = self.peers.get(node)
         if peer is None or peer.order is None or answer.number != peer.order.number:
             return []
-        effects = self._judge(peer, now)  # By the answer before: the kernel may have stopped.
         order, peer.order, peer.answer = peer.order, None, answer
         peer.trusted_until = peer.first_sent_at + self._patience_s
         carried_out = answer.run == order.run
         if not carried_out:
             peer.releases[:0] = order.releases
-        effects += self._judge(peer, now) if carried_out else self._lose(peer)
+        effects = self._judge(peer, now) if carried_out else self._lose(peer)
         takes = carried_out and not peer.lost and not peer.why_not(now)
         if takes:
             effects.append(Open(node, peer.first_sent_at + 2 * self._patience_s))

@@ -38,12 +38,7 @@ MISTAKES = {
         "without",
     ),
     "a lost owner gets packets again": (director, "peer.lost = True", "pass", "old windows"),
-    "a lapse is not noticed": (
-        director,
-        "effects = self._judge(peer, now)",
-        "effects = []",
-        "old",
-    ),
+    "silence is not noticed": (director, "peer.first_sent_at + self._patience_s", "1e9", "old"),
     "nothing is released": (director, "peer.releases.append(number)", "pass", "keeps flows"),
     "nothing is offered again": (director, "now + REST_S", "1e9", "in the calm"),
     "old orders are carried out": (owner, "order.number <= self._last.number", "False", "."),
