@@ -10,7 +10,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
 
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all compose-drill box vm-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-forward churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-forward bench-dispatch churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -73,6 +73,9 @@ drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all
 
 drill-all: install
 	$(BIN)/hafwctl drill run all
+
+drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways (8 minutes)
+	$(BIN)/hafwctl drill balance
 
 compose-drill: install ## the cluster of docker-compose.yml, in containers: built, drilled and removed
 	docker info >/dev/null 2>&1 || $(MAKE) $(VENV)/.docker
@@ -140,6 +143,9 @@ bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare l
 
 bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (3 minutes)
 	$(BIN)/hafwctl drill bench-forward --json bench-forward.json
+
+bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path (2 minutes)
+	$(BIN)/hafwctl drill bench-dispatch --json bench-dispatch.json
 
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
 	$(BIN)/hafwctl drill churn

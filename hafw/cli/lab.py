@@ -44,6 +44,14 @@ def lab() -> None:
     help="A cluster.yaml of your own, with segments lan and wan: client and server get addresses "
     "in its networks. [default: the lab's]",
 )
+@click.option(
+    "--balance",
+    type=click.IntRange(2, 3),
+    is_flag=False,
+    flag_value=2,
+    metavar="[GATEWAYS]",
+    help="All gateways forward, each its share of the flows; two unless GATEWAYS is 3.",
+)
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
 @click.option(
@@ -58,6 +66,7 @@ def lab() -> None:
 def up(
     bare: bool,
     config_file: Path | None,
+    balance: int | None,
     heartbeat_ms: int | None,
     lease_ms: int | None,
     without: tuple[str, ...],
@@ -67,7 +76,11 @@ def up(
 
     Fine if it is up already with the same parameters; a broken one is built anew.
     """
-    the_lab = _lab(config_file)
+    from hafw.lab.recipe import balanced_config_file
+
+    if balance and config_file:
+        raise click.UsageError("--balance or --config: write `balance: syn-owner` into your file")
+    the_lab = _lab(balanced_config_file(balance) if balance else config_file)
     built = the_lab.up(
         bare=bare, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=frozenset(without)
     )

@@ -23,6 +23,11 @@ def default_config_file() -> Path:
     return Path(__file__).with_name("cluster.yaml")
 
 
+def balanced_config_file(gateways: int) -> Path:
+    """A cluster of two or three gateways that share the flows of its group."""
+    return Path(__file__).with_name(f"balanced-{gateways}.yaml")
+
+
 def drawn_files(folder: Path, gateways: int, groups: int, segments: int = 2) -> dict[Path, str]:
     """What `hafwctl lab draw` writes: a larger cluster, and the policy of the lab's own."""
     return {

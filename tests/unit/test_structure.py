@@ -11,6 +11,7 @@ FLOORS = """
 hafw.cli.setup
 hafw.cli
 hafw.cli.bench
+hafw.lab.balance
 hafw.lab.bench
 hafw.lab.drills
 hafw.cli.show hafw.lab.judges hafw.node

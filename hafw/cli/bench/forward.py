@@ -1,4 +1,4 @@
-"""hafwctl drill bench-forward: what a forwarded packet costs."""
+"""hafwctl drill bench-forward and bench-dispatch: what a forwarded packet costs."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ from hafw.cli.bench.measuring import (
     write_json,
 )
 
-
-@click.command("bench-forward")
-@click.option(
+_ROUNDS_OPTION = click.option(
     "--rounds",
     type=click.IntRange(1, 1000),
     default=30,
     show_default=True,
     help="The least counts.",
 )
+
+
+@click.command("bench-forward")
+@_ROUNDS_OPTION
 @JSON_OPTION
 def bench_forward(rounds: int, json_file: Path | None) -> None:
     """Measure what a forwarded packet costs, beside a plain nft ruleset.
@@ -38,3 +40,23 @@ def bench_forward(rounds: int, json_file: Path | None) -> None:
         report = measure_forward(rounds, say)
     write_json(json_file, forward_to_json(report))
     click.echo(render_forward(report), nl=False)
+
+
+@click.command("bench-dispatch")
+@_ROUNDS_OPTION
+@JSON_OPTION
+def bench_dispatch(rounds: int, json_file: Path | None) -> None:
+    """Measure what a packet of a balanced group costs its director and its owner.
+
+    Nanoseconds of CPU time beside the full path, both families, in a lab of its own; from them the
+    throughput of 1, 2 and 3 gateways. Nothing else should run meanwhile. No pass or fail on a
+    figure. docs/reference/balance-lab.md says how to read them.
+    """
+    from hafw.lab.balance.bench import measure_dispatch, render_dispatch
+    from hafw.lab.bench.forward import forward_to_json
+
+    check_writable(json_file)
+    with ended_by_sigterm(), progress() as say:
+        report = measure_dispatch(rounds, say)
+    write_json(json_file, forward_to_json(report))
+    click.echo(render_dispatch(report), nl=False)

@@ -177,7 +177,7 @@ class _World:
         """Nanoseconds a packet."""
         words = [
             *("lan0", VIRTUAL_MAC, *ADDRESSES[family], str(PORT)),
-            *(str(FLOWS), str(PACKETS), str(cpu), str(_ksoftirqd(cpu))),
+            *(str(FLOWS), str(PACKETS), str(cpu), str(ksoftirqd(cpu))),
         ]
         return int(inside(self.client, str(self._program), *words))
 
@@ -207,7 +207,7 @@ def _world() -> Iterator[_World]:
             world.close()
 
 
-def _ksoftirqd(cpu: int) -> int:
+def ksoftirqd(cpu: int) -> int:
     """Its pid; 0 if it is in another pid namespace."""
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

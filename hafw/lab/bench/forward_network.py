@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from hafw.errors import StateError
@@ -100,9 +100,11 @@ table inet plain {{
 """
 
 
-def open_flows(client: str, server: str, flows: int) -> None:
+def open_flows(
+    client: str, server: str, flows: int, addresses: Mapping[int, tuple[str, str]] = ADDRESSES
+) -> None:
     """So many of each family, answered and then established. Raises StateError."""
-    for family, (own, far) in ADDRESSES.items():
+    for family, (own, far) in addresses.items():
         with entered(server):
             answering = socket.socket(_FAMILIES[family], socket.SOCK_DGRAM)
         with answering:

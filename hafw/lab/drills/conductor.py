@@ -126,6 +126,11 @@ class Conductor:
         """The client's, behind the LAN."""
         return self._addresses[0].client
 
+    @property
+    def fault_ns(self) -> int:
+        """When the last step was taken."""
+        return self._steps[-1].fault_ns
+
     def _spawn(
         self, host: str, argv: Sequence[str], options: dict[str, Any]
     ) -> subprocess.Popen[bytes]:

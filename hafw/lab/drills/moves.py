@@ -59,9 +59,9 @@ def _move(conductor: Conductor) -> None:
 def drain(conductor: Conductor, _variant: str) -> None:
     for _ in range(2):
         node = conductor.sight.holder().node
-        _drain(conductor, node)
+        drain_active(conductor, node)
         time.sleep(BETWEEN_S)
-        _agree(conductor, node, "online")
+        agree(conductor, node, "online")
         conductor.returned()
 
 
@@ -71,9 +71,9 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
     witnesses = [name for name in lab.config.nodes if name not in gateways]
     for node in [*gateways, *witnesses]:
         if sight.holder().node == node:
-            _drain(conductor, node)
+            drain_active(conductor, node)
         elif node in gateways:
-            _agree(conductor, node, "draining")
+            agree(conductor, node, "draining")
         old = lab.pids(node)
         conductor.fault(
             f"restart of {node}",
@@ -84,21 +84,21 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
         )
         conductor.returned(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
         if node in gateways:
-            _agree(conductor, node, "online")
+            agree(conductor, node, "online")
 
 
-def _drain(conductor: Conductor, node: str) -> None:
+def drain_active(conductor: Conductor, node: str) -> None:
     """The ACTIVE node: its hafwd hands the group over as soon as it has heard of it."""
 
     def act(_active: str) -> int:
         before_ns = now_ns()
-        _agree(conductor, node, "draining")
+        agree(conductor, node, "draining")
         return before_ns
 
     conductor.fault(f"drain of {node}", act, takeover="must", commanded=True)
 
 
-def _agree(conductor: Conductor, node: str, state: Literal["online", "draining"]) -> None:
+def agree(conductor: Conductor, node: str, state: Literal["online", "draining"]) -> None:
     """Have the cluster agree, whichever raftd answers. Raises RefusedError."""
     problem = ""
 

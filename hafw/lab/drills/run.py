@@ -12,13 +12,15 @@ import platform
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from hafw.errors import HafwError, RefusedError
-from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Plan
+from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
 from hafw.lab.drills.conductor import Conductor, Say
 from hafw.lab.drills.report import DrillReport, DrillResult, judge_failed, unjudged
 from hafw.lab.files import lab_folder
@@ -87,11 +89,15 @@ def save_logs(lab: Lab) -> Path:
 
 
 def run_drills(
-    lab: Lab, plan: Sequence[Plan], say: Say, show: Callable[[DrillResult], None]
+    lab: Lab,
+    plan: Sequence[Plan],
+    say: Say,
+    show: Callable[[DrillResult], None],
+    drills: Mapping[str, Drill] = DRILLS_BY_NAME,
 ) -> DrillReport:
     """Run them one after another in a ready lab; `show` gets each result as it comes, of a run
     that had no verdict too. Raises RefusedError for what this lab cannot do."""
-    refused = {drill for drill, _ in plan if not DRILLS_BY_NAME[drill].in_containers}
+    refused = {drill for drill, _ in plan if not drills[drill].in_containers}
     if refused and lab.in_containers:
         raise RefusedError(
             f"not in containers: {', '.join(sorted(refused))}. After `hafwctl lab down` they run "
@@ -103,7 +109,7 @@ def run_drills(
     count = 0
     for number, (drill, variant) in enumerate(plan, 1):
         prefix = f"{number}/{len(plan)} {drill} {variant}".strip()
-        for result in run_judged(lab, drill, variant, _prefixed(say, prefix)):
+        for result in run_judged(lab, drill, variant, _prefixed(say, prefix), drills):
             show(result)
             count += 1
         results.append(result)
@@ -122,24 +128,39 @@ def run_drills(
     )
 
 
+def joined(reports: Sequence[DrillReport]) -> DrillReport:
+    """Runs in several labs with the same timers, as one."""
+    return replace(
+        reports[0],
+        seconds=sum(report.seconds for report in reports),
+        drills=[drill for report in reports for drill in report.drills],
+        passed=all(report.passed for report in reports),
+        unjudged=sum(report.unjudged for report in reports),
+    )
+
+
 def _prefixed(say: Say, prefix: str) -> Say:
     return lambda text: say(f"{prefix}: {text}")
 
 
-def run_judged(lab: Lab, drill: str, variant: str, say: Say) -> Iterator[DrillResult]:
+def run_judged(
+    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME
+) -> Iterator[DrillResult]:
     """`run_drill`, and once more if that gave no verdict (`unjudged`). The last result counts."""
-    result = run_drill(lab, drill, variant, say)
+    result = run_drill(lab, drill, variant, say, drills)
     yield result
     if unjudged(result):
         say("no verdict: this machine stood still; once more")
-        yield run_drill(lab, drill, variant, say)
+        yield run_drill(lab, drill, variant, say, drills)
 
 
-def run_drill(lab: Lab, drill: str, variant: str, say: Say) -> DrillResult:
+def run_drill(
+    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME
+) -> DrillResult:
     """One drill. An error that ends it early is its first reason; what was measured so far is
     still reported."""
     began = time.monotonic()
-    wanted = DRILLS_BY_NAME[drill]
+    wanted = drills[drill]
     try:
         lab.wait_ready(READY_BOUND_S)
         with Conductor(

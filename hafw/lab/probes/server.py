@@ -29,6 +29,8 @@ from hafw.lab.probes.stream import (
 )
 from hafw.lab.probes.tcp import READ_BYTES, StreamSource, stream_resolution_ns, tune_receiver
 
+_READ_BURST = 8
+"""With one a turn, a busy agent would fall behind a faster one and lose its requests itself."""
 _ACCEPTED_MAX = 256
 """Connections of one server; one more is refused by closing it."""
 
@@ -57,10 +59,14 @@ class DatagramServer:
         self._socket.close()
 
     def _on_event(self, _mask: int) -> None:
-        try:
-            octets, peer = self._socket.recvfrom(2048)
-        except OSError:
-            return
+        for _ in range(_READ_BURST):
+            try:
+                octets, peer = self._socket.recvfrom(2048)
+            except OSError:
+                return
+            self._answer(octets, peer)
+
+    def _answer(self, octets: bytes, peer: tuple[str, int]) -> None:
         frame = decode_frame(REQUEST, octets)
         if frame is None:
             self._strangers.mark_wrong(f"{len(octets)} bytes from {peer[0]} are no request")

@@ -1,0 +1,152 @@
+"""The load and its capture as a drill has them: started, asked, and judged.
+
+Every exchange and every captured segment is in exactly one `Account`, so nothing that happens
+between two steps or two drills goes unjudged.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+
+import msgspec
+
+from hafw.lab.balance.capture import Captured
+from hafw.lab.balance.load import LoadReport
+from hafw.lab.drills.conductor import ALIVE_BOUND_S
+from hafw.lab.lab import Lab
+from hafw.lab.namespaces import SWITCH
+from hafw.lab.probes.loop import now_ns
+from hafw.lab.probes.process import LineProcess
+
+SHARE_OFF_MAX = 0.03
+MOVING_MAX = 0.005
+"""Both are parts of all flows: a share beside its weight, and what moves between two looks."""
+SETTLE_BOUND_S = 45.0
+TURNS_MIN = 3
+"""Before a silent flow is lost: on a busy machine it may not have been asked yet."""
+ASK_S = 30.0
+POLL_S = 0.3
+SHOWN_MAX = 3
+
+Claim = tuple[str, bool]
+"""In words with what was measured, and whether it holds."""
+
+
+@dataclass(slots=True)
+class Account:
+    """What became of the load during a step; the fields are those of the two reports."""
+
+    exchanges: int = 0
+    segments: int = 0
+    missed: int = 0
+    lost_flows: list[str] = field(default_factory=list)
+    lost_ns: list[int] = field(default_factory=list)
+    repeated: list[str] = field(default_factory=list)
+
+    def claims(self, outage_ms_max: float, fault_ns: int) -> list[Claim]:
+        """`outage_ms_max` 0: nothing may be lost or sent twice. Pure."""
+        outage_ms = (max(self.lost_ns, default=fault_ns) - fault_ns) / 1e6
+        lost = f"{len(self.lost_ns)} datagrams lost until {outage_ms:.0f} ms after it"
+        words = f"no flow lost, no byte wrong in {self.exchanges} exchanges"
+        claims = [(words + _but(self.lost_flows), self.exchanges > 0 and not self.lost_flows)]
+        if outage_ms_max:
+            words = f"outage <= {outage_ms_max:g} ms ({lost}, {len(self.repeated)} retransmitted)"
+            return [*claims, (words, outage_ms <= outage_ms_max)]
+        if self.lost_ns:
+            claims.append((f"every datagram is answered ({lost})", False))
+        if self.missed:
+            claims.append((f"the capture is whole ({self.missed} frames missed)", False))
+        words = f"no retransmission in {self.segments} segments{_but(self.repeated)}"
+        return [*claims, (words, self.segments > 0 and not self.repeated)]
+
+
+def _but(cases: Sequence[str]) -> str:
+    return f" (but {len(cases)}: {', '.join(cases[:SHOWN_MAX])})" if cases else ""
+
+
+def judge_shares(
+    before: Mapping[int, str], after: Mapping[int, str], weights: Mapping[str, int], flows: int
+) -> Claim:
+    """Of two looks in a row. A gateway without weight may not have one flow. Pure."""
+    counts = Counter(after.values())
+    moving = flows - sum(bool(name) and before.get(flow) == name for flow, name in after.items())
+    total = sum(weights.values())
+    holds = moving <= MOVING_MAX * flows and all(
+        abs(counts[name] / flows - weight / total) <= (SHARE_OFF_MAX if weight else 0)
+        for name, weight in weights.items()
+    )
+    found = [f"{name} {counts[name]}" for name in weights]
+    found += [f"{moving} moving or unseen"] if moving else []
+    return f"flows shared {'/'.join(map(str, weights.values()))} ({', '.join(found)})", holds
+
+
+class Watch:
+    """Asks the two processes. Raises StateError if one is dead."""
+
+    def __init__(self, load: LineProcess, capture: LineProcess, flows: int) -> None:
+        self._load, self._capture, self._flows = load, capture, flows
+        self._account = Account()
+        self.bulk: set[str] = set()
+        """Who forwarded streams when the shares were judged last."""
+
+    def _look(self, flows: int) -> Captured:
+        answer = self._capture.ask(b"%d" % flows, timeout_s=ASK_S)
+        captured = msgspec.json.decode(answer, type=Captured)
+        self._account.segments += captured.segments
+        self._account.repeated += captured.repeated
+        self._account.missed += captured.missed
+        return captured
+
+    def await_shares(self, weights: Mapping[str, int]) -> Claim:
+        """Until the flows have come to rest as the weights say, or for `SETTLE_BOUND_S`."""
+        end = time.monotonic() + SETTLE_BOUND_S
+        after = self._look(self._flows)
+        while True:
+            before, after = after, self._look(self._flows)
+            words, holds = judge_shares(before.gateways, after.gateways, weights, self._flows)
+            holds = holds and bool(after.bulk) and all(weights[name] for name in after.bulk)
+            if holds or time.monotonic() > end:
+                self.bulk = after.bulk
+                return f"{words}, streams by {' '.join(sorted(after.bulk)) or 'nobody'}", holds
+
+    def close_account(self) -> Account:
+        """When every flow has had an answer to something sent from now on, or is lost."""
+        since_ns, account = now_ns(), self._account
+        turns: list[int] = []
+        while True:
+            answer = self._load.ask(b"%d" % since_ns, timeout_s=ASK_S)
+            report = msgspec.json.decode(answer, type=LoadReport)
+            account.exchanges += report.exchanges
+            account.lost_ns += report.lost_ns
+            turns.append(report.turns)
+            were_asked = sum(turns[1:]) >= TURNS_MIN * self._flows
+            if not report.silent or (were_asked and now_ns() - since_ns > ALIVE_BOUND_S * 1e9):
+                break
+            time.sleep(POLL_S)
+        account.lost_flows = report.broken + [f"{name}: no answer" for name in report.silent]
+        self._look(0)
+        self._account = Account()
+        return account
+
+
+@contextmanager
+def watched_load(lab: Lab, flows: int) -> Iterator[Watch]:
+    """The capture runs before the first flow opens. Raises StateError."""
+
+    def start(module: str, *arguments: str) -> closing[LineProcess]:
+        return closing(
+            LineProcess(
+                lambda host, argv, options: lab.spawn(host, argv, **options),
+                SWITCH, f"hafw.lab.balance.{module}", *arguments,
+            )
+        )  # fmt: skip
+
+    with start("capture", *lab.gateways) as capture:
+        capture.ask(b"0", timeout_s=ASK_S)
+        with start("load", str(lab.config_file), str(flows)) as load:
+            load.ask(b"0", timeout_s=ASK_S)
+            yield Watch(load, capture, flows)
