@@ -74,7 +74,7 @@ drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all
 drill-all: install
 	$(BIN)/hafwctl drill run all
 
-drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways (8 minutes)
+drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways
 	$(BIN)/hafwctl drill balance
 
 compose-drill: install ## the cluster of docker-compose.yml, in containers: built, drilled and removed
@@ -144,7 +144,7 @@ bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare l
 bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (3 minutes)
 	$(BIN)/hafwctl drill bench-forward --json bench-forward.json
 
-bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path (2 minutes)
+bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json bench-dispatch.json
 
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
