@@ -173,8 +173,15 @@ class Syncd:
         for sender_id, session, word in words:
             if word.group in self._balanced:
                 self._balanced[word.group].on_word(sender_id, session, word, now=time.monotonic())
-        for balance in self._balanced.values():
-            balance.work(now=time.monotonic())
+        for number, balance in self._balanced.items():
+            for owner in balance.work(now=time.monotonic()):
+                self._log.info(
+                    "owner_unusable" if owner.why_not else "owner_usable",
+                    group=self._names[number],
+                    peer=self._config.node_name(owner.node_id),
+                    reason=owner.why_not,
+                    links=owner.links,
+                )
             self._beacons()
 
     def _wait(self) -> set[object]:

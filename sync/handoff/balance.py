@@ -8,7 +8,7 @@ from pathlib import Path
 from hafw.errors import KernelError
 from hafw.flow import FlowKey
 from hafw.kernel.device_list import mtu_of
-from hafw.messages import BalanceStatus, Fitness, FlowReply, Weights
+from hafw.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
@@ -41,6 +41,7 @@ class Balance:
         self._overrun_until = self._wipe_at = 0.0
         self._beat_at = self._second_at = self.next_at = 0.0
         self._problem = ""
+        self._logged: list[tuple[int, str, list[str]]] = []
         self._failing: Counter[tuple[int, str]] = Counter()
 
     # -- what comes
@@ -100,9 +101,10 @@ class Balance:
         """Also between two leases of its own: nobody else has forwarded."""
         return self._role.dirty and not self._directing.void
 
-    def work(self, *, now: float) -> None:
+    def work(self, *, now: float) -> list[OwnerStatus]:
+        """For the log: owners whose links, or whose reason to take no flows, have changed."""
         if now < self.next_at:
-            return
+            return []
         directing, beat_s = self._directing, self._site.beat_s
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + beat_s, now + beat_s / 2)
@@ -117,6 +119,9 @@ class Balance:
             busy |= self.windows.tick(now=now)
             busy |= self._directs and directing.tick(now=now)
         self.next_at = min(self._beat_at, now + TICK_S) if busy else self._beat_at
+        owners = self.status(now=now).owners[1:]
+        before, self._logged = self._logged, [(o.node_id, o.why_not, o.links) for o in owners]
+        return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
 
     def _every_second(self, now: float) -> None:
         directing = self._directing

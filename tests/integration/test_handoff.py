@@ -314,6 +314,8 @@ def test_an_owner_that_cannot_forward_has_no_flows(lab, stack):
     run(lab, "sw", "ip link set gw2-wan0 down")
     try:
         until(flows, "gw1", owned_by(1))
+        log = lab.paths("gw1").run / "syncd.log"
+        wait_20s("the log says why", lambda: "no carrier on wan0" in log.read_text())
     finally:
         run(lab, "sw", "ip link set gw2-wan0 up")
     until(flows, "gw2", owned_by(2))
