@@ -37,12 +37,24 @@ MORE = """\
     weights: {gw1: 0}
     handoff_packets: 6
 lease: {lease_ms: 1000}"""
+POLICY = """
+zones: {lan: [lan], wan: [wan]}
+services: {kept: {udp: 7001}, late: {udp: 7002}, soon: {udp: 7003}, pinned: {udp: 7004}}
+rules:
+  - {from: lan, to: wan, services: [kept], action: accept, owner: director}
+  - {from: lan, to: wan, services: [late], action: accept, handoff: {after: 100}}
+  - {from: lan, to: wan, services: [soon], action: accept, handoff: at-once}
+  - {from: lan, to: wan, services: [pinned], action: accept, owner: gw2}
+  - {from: lan, to: any, action: accept}
+nat: {masquerade: [{from: lan, to: wan}]}
+helpers: {tftp: [69]}
+"""
 PORTS = count(20000)
 
 
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
-    with own_lab(tmp_path_factory.mktemp("lab"), MORE) as lab:
+    with own_lab(tmp_path_factory.mktemp("lab"), MORE, POLICY) as lab:
         direct(lab, "gw1")
         yield lab
 
@@ -181,6 +193,25 @@ def test_flows_go_to_their_owner_and_back_with_windows_that_are_right(lab, stack
         well("group", "weights", "main", "--reset")
     until(flows, "gw2", lambda entry: owned_by(2)(entry) and is_strict(entry))
     assert who_forwards(lab, streams, 1_000_000) == ["gw2"]
+
+
+def test_rules_say_where_a_flow_goes_and_when(lab, stack):
+    kept, late, soon, pinned = (
+        [Flow(stack, version, UDP, (next(PORTS), port)) for version in (4, 6)]
+        for port in range(7001, 7005)
+    )
+    for flow in (kept + late) * 40 + soon * 2:
+        flow.talk()
+    until(soon, "gw2", owned_by(2), talking=False)
+    assert all(owned_by(1)(flow.entry("gw1")) for flow in kept + late)
+    until(late + pinned, "gw2", owned_by(2))
+    assert who_forwards(lab, kept) == ["gw1"]
+    well("group", "weights", "main", "gw1=1", "gw2=0")
+    try:
+        until(late + soon, "gw1", owned_by(1))
+        assert who_forwards(lab, pinned) == ["gw2"]
+    finally:
+        well("group", "weights", "main", "--reset")
 
 
 def test_pings_are_dispatched(lab, stack):
