@@ -14,6 +14,9 @@ BUILD = Path(__file__).resolve().parents[2] / "build"
 DISK = BUILD / "box/disk.qcow2"
 BOOT_S = 600
 """Without hardware's help a machine is some twenty times slower."""
+EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt"
+"""One of AMD's. On Intel's, Linux changes page tables in each system call (against Meltdown), and
+qemu forgets all addresses each time."""
 
 
 def sh(*argv):
@@ -63,7 +66,7 @@ class Machine:
         public = base64.b64encode(self._key.with_suffix(".pub").read_bytes()).decode()
         credential = f"io.systemd.credential.binary:ssh.authorized_keys.root={public}"
         by_hardware = {"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split())
-        how = "-accel kvm -cpu host" if by_hardware else "-accel tcg,thread=multi -cpu Nehalem"
+        how = "-accel kvm -cpu host" if by_hardware else f"-accel tcg -cpu {EMULATED_CPU}"
         argv = [
             "qemu-system-x86_64", *how.split(),
             "-m", "1000", "-display", "none", "-serial", f"file:{self._file('console')}",

@@ -10,8 +10,8 @@ by what the install page says.
 import re
 import shlex
 import subprocess
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import msgspec
@@ -138,6 +138,12 @@ def machines(tmp_path_factory):
         yield made
 
 
+def run_on_all(machines, command, **more):
+    """At the same time."""
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda machine: machine.run(command, **more), machines.values()))
+
+
 def wait_healthy(machines):
     for machine in machines.values():
         status = ""
@@ -152,9 +158,14 @@ def wait_healthy(machines):
 
 
 def active(machines):
-    """Whose port the switch knows the virtual MAC behind."""
+    """Whose port the switch knows the virtual MAC behind. It forgets what is behind a dead one."""
     told = subprocess.run(["bridge", "fdb"], stdout=subprocess.PIPE, text=True, check=True).stdout
-    return machines[re.search(rf"{VIRTUAL_MAC} dev (gw\d)-", told)[1]]
+    found = re.search(rf"{VIRTUAL_MAC} dev (gw\d)-", told)
+    return found and machines[found[1]]
+
+
+def standby(machines):
+    return machines["gw2" if active(machines).name == "gw1" else "gw1"]
 
 
 @contextmanager
@@ -231,9 +242,7 @@ def test_vagrants_provisioning_makes_a_cluster(machines):
 
 
 def move(machines):
-    holder = active(machines)
-    target = "gw2" if holder.name == "gw1" else "gw1"
-    holder.run(f"hafwctl group move main {target} --yes")
+    active(machines).run(f"hafwctl group move main {standby(machines).name} --yes")
 
 
 def pull_a_cable(machines):
@@ -248,30 +257,25 @@ def configure_the_network_again(machines):
 
 
 def upgrade(machines):
-    """As docs/operating/upgrade.md says."""
+    """As docs/operating/upgrade.md says, with ten times the patience."""
     for machine in machines.values():
         machine.write("/root/newer.deb", NEWER.read_bytes())
         machine.run("apt-get install -y /root/newer.deb")
-    holder = active(machines)
-    for machine in (*(m for m in machines.values() if m is not holder), holder):
-        if machine.name == "wit":
-            machine.run("systemctl restart hafwd")
-            continue
+        machine.run("hafwctl check /etc/hafw/cluster.yaml")
+    for machine in (standby(machines), active(machines)):
         machine.run(f"hafwctl node drain {machine.name} --why upgrade --yes")
         machine.run("systemctl restart hafwd")
-        machine.run(f"hafwctl node online {machine.name}")
+        machine.run(f"hafwctl node online {machine.name} --wait {HEALTHY_S}")
+    machines["wit"].run("systemctl restart hafwd")
 
 
 def restart(machine):
     """It answers for a while yet."""
-    before = machine.run("cat /proc/sys/kernel/random/boot_id")
-    machine.run("systemctl reboot", codes=(0, 255))
+    machine.run("touch /run/old-boot && systemctl reboot", codes=(0, 255))
+    question = "test -e /run/old-boot || echo NEW"
     wait_for(
         f"{machine.name} has restarted",
-        lambda: (
-            machine.answers()
-            and machine.run("cat /proc/sys/kernel/random/boot_id", codes=(0, 255)) != before
-        ),
+        lambda: machine.run(question, codes=(0, 255)).endswith("NEW\n"),
         BOOT_S,
     )
 
@@ -283,7 +287,7 @@ def reboot(machines):
 def cut_the_power(machines):
     holder = active(machines)
     holder.cut()
-    wait_for("another takes over", lambda: active(machines) is not holder, 60)
+    wait_for("another takes over", lambda: active(machines) not in (holder, None), 60)
     holder.start()
     holder.wait_up()
 
@@ -301,13 +305,12 @@ def test_flows_survive(machines, capsys, event):
 
 def test_a_gateway_forwards_nothing_before_it_has_a_policy(machines):
     """Not even if the system says that it should."""
-    holder = active(machines)
-    standby = machines["gw2" if holder.name == "gw1" else "gw1"]
-    standby.write("/etc/sysctl.d/90-router.conf", "net.ipv4.ip_forward=1\n")
-    restart(standby)
+    machine = standby(machines)
+    machine.write("/etc/sysctl.d/90-router.conf", "net.ipv4.ip_forward=1\n")
+    restart(machine)
 
     def when(unit, what):
-        return int(standby.run(f"systemctl show --value --property={what} {unit}"))
+        return int(machine.run(f"systemctl show --value --property={what} {unit}"))
 
     started = when("hafwd", "ActiveEnterTimestampMonotonic")
     assert 0 < started < when("systemd-networkd", "ExecMainStartTimestampMonotonic")
@@ -330,11 +333,11 @@ BUILT_BEFORE = {"make deb", "scp dist/hafw_*.deb gw1:"}
 
 
 def commands(page):
-    """In its order: ``gw1# command`` of its blocks, then what its table of ends shows."""
-    text = page.read_text()
-    found = re.findall(r"^ *(?:(\w+)[#$]|\$) (.+?)(?: {2,}#.*)?$", text, re.MULTILINE)
-    ends = re.findall(r"^\|.*?`((?:systemctl|apt-get) .+?)`", text, re.MULTILINE)
-    return [*found, *(("", command) for command in ends)]
+    """In its order: ``gw1# command`` of its blocks, and what its list and its table show."""
+    in_block = r"^ *(?:(\w+)[#$]|\$) (.+?)(?: {2,}#.*)?$"
+    in_text = r"^(?:\||- \*\*).*?`((?:systemctl|apt-get) .+?)`"
+    found = re.findall(f"{in_block}|{in_text}", page.read_text(), re.MULTILINE)
+    return [(name, typed or named) for name, typed, named in found]
 
 
 ROLES = "--segment lan=lan0 --segment wan=wan0 --link sync0 --link sync1"
@@ -358,12 +361,11 @@ def set_up(machines):
             other = machines[found[1]]
         elif line.startswith("hafwctl setup join"):
             command = f"{line.strip()} --no-start"
-            joining.append(threading.Thread(target=other.run, args=(command,)))
-            joining[-1].start()
-    for thread in joining:
-        thread.join()
-    assert typed.wait() == 0, "".join(said)
-    assert len(joining) == 2
+            joining.append(other.start_command(command, stdin=subprocess.DEVNULL))
+            if len(joining) == 2:
+                assert [process.wait() for process in joining] == [0, 0], "".join(said)
+    typed.communicate()
+    assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
     for machine in machines.values():
         machine.run("cat >> /etc/hafw/cluster.yaml", given=SLOW)
 
@@ -380,11 +382,12 @@ def test_every_command_of_the_install_page_works(machines):
         if command == "hafwctl setup":
             set_up(machines)
             continue
-        alone = command.startswith("hafwctl")
-        for machine in [machines[name]] if alone else machines.values():
-            words = command.replace("eth2, eth3", "sync0, sync1")
-            # grep has found nothing.
-            machine.run(words, codes=(0, 1) if words.startswith("grep") else (0,), given="y\n")
+        if command.startswith("hafwctl"):
+            machines[name].run(command)
+            continue
+        words = command.replace("eth2, eth3", "sync0, sync1")
+        codes = (0, 1, 2) if words.startswith("grep") else (0,)  # Debian 13 has no sysctl.conf.
+        run_on_all(machines, words, codes=codes, given="y\n")
         if command == "systemctl enable --now hafwd":
             wait_healthy(machines)
-    assert len(ran) == 16
+    assert len(ran) == 17
