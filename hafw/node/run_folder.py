@@ -53,7 +53,8 @@ class ChildFiles:
             self._known[child.name] = child.pid, found
         if found is not None or self._paths.lock(child.name).exists():
             return found is None and child.adopted
-        return running_pid(self._paths, child.name) == child.pid
+        runs = running_pid(self._paths, child.name) == child.pid
+        return runs and not self._paths.lock(child.name).exists()  # It may have come just now.
 
     def _inodes(self, name: str) -> list[int] | None:
         with suppress(OSError):

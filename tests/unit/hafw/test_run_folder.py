@@ -1,10 +1,12 @@
 """hafwd misses files of its children that were there, and no others."""
 
 import asyncio
+import os
 
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.model import CpuConfig
+from hafw.instance import claim_instance, running_pid
 from hafw.lab.recipe import default_config_file
 from hafw.node.processes import Processes
 from hafw.node.run_folder import ChildFiles
@@ -44,3 +46,15 @@ def test_a_raftd_that_is_slow_to_start_has_not_lost_the_socket_of_the_one_before
         processes.close()
 
     asyncio.run(run())
+
+
+def test_a_child_that_takes_its_lock_during_the_look_has_lost_nothing(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    report = ChildReport("raftd", ChildState.UP, os.getpid(), False, True, 0, 1.0, 1.0, "")
+
+    def starts_just_now(paths, name):
+        with claim_instance(paths, name):
+            return running_pid(paths, name)
+
+    monkeypatch.setattr("hafw.node.run_folder.running_pid", starts_just_now)
+    assert not ChildFiles(NodePaths("gw1")).lost(report)
