@@ -82,7 +82,7 @@ compose-drill: install ## the cluster of docker-compose.yml, in containers: buil
 	tests/compose
 
 # Debian 13 machines. GRUB lies in the disk, so none needs to be on this machine.
-MACHINES := debootstrap e2fsprogs fdisk grub-common grub-pc-bin openssh-client qemu-system-x86 qemu-utils vagrant
+MACHINES := debootstrap e2fsprogs fdisk grub-common grub-pc-bin libfaketime openssh-client qemu-system-x86 qemu-utils vagrant
 build/box/disk.qcow2: vagrant/box
 	$(MAKE) debian DEBIAN_PACKAGES="$(MACHINES)"
 	vagrant/box

@@ -4,6 +4,7 @@ A machine's first device, eth0, leads to this host alone, as Vagrant's does. Log
 """
 
 import base64
+import os
 import shlex
 import subprocess
 from pathlib import Path
@@ -14,6 +15,10 @@ BUILD = Path(__file__).resolve().parents[2] / "build"
 DISK = BUILD / "box/disk.qcow2"
 BOOT_S = 600
 """Without hardware's help a machine is some twenty times slower."""
+BY_HARDWARE = bool({"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split()))
+SLOW_CLOCK = {"LD_PRELOAD": "/usr/$LIB/faketime/libfaketimeMT.so.1", "FAKETIME": "+0 x0.2"}
+"""An emulated machine's second lasts five. Else the daemons at rest take all of its CPU, and the
+times that no file sets (Raft's elections, the bounds of workers) are too short."""
 EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt"
 """One of AMD's. On Intel's, Linux changes page tables in each system call (against Meltdown), and
 qemu forgets all addresses each time."""
@@ -65,8 +70,7 @@ class Machine:
     def start(self):
         public = base64.b64encode(self._key.with_suffix(".pub").read_bytes()).decode()
         credential = f"io.systemd.credential.binary:ssh.authorized_keys.root={public}"
-        by_hardware = {"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split())
-        how = "-accel kvm -cpu host" if by_hardware else f"-accel tcg -cpu {EMULATED_CPU}"
+        how = "-accel kvm -cpu host" if BY_HARDWARE else f"-accel tcg -cpu {EMULATED_CPU}"
         argv = [
             "qemu-system-x86_64", *how.split(),
             "-m", "1000", "-display", "none", "-serial", f"file:{self._file('console')}",
@@ -78,7 +82,9 @@ class Machine:
         for tap, mac in zip(self._taps, self.macs, strict=True):
             argv += ["-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no"]
             argv += ["-device", f"virtio-net-pci,netdev={tap},mac={mac},id=device-{tap}"]
-        self._process = subprocess.Popen(argv)
+        self._process = subprocess.Popen(
+            argv, env=None if BY_HARDWARE else os.environ | SLOW_CLOCK
+        )
 
     def cut(self):
         """The power."""

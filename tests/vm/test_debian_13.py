@@ -33,7 +33,7 @@ KINDS = frozenset(
 OCTETS_S = 20_000
 plan.ASK_S = 60.0
 """Agents answer after a login and a start of Python, which take long in emulation."""
-HEALTHY_S = 300
+HEALTHY_S = 600
 POLL_S = 5
 """A question costs an emulated machine ten seconds."""
 VIRTUAL_MAC = "00:00:5e:00:01:01"
@@ -101,6 +101,12 @@ done
 """
 
 
+def on_all(machines, do, *args, **more):
+    """At the same time."""
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda machine: do(machine, *args, **more), machines.values()))
+
+
 @contextmanager
 def running_machines(folder):
     key = make_key(folder)
@@ -114,7 +120,8 @@ def running_machines(folder):
     }
     for machine in made.values():
         machine.start()
-    for machine in made.values():
+
+    def prepare(machine):
         machine.wait_up()
         machine.run(f"hostnamectl set-hostname {machine.name}")
         if machine.name != "wit":
@@ -125,6 +132,8 @@ def running_machines(folder):
         machine.write("/tmp/prepare", (ROOT / "vagrant/prepare").read_text())
         public = key.with_suffix(".pub").read_text().strip()
         machine.run(shlex.join(["bash", "/tmp/prepare", public, *lines]))
+
+    on_all(made, prepare)
     made["wit"].run(f"bash -euc {shlex.quote(HOSTS)}")
     made["gw1"].write("/tmp/between-nodes", key.read_bytes())
     yield made
@@ -138,23 +147,19 @@ def machines(tmp_path_factory):
         yield made
 
 
-def run_on_all(machines, command, **more):
-    """At the same time."""
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda machine: machine.run(command, **more), machines.values()))
-
-
 def wait_healthy(machines):
-    for machine in machines.values():
+    def wait(machine):
         status = ""
 
-        def is_healthy(machine=machine):
+        def is_healthy():
             nonlocal status
             time.sleep(POLL_S)
             status = machine.run("hafwctl status && echo WELL", codes=(0, 1, 3))
             return status.endswith("WELL\n")
 
-        wait_for(lambda: status, is_healthy, HEALTHY_S)  # noqa: B023
+        wait_for(lambda: status, is_healthy, HEALTHY_S)
+
+    on_all(machines, wait)
 
 
 def active(machines):
@@ -258,14 +263,13 @@ def configure_the_network_again(machines):
 
 def upgrade(machines):
     """As docs/operating/upgrade.md says, with ten times the patience."""
-    for machine in machines.values():
-        machine.write("/root/newer.deb", NEWER.read_bytes())
-        machine.run("apt-get install -y /root/newer.deb")
-        machine.run("hafwctl check /etc/hafw/cluster.yaml")
+    on_all(machines, Machine.write, "/root/newer.deb", NEWER.read_bytes())
+    on_all(machines, Machine.run, "apt-get install -y /root/newer.deb")
+    on_all(machines, Machine.run, "hafwctl check /etc/hafw/cluster.yaml")
     for machine in (standby(machines), active(machines)):
         machine.run(f"hafwctl node drain {machine.name} --why upgrade --yes")
         machine.run("systemctl restart hafwd")
-        machine.run(f"hafwctl node online {machine.name} --wait {HEALTHY_S}")
+        machine.run(f"hafwctl node online {machine.name} --wait 300")
     machines["wit"].run("systemctl restart hafwd")
 
 
@@ -318,8 +322,8 @@ def test_a_gateway_forwards_nothing_before_it_has_a_policy(machines):
 
 
 def test_a_purge_leaves_nothing(machines):
+    on_all(machines, Machine.run, "apt-get purge -y hafw")
     for machine in machines.values():
-        machine.run("apt-get purge -y hafw")
         assert machine.run("ls -d /etc/hafw /var/lib/hafw /run/hafw 2>/dev/null; true") == ""
         assert "hafw" not in machine.run("nft list tables; ip link; ps -e")
 
@@ -387,7 +391,7 @@ def test_every_command_of_the_install_page_works(machines):
             continue
         words = command.replace("eth2, eth3", "sync0, sync1")
         codes = (0, 1, 2) if words.startswith("grep") else (0,)  # Debian 13 has no sysctl.conf.
-        run_on_all(machines, words, codes=codes, given="y\n")
+        on_all(machines, Machine.run, words, codes=codes, given="y\n")
         if command == "systemctl enable --now hafwd":
             wait_healthy(machines)
     assert len(ran) == 17
