@@ -126,8 +126,9 @@ class Machine:
         command = f"mkdir -p $(dirname {shlex.quote(file)}) && cat > {shlex.quote(file)}"
         subprocess.run([*self.login(), command], input=data, check=True)
 
-    def answers(self):
-        command = [*self.login(), "true"]
+    def answers(self, question="true"):
+        """With yes. A machine that is going down may fall silent at any moment."""
+        command = [*self.login("-oConnectTimeout=10", "-oServerAliveInterval=10"), question]
         return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
     def wait_up(self):

@@ -276,12 +276,7 @@ def upgrade(machines):
 def restart(machine):
     """It answers for a while yet."""
     machine.run("touch /run/old-boot && systemctl reboot", codes=(0, 255))
-    question = "test -e /run/old-boot || echo NEW"
-    wait_for(
-        f"{machine.name} has restarted",
-        lambda: machine.run(question, codes=(0, 255)).endswith("NEW\n"),
-        BOOT_S,
-    )
+    wait_for(f"{machine.name} is back", lambda: machine.answers("! test -e /run/old-boot"), BOOT_S)
 
 
 def reboot(machines):
