@@ -65,7 +65,6 @@ $(VENV)/.docker: $(VENV)/.installed
 	cd $(VENV)/docker && names() { apt-get install -s --no-install-recommends $(ENGINE) | awk '/^Inst/ { print $$2 }'; }; \
 	  { $(APT_DOWNLOAD) $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) $$(names); }; } \
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
-	cd $(VENV)/docker/usr/sbin && for name in $$(ls | grep -x 'ip6\?tables-nft'); do ln -s $$name $${name%-nft}; done
 	@touch $@
 
 drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 5 minutes)
