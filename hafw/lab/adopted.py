@@ -149,7 +149,7 @@ def _switch() -> Path:
             if Path(f"/proc/{pid}/comm").read_text().strip() == "dockerd":
                 space = Path(f"/proc/{pid}/ns/net")
                 candidates[netns.inode(space)] = space
-    for space in candidates.values():
+    for space in reversed(candidates.values()):  # Process 1 last: even root may be kept from it.
         with netns.entered(space), IPRoute() as ipr:
             if ipr.link_lookup(ifname=BRIDGE_PREFIX + topology.LAN):
                 return space
