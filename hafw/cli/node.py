@@ -413,4 +413,8 @@ def _not_fit(scope: Scope, member: Member, state: State) -> str:
         for group in state.groups:
             if member.name in group.order and not peer.synced.get(group.index, False):
                 return f"{name} hears: {group.name}: {peer.reasons.get(group.index, 'not synced')}"
+    names = {group.index: group.name for group in state.groups if member.name in group.order}
+    for one in own.groups if own else ():  # On a machine of its own nobody else can be asked.
+        if one.group in names and not one.synced:
+            return f"{names[one.group]}: {one.reason or 'not synced'}"
     return ""

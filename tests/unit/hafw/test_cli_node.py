@@ -1,6 +1,7 @@
 """hafwctl node: what it says of a change that was made by half."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 from click.testing import CliRunner
 from msgspec import structs
@@ -12,7 +13,7 @@ from hafw.cli.main import cli
 from hafw.errors import RefusedError
 from hafw.messages import ProposeReply
 from hafw.node.local.raft import RaftClient
-from tests.unit.hafw.node_facts import ASSIGNMENT, raft
+from tests.unit.hafw.node_facts import ASSIGNMENT, leased, raft
 
 LAB = Path(__file__).resolve().parents[3] / "hafw/lab/cluster.yaml"
 
@@ -44,3 +45,13 @@ def test_maintenance_that_is_refused_halfway_says_that_the_node_stays_drained(mo
         "hafwctl node online gw1"
     )
     assert {m.name: m.state for m in states[-1].members}["gw1"] == "draining"
+
+
+def test_a_node_that_is_alone_on_its_machine_is_asked_whether_it_is_synced(monkeypatch):
+    own = leased("gw2")
+    member = next(member for member in ASSIGNMENT.members if member.name == "gw2")
+    for synced, said in ((True, ""), (False, "main: no snapshot yet")):
+        groups = [structs.replace(g, synced=synced, reason="no snapshot yet") for g in own.groups]
+        status = structs.replace(own, groups=groups)
+        monkeypatch.setattr(module, "_leased", lambda _scope, status=status: {"gw2": status})
+        assert module._not_fit(SimpleNamespace(nodes=["gw2"]), member, ASSIGNMENT) == said
