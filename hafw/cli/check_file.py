@@ -122,6 +122,11 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
     for name, group in cluster.groups.items():
         vips = "; ".join(f"{segment} {first_few(vips)}" for segment, vips in group.vips.items())
         facts.append((f"group {name}", f"{group.virtual_mac}, {' > '.join(group.order)}: {vips}"))
+        if group.is_balanced:
+            total = sum(map(group.weight, group.order))
+            shares = ", ".join(f"{one} {group.weight(one) / total:.0%}" for one in group.order)
+            after = f"after {group.handoff_packets} packets"
+            facts.append((f"balance of {name}", f"{shares}, {after}"))
     if cluster.devices:
         devices = [
             f"{name} ({config.device}{f', group {config.group}' if config.group else ''})"
@@ -155,6 +160,8 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
     for name, group in cluster.groups.items():
         if len(group.order) == 1:
             notes.append(f"group {name} has one candidate: nobody can take over")
+        if group.weights and not group.is_balanced:
+            notes.append(f"group {name}: weights do nothing without balance: syn-owner")
         notes += _strange_vips(cluster, name, group)
     for name, node in cluster.nodes.items():
         if len(node.links) == 1:

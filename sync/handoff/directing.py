@@ -368,7 +368,7 @@ class Directing:
             why = flow.stays or "by the weights"
             if not flow.stays and (pinned := wished_owner(wish)):
                 why = f"its rule pins it to {self._site.node_name(pinned)}"
-                why += "" if flow.owner else ", which has not taken it"
+                why += "" if flow.owner else ", which does not take it now: see hafwctl status"
             return FlowReply(True, why, now - flow.since)
         counts = [self.table.counted(one) for one in (entry.key.orig, entry.reply)]
         wanted = wished_packets(wish, self._site.handoff_packets)

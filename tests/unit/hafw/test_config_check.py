@@ -164,3 +164,13 @@ def test_a_policy_without_ssh_is_noted(lab):
     assert any("ssh" in note for note in check_file(policy).notes)
     policy.write_text(policy.read_text() + "ssh_from: [203.0.113.0/24]\n")
     assert not any("ssh" in note for note in check_file(policy).notes)
+
+
+def test_shares_are_shown_and_weights_without_balance_are_noted(lab):
+    file = lab / "cluster.yaml"
+    file.write_text(file.read_text() + "    weights: {gw1: 40}\n")
+    assert check_file(file).notes == ["group main: weights do nothing without balance: syn-owner"]
+    file.write_text(file.read_text() + "    balance: syn-owner\n")
+    report = check_file(file)
+    assert report.notes == []
+    assert dict(report.facts)["balance of main"] == "gw1 29%, gw2 71%, after 200 packets"
