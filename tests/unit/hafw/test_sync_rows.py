@@ -39,7 +39,7 @@ def test_every_key_and_counter_of_the_page_is_there():
     assert len(named) > 20
     source = "".join(
         file.read_text()
-        for folder in ("sync", "cluster")
+        for folder in ("sync", "cluster", "hafw/node")
         for file in (ROOT / folder).rglob("*.py")
     )
     for name in named:
