@@ -6,7 +6,7 @@ drops what is new or invalid. Both ends speak through raw sockets where the kern
 
 import socket
 import struct
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -201,26 +201,20 @@ def _unchecked(net):
 @nats
 @pytest.mark.usefixtures("_unchecked")
 def test_udp_lite_goes_on(gateways, version, nat):
-    path = path_of(gateways.net, version, nat)
-    with ExitStack() as stack:
-        answerer, opener = (
-            stack.enter_context(open_socket(space, version, socket.SOCK_DGRAM, at, UDPLITE))
-            for space, at in ((path.answerer, path.listen), (path.opener, path.source))
-        )
-        target = (path.target, answerer.getsockname()[1])
+    """By hand (RFC 3828): Linux 7.3 has no sockets for it."""
+    with Raw(gateways.net, version, nat, UDPLITE) as raw:
 
         def echo(text):
-            opener.sendto(text, target)
-            got, peer = answerer.recvfrom(100)
-            assert got == text
-            answerer.sendto(got, peer)
-            assert opener.recv(100) == text
-            return peer
+            rest = struct.pack(">HH", 0, 1) + text
+            got = raw.ask(struct.pack(">HH", 1000, 2000) + rest)
+            back = raw.answer(got[2:4] + got[:2] + rest)
+            assert (got[8:], back[8:], back[:4]) == (text, text, struct.pack(">HH", 2000, 1000))
+            return got[:2]
 
-        peer = echo(b"before")
+        port = echo(b"before")
         gateways.replicate(gateways.heard(UDPLITE))
         gateways.move_to_b()
-        assert echo(b"after") == peer, "the same translated source"
+        assert echo(b"after") == port, "the same translated source"
 
 
 # -- ICMP queries other than echo

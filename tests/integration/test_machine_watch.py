@@ -131,7 +131,8 @@ def test_a_device_that_is_renamed_or_removed_is_missing(watch):
 
 
 def test_rules_that_lead_to_no_route_are_told(watch):
-    """IPv6 asks the main table whatever its rules are, until one is added."""
+    """IPv6 asks the main table whatever its rules are, until one is added. On 7.3 IPv4 too."""
+    ip("rule add table 9")
     ip("rule flush")
     await_faults(watch, lambda faults: faults.routeless == {4}, "flushed")
     ip("rule add table main")

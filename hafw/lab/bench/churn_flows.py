@@ -243,6 +243,8 @@ def _reply(orig: Tuple, slot: int, *, dnat: bool, nat: bool) -> Tuple:
     if orig.proto == _GRE:
         # nf_nat_core.c leaves the keys of GRE alone, so that the address must tell slots apart.
         return replace(moved, src=_address(slot, 0x20, v6=v6))
+    if orig.proto == _UDPLITE:  # Linux 7.3 tracks it by addresses alone.
+        moved = replace(moved, src=_address(slot, 0x20, v6=v6))
     return replace(moved, dport=port)
 
 
