@@ -16,9 +16,13 @@ DISK = BUILD / "box/disk.qcow2"
 BOOT_S = 600
 """Without hardware's help a machine is some twenty times slower."""
 BY_HARDWARE = bool({"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split()))
-SLOW_CLOCK = {"LD_PRELOAD": "/usr/$LIB/faketime/libfaketimeMT.so.1", "FAKETIME": "+0 x0.2"}
+SECOND_S = 1 if BY_HARDWARE else 5
 """An emulated machine's second lasts five. Else the daemons at rest take all of its CPU, and the
 times that no file sets (Raft's elections, the bounds of workers) are too short."""
+SLOW_CLOCK = {
+    "LD_PRELOAD": "/usr/$LIB/faketime/libfaketimeMT.so.1",
+    "FAKETIME": f"+0 x{1 / SECOND_S}",
+}
 EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt"
 """One of AMD's. On Intel's, Linux changes page tables in each system call (against Meltdown), and
 qemu forgets all addresses each time."""

@@ -21,8 +21,9 @@ from ruamel.yaml import YAML
 from hafw.config.load import load_cluster
 from hafw.lab.probes import plan
 from hafw.lab.probes.record import lost_reason, progressed
+from hafw.lab.probes.tcp import SEND_BUFFER_BYTES
 from tests.integration.waiting import wait_for
-from tests.vm.machines import BOOT_S, BUILD, Machine, make_key, make_network
+from tests.vm.machines import BOOT_S, BUILD, SECOND_S, Machine, make_key, make_network
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 ROOT = BUILD.parent
@@ -31,6 +32,8 @@ KINDS = frozenset(
     {"snat icmp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down", "dnat tcp-echo"}
 )
 OCTETS_S = 20_000
+FLOWS_S = 60 + SECOND_S * SEND_BUFFER_BYTES / OCTETS_S
+"""A stream has gone on once all that it had written has arrived: a full buffer, at its pace."""
 plan.ASK_S = 60.0
 """Agents answer after a login and a start of Python, which take long in emulation."""
 HEALTHY_S = 600
@@ -193,6 +196,7 @@ def living_flows(machines, capsys, what):
     flows = plan.ProbeSet(spawn, addresses, probes)
 
     def all_went_on(before):
+        time.sleep(1)  # Questions take the CPU that the flows need.
         flows.exchange()
         now = flows.snapshot()
         return all(
@@ -210,7 +214,7 @@ def living_flows(machines, capsys, what):
                     before.flows[probe.spec.flow],
                     now.flows[probe.spec.flow],
                     exchanges=5,
-                    bound_s=HEALTHY_S,
+                    bound_s=FLOWS_S,
                 )
             )
         }
@@ -218,11 +222,11 @@ def living_flows(machines, capsys, what):
     try:
         flows.start()
         first = flows.snapshot()
-        wait_for(lambda: f"flows begin: {reasons(first)}", lambda: all_went_on(first), 60)
+        wait_for(lambda: f"flows begin: {reasons(first)}", lambda: all_went_on(first), FLOWS_S)
         flows.forget()
         yield
         before = flows.snapshot()
-        wait_for(lambda: f"flows go on: {reasons(before)}", lambda: all_went_on(before), 60)
+        wait_for(lambda: f"flows go on: {reasons(before)}", lambda: all_went_on(before), FLOWS_S)
         after = flows.snapshot()
         gaps = [
             end - start
