@@ -53,8 +53,9 @@ hafw.node hafw.node.machine: devices interfaces setup
 hafw.node hafw.node.status: facts names raft_rows status_rows=rows survival sync_rows verdict
   worst_case
 hafw.policy hafw.policy.file: fields model relations=model services snippets
-hafw.policy hafw.policy.tables: cluster_table=cluster_part event_masks expressions filter nat
+hafw.policy hafw.policy.tables: cluster_table=cluster_part event_masks expressions nat
   own_protocols shared_sets site state_table sync_classes
+hafw.policy hafw.policy.rules: filter
 sync sync: parts=assembly reception=datagram_reader report=status
 sync sync.conntrack: applier ctnetlink=requests ctnetlink_build=requests
   ctnetlink_expect=expectations ctnetlink_layout=attributes ctnetlink_nested=replies

@@ -156,6 +156,8 @@ class _Page:
                 return "one or a list of: " + self._words(option["items"])
         if words := format_words(schema):
             return words
+        if schema.get("format") == "or-true":
+            return "true or false, or mapping, see below"
         if schema.get("format") == "ports":
             return "port or range (80, 8000-8010)"
         if schema.get("format") == "rate":

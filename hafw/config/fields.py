@@ -29,9 +29,11 @@ NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 SEGMENT_PATTERN = r"^[a-z][a-z0-9]{0,7}$"
 DEVICE_PATTERN = r"^[^\s/:]{1,15}$"
 COMMENT_PATTERN = r'^[^\x00-\x1f"\\]{1,100}$'
+CHAIN_PATTERN = r"^[A-Za-z_][A-Za-z0-9_.-]{0,63}$"
 DEVICES_PATTERN = r"^[^\s/:*]{1,15}$|^[^\s/:*]{1,14}\*$"
 
 PATTERN_WORDS = {
+    CHAIN_PATTERN: "the name of a chain: a letter, then up to 63 letters, digits, _, . and -",
     NAME_PATTERN: "a lower-case letter, then up to 31 of a-z, 0-9 and -",
     SEGMENT_PATTERN: "a lower-case letter, then up to 7 of a-z and 0-9",
     DEVICE_PATTERN: "a device name: 1 to 15 characters without space, / or :",

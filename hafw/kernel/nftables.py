@@ -68,6 +68,7 @@ class Nftables:
             "nft_ctx_get_error_buffer": (text, [context]),
             "nft_ctx_output_set_flags": (None, [context, ctypes.c_uint]),
             "nft_ctx_set_dry_run": (None, [context, ctypes.c_bool]),
+            "nft_run_cmd_from_filename": (ctypes.c_int, [context, text]),
             "nft_run_cmd_from_buffer": (ctypes.c_int, [context, text]),
         }
         for name, (result, arguments) in signatures.items():
@@ -98,21 +99,39 @@ class Nftables:
             raise NftError(_message(error), *_about(document, dry_run))
         return list(json.loads(output)["nftables"]) if output.strip() else []
 
-    def text_cmd(self, commands: str, about: str) -> str:
-        """Run nft's own language, also one transaction; what it prints. `about`: of what, for
-        the error. Raises NftError."""
+    def text_cmd(self, commands: str, about: str, flags: int = 0) -> str:
+        """Run nft's own language, also one transaction; what it prints, as `flags`
+        (NFT_CTX_OUTPUT_*) say. `about`: of what, for the error. Raises NftError."""
+        output, error = self._text(self._lib.nft_run_cmd_from_buffer, commands, flags)
+        if error is not None:
+            raise NftError(_message(error), "an nft transaction", about)
+        return output
+
+    def file_cmd(self, commands: str) -> list[tuple[int, int, str]]:
+        """As ``nft -f``. Line, column and words of each error; line 0 if nft names none."""
+        with open(os.memfd_create("nft"), "wb") as file:
+            file.write(commands.encode())
+            file.flush()
+            name = f"/proc/self/fd/{file.fileno()}"
+            _, error = self._text(self._lib.nft_run_cmd_from_filename, name, 0)
+        if error is None:
+            return []
+        found = re.findall(rf"^{name}:(\d+):(\d+)-\d+: Error: (.*)", error, re.MULTILINE)
+        return [(int(line), int(at), words) for line, at, words in found] or [
+            (0, 0, _message(error))
+        ]
+
+    def _text(self, run: Any, given: str, flags: int) -> tuple[str, str | None]:
         assert self._context, "used after close"
-        self._lib.nft_ctx_output_set_flags(self._context, 0)
+        self._lib.nft_ctx_output_set_flags(self._context, flags)
         self._lib.nft_ctx_set_dry_run(self._context, False)
         try:
-            result = self._lib.nft_run_cmd_from_buffer(self._context, commands.encode())
+            result = run(self._context, given.encode())
         finally:
             self._lib.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
         output = self._lib.nft_ctx_get_output_buffer(self._context) or b""
-        error = (self._lib.nft_ctx_get_error_buffer(self._context) or b"").decode(errors="replace")
-        if result != 0:
-            raise NftError(_message(error), "an nft transaction", about)
-        return str(output.decode())
+        error = self._lib.nft_ctx_get_error_buffer(self._context) or b""
+        return output.decode(errors="replace"), error.decode(errors="replace") if result else None
 
     def list_objects(self, what: str, **where: str) -> list[dict[str, Any]]:
         """The objects, without the metainfo: ``list_objects("tables")``,

@@ -21,8 +21,8 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.checks.coverage import disagreements
 from hafw.policy.file.model import Policy
+from hafw.policy.rules.filter import filter_part
 from hafw.policy.tables.expressions import TableWriter, removed
-from hafw.policy.tables.filter import filter_part
 from hafw.policy.tables.names import FORMER_TABLES, MARKER, POLICY_TABLE
 from hafw.policy.tables.names import TABLES as TABLES  # Of the first release.
 from hafw.policy.tables.nat import nat_part
@@ -55,6 +55,10 @@ def policy_hash(policy: Policy) -> str:
     said = json.loads(policy.model_dump_json(by_alias=True))
     for name, classifier in policy.classifiers.items():
         said["classifiers"][name]["code"] = classifier.code
+    if policy.live_lists:
+        said["live"] = sorted(policy.live_lists)
+    if policy.nft:
+        said["nft"] = [line.text for line in policy.nft_text.lines]
     return _hash(said)
 
 

@@ -18,8 +18,8 @@ hafw.cli.show hafw.lab.judges hafw.node
 hafw.lab hafw.node.status
 hafw.node.keepers
 hafw.node.machine hafw.policy sync
-sync.handoff
-cluster.leased hafw.node.local hafw.policy.checks sync.groups
+hafw.policy.door sync.handoff
+cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules sync.groups
 cluster.gate cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
 hafw.classifier
 cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers

@@ -71,7 +71,7 @@ class _RulesFrom:
         self._to: dict[IPv4Network | IPv6Network, list[int]] = {}
         zones = {"any", *(z for z, segments in site.policy.zones.items() if segment in segments)}
         for place, rule in enumerate(site.policy.rules):
-            if rule.source is not None or rule.nft or zones.isdisjoint(rule.from_):
+            if rule.source is not None or rule.is_narrowed or zones.isdisjoint(rule.from_):
                 continue
             if rule.destination is None or site.lists.is_set(rule.destination):
                 self._open.append(place)

@@ -91,7 +91,7 @@ def _rules(policy: Policy) -> Iterator[_Said]:
             (_zones(policy, rule.from_), _zones(policy, rule.to), _part(rule.services)),
             _addresses(rule.source, rule.destination),
             (accepts, rule.sync, str(rule.limit_per_source), rule.owner, rule.handoff, rule.ask),
-            has_more=bool(rule.nft),
+            has_more=rule.is_narrowed,
         )
 
 

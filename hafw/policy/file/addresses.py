@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
 from typing import Annotated, Any
 
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
@@ -26,6 +26,7 @@ PROBLEMS_MAX = 20
 """Told of one list: the file may be none of this kind at all."""
 
 _COMMENT = re.compile("[#;].*")
+_NAME = re.compile(NAME_PATTERN)
 Range = tuple[int, int]
 Entry = IPv4Network | IPv6Network | str
 """Of a `source` or `destination`: a network, or the name of a list."""
@@ -39,6 +40,8 @@ class AddressList:
 
     ipv4: tuple[Range, ...] = ()
     ipv6: tuple[Range, ...] = ()
+    live: bool = False
+    """`hafwctl set` adds to it."""
 
     def of(self, family: int) -> tuple[Range, ...]:
         return self.ipv4 if family == 4 else self.ipv6
@@ -78,6 +81,8 @@ def _range(text: str) -> tuple[int, Range]:
         pass
     low, dash, high = text.partition("-")
     if dash:
+        if "-" in high or "/" in text:
+            raise ValueError("a range is two addresses: 192.0.2.10-192.0.2.19")
         (family, (first, _)), (other, (last, _)) = _range(low.strip()), _range(high.strip())
         if family != other or first > last:
             raise ValueError("a range goes from a lower to a higher address of one family")
@@ -163,8 +168,10 @@ def files_named(text: bytes) -> list[str]:
 def _parse_list(value: Any) -> AddressList:
     if isinstance(value, AddressList):
         return value
+    if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
+        return AddressList(live=value["live"])
     if value is None or isinstance(value, dict):
-        raise ValueError("must be a list of addresses, or {file: NAME}")
+        raise ValueError("must be a list of addresses, or {file: NAME}, {live: true} or both")
     ranges: dict[int, list[Range]] = {4: [], 6: []}
     problems = []
     for place, entry in enumerate(value if isinstance(value, list) else [value]):
@@ -198,9 +205,14 @@ NamedAddresses = Annotated[
                         "file": {
                             "type": "string",
                             "description": "Its name, relative to policy.yaml.",
-                        }
+                        },
+                        "live": {
+                            "type": "boolean",
+                            "default": False,
+                            "description": "`hafwctl set` adds to the list at run time.",
+                        },
                     },
-                    "required": ["file"],
+                    "minProperties": 1,
                     "additionalProperties": False,
                 },
             ],
@@ -209,10 +221,26 @@ NamedAddresses = Annotated[
 ]
 
 
-def _parse_entry(value: Any) -> Entry:
-    if isinstance(value, str) and re.match(NAME_PATTERN, value) and value not in TAKEN:
-        return value  # Whether there is such a list is a relation.
-    return parse_network(value)
+def _parse_entry(value: Any) -> Entry | list[Entry]:
+    """A range is the networks that it consists of."""
+    return _entry(value) if isinstance(value, str) else parse_network(value)
+
+
+@lru_cache(maxsize=4096)
+def _entry(text: str) -> Entry | list[Entry]:
+    if _NAME.match(text) and text not in TAKEN:
+        return text  # Whether there is such a list is a relation.
+    family, (first, last) = _range(text)
+    if "-" in text:
+        kind: Any = IPv4Address if family == 4 else IPv6Address
+        return list(summarize_address_range(kind(first), kind(last)))
+    length = _BITS[family] - (last - first).bit_length()
+    return IPv4Network((first, length)) if family == 4 else IPv6Network((first, length))
+
+
+def flattened(entries: list[Any]) -> list[Entry]:
+    """After `AddressEntry`, so that its errors name the places of the file."""
+    return [one for entry in entries for one in (entry if type(entry) is list else (entry,))]
 
 
 AddressEntry = Annotated[

@@ -12,13 +12,14 @@ from typing import Annotated, Any
 from pydantic import (
     BeforeValidator,
     Field,
+    GetCoreSchemaHandler,
     GetJsonSchemaHandler,
     PlainSerializer,
     PlainValidator,
     WithJsonSchema,
 )
 from pydantic.json_schema import JsonSchemaValue
-from pydantic_core import CoreSchema
+from pydantic_core import CoreSchema, core_schema
 
 from hafw.config.fields import NAME_PATTERN
 
@@ -85,6 +86,25 @@ ServiceName = Annotated[
     str,
     PlainValidator(_service_name),
     WithJsonSchema({"type": "string", "pattern": NAME_PATTERN}),
+]
+
+IP_PROTOCOLS = {
+    "igmp": 2, "ipencap": 4, "tcp": 6, "udp": 17, "gre": 47, "esp": 50, "ah": 51, "ospf": 89,
+    "pim": 103, "vrrp": 112, "sctp": 132,
+}  # fmt: skip
+
+
+def _parse_protocol(value: Any) -> int | str:
+    named = [name for name, number in IP_PROTOCOLS.items() if value in (name, number)]
+    if not named and not (type(value) is int and 1 <= value <= 255):
+        raise ValueError(f"must be a number from 1 to 255, or one of {', '.join(IP_PROTOCOLS)}")
+    return named[0] if named else int(value)
+
+
+IpProtocol = Annotated[
+    int | str,
+    PlainValidator(_parse_protocol),
+    WithJsonSchema({"anyOf": [{"enum": [*IP_PROTOCOLS]}, {"type": "integer"}]}),
 ]
 
 ANY_TYPE = "any"
@@ -351,3 +371,25 @@ LimitIfGiven = (BeforeValidator(_not_null), _NeverNull())
 """The same for a limit."""
 ValueIfGiven = (BeforeValidator(_said), _NeverNull())
 """The same for any other single value."""
+
+
+@dataclass(frozen=True, slots=True)
+class OrTrue:
+    """Annotates ``Model | bool``. A union would word its errors once a branch."""
+
+    model: type
+
+    def __get_pydantic_core_schema__(self, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        def read(value: Any, as_model: Any) -> Any:
+            if not isinstance(value, bool | dict | self.model):
+                raise ValueError("must be true or false, or a mapping")
+            return value if isinstance(value, bool) else as_model(value)
+
+        written = core_schema.plain_serializer_function_ser_schema(lambda value: value)
+        inner = handler.generate_schema(self.model)
+        return core_schema.no_info_wrap_validator_function(read, inner, serialization=written)
+
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> JsonSchemaValue:
+        return {"anyOf": [handler(schema), {"type": "boolean"}], "format": "or-true"}

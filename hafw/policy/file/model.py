@@ -12,41 +12,66 @@ the cluster and is asked by `hafw.policy.load` and the compiler.
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator, Sequence
-from difflib import get_close_matches
-from typing import TYPE_CHECKING, Annotated, Literal, Protocol, Self
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
 from hafw.config.fields import (
-    COMMENT_PATTERN,
-    Address,
+    CHAIN_PATTERN,
     Model,
     Name,
-    SegmentName,
     refuse,
-    without_scope,
 )
-from hafw.policy.file.addresses import TAKEN, AddressEntry, NamedAddresses
+from hafw.policy.file.addresses import TAKEN, AddressEntry, NamedAddresses, flattened
+from hafw.policy.file.conditions import (
+    Comment,
+    Conditions,
+    Names,
+    OnlyServices,
+    Ports,
+    Segments,
+    SyncClass,
+    later,
+    unknown_name,
+)
+from hafw.policy.file.conditions import Service as Service
+from hafw.policy.file.conditions import families_of as families_of
 from hafw.policy.file.fields import (
     Handoff,
-    IcmpType,
-    Icmpv6Type,
-    IfGiven,
     LimitIfGiven,
     OneOrMany,
-    OneOrMore,
-    PortRange,
+    OrTrue,
+    Rate,
     RateLimit,
-    ServiceName,
-    Target,
     ValueIfGiven,
 )
+from hafw.policy.file.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
+from hafw.policy.file.helpers import HelperName
+from hafw.policy.file.nat import (
+    Dnat as Dnat,
+)
+from hafw.policy.file.nat import (
+    Masquerade as Masquerade,
+)
+from hafw.policy.file.nat import (
+    Nat as Nat,
+)
+from hafw.policy.file.nat import (
+    Redirect as Redirect,
+)
+from hafw.policy.file.nat import (
+    Snat as Snat,
+)
+from hafw.policy.file.nat import (
+    nat_problems,
+    nat_site_problems,
+)
+from hafw.policy.file.nft_text import NftText
 from hafw.policy.file.services import BUILT_IN
-from hafw.policy.file.snippets import Snippet
+from hafw.policy.file.snippets import Snippets
 
 if TYPE_CHECKING:
-    from hafw.config.fields import Address
     from hafw.config.model import ClusterConfig
     from hafw.policy.file.addresses import Entry
 
@@ -72,37 +97,26 @@ RELATIONS = (
 reference page."""
 
 RESERVED_ZONES = ("any", "self")
+PLAIN_KEYS = frozenset(
+    {"from_", "to", "source", "destination", "services", "action", "comment", "counter"}
+)
+"""Of a rule that only says who may reach what: scripts write tens of thousands of them."""
 
 
 def policy_problems(policy: Policy) -> list[str]:
     """Empty if the parts agree."""
-    return [*_zones(policy), *_lists(policy), *_rules(policy), *_nat(policy), *_wishes(policy)]
+    return [
+        *_zones(policy),
+        *_lists(policy),
+        *_rules(policy),
+        *nat_problems(policy),
+        *_wishes(policy),
+    ]
 
 
 def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
     """What the policy says about segments and VIPs that the cluster does not have."""
-    return [*_segments(policy, cluster), *_addresses(policy, cluster)]
-
-
-class _Versioned(Protocol):
-    @property
-    def version(self) -> int: ...
-
-
-def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
-    """Families a list restricts to; both if there is none, or if it names one: what that has may
-    change from day to day."""
-    if networks is None or any(isinstance(network, str) for network in networks):
-        return {4, 6}
-    return {network.version for network in networks if not isinstance(network, str)}
-
-
-def _unknown(path: str, kind: str, name: str, known: Sequence[str]) -> str:
-    if kind == "service" and name in ("any", "all"):
-        return f"{path}: no service is named {name}; take the key out for all of them"
-    close = get_close_matches(name, known, n=1, cutoff=0.6)
-    words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
-    return f"{path}: no {kind} is named {name}; {words}"
+    return [*_segments(policy, cluster), *nat_site_problems(policy, cluster)]
 
 
 def _zones(policy: Policy) -> Iterator[str]:
@@ -128,15 +142,16 @@ def _lists(policy: Policy) -> Iterator[str]:
 
 def _no_list(path: str, name: str, policy: Policy) -> str:
     if policy.addresses:
-        return _unknown(path, "list under addresses", name, list(policy.addresses))
+        return unknown_name(path, "list under addresses", name, list(policy.addresses))
     return f"{path}: {name} is neither an address or network nor a list under addresses"
 
 
 def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
     """Every list of addresses that narrows something down, with its dotted path."""
     nat = policy.nat
-    parts: list[tuple[str, Sequence[Rule | Masquerade | Dnat | Redirect]]] = [
+    parts: list[tuple[str, Sequence[Conditions | Masquerade | Dnat | Redirect]]] = [
         ("rules", policy.rules),
+        ("notrack", policy.notrack),
         ("nat.snat", nat.snat),
         ("nat.masquerade", nat.masquerade),
         ("nat.dnat", nat.dnat),
@@ -145,34 +160,65 @@ def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
     yield "ssh_from", policy.ssh_from
     for path, items in parts:
         for number, item in enumerate(items):
-            for key in ("source", "destination", "except_destination"):
+            for key in ("source", "destination", "except_source", "except_destination"):
                 if entries := getattr(item, key, None):
                     yield f"{path}.{number}.{key}", entries
 
 
 def _rules(policy: Policy) -> Iterator[str]:
     zones = [*policy.zones, *RESERVED_ZONES]
-    known_services = [*policy.services, *BUILT_IN]
+    services = BUILT_IN.keys() | policy.services.keys()
     for number, rule in enumerate(policy.rules):
         path = f"rules.{number}"
-        for key, names in (("from", rule.from_), ("to", rule.to)):
-            for name in names:
-                if name not in zones:
-                    yield _unknown(f"{path}.{key}", "zone", name, zones)
+        yield from _named(path, rule, policy, zones, services)
         if "self" in rule.from_ and "self" in rule.to:
             yield f"{path}.to: from self to self never leaves the node"
-        yield from _sync(path, rule)
-        yield from _ask(f"{path}.ask", rule, policy)
-        unknown = [name for name in rule.services or [] if name not in known_services]
-        for name in unknown:
-            yield _unknown(f"{path}.services", "service", name, known_services)
-        if not unknown and not _possible_families(policy, rule):
+        if not rule.model_fields_set <= PLAIN_KEYS:
+            yield from _of_accepting(path, rule)
+            yield from _sync(path, rule)
+            yield from _ask(f"{path}.ask", rule, policy)
+    for number, item in enumerate(policy.notrack):
+        path = f"notrack.{number}"
+        yield from _named(path, item, policy, [*policy.zones, "any"], services)
+        if {"icmp", "icmpv6"} & _protocols(policy, services.intersection(item.services or ())):
+            yield f"{path}.services: an ICMP type does not tell its answers; track it"
+
+
+def _named(
+    path: str, rule: Rule | Notrack, policy: Policy, zones: list[str], services: set[str]
+) -> Iterator[str]:
+    for key, names in (("from", rule.from_), ("to", rule.to)):
+        for name in names:
+            if name not in zones:
+                yield unknown_name(f"{path}.{key}", "zone", name, zones)
+    for key in ("services", "except_services"):
+        for name in getattr(rule, key, None) or ():
+            if name not in services:
+                yield unknown_name(f"{path}.{key}", "service", name, sorted(services))
+    if services.issuperset(rule.services or ()):
+        if not _possible_families(policy, rule):
             yield f"{path}: source, destination and services have no address family in common"
+        if rule.source_ports and _protocols(policy, rule.services or ()) - {"tcp", "udp", "sctp"}:
+            yield f"{path}.source_ports: some of the services have no ports; give them a rule"
+
+
+def _of_accepting(path: str, rule: Rule) -> Iterator[str]:
+    if rule.action != "accept":
+        for key in ("limit_per_source", "connections_per_source"):
+            if getattr(rule, key):
+                yield f"{path}.{key}: only a rule that accepts has one; the rest is dropped"
+        for key in ("helper", "synproxy"):
+            if getattr(rule, key):
+                yield f"{path}.{key}: only a rule that accepts has one"
+    if rule.synproxy:
+        if "self" in (*rule.from_, *rule.to):
+            yield f"{path}.synproxy: is for forwarded flows; the node itself has SYN cookies"
+        for key in ("owner", "handoff", "ask", "helper", "connections_per_source", "sync"):
+            if getattr(rule, key) not in (None, "always"):
+                yield f"{path}.{key}: a flow that synproxy begins cannot have it; take one key out"
 
 
 def _sync(path: str, rule: Rule) -> Iterator[str]:
-    if rule.limit_per_source is not None and rule.action != "accept":
-        yield f"{path}.limit_per_source: only a rule that accepts has one; the rest is dropped"
     if rule.sync == "always":
         return
     if rule.action != "accept":
@@ -187,7 +233,7 @@ def _ask(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
     if not policy.classifiers:
         yield f"{path}: no classifier is named {rule.ask}; declare it under classifiers"
     elif rule.ask not in policy.classifiers:
-        yield _unknown(path, "classifier", rule.ask, list(policy.classifiers))
+        yield unknown_name(path, "classifier", rule.ask, list(policy.classifiers))
     if rule.action != "accept":
         yield f"{path}: only a rule that accepts asks; the classifier may still drop"
     if "self" in (*rule.from_, *rule.to):
@@ -205,78 +251,28 @@ def _wishes(policy: Policy) -> Iterator[str]:
             yield f"{key}: a flow with sync: {rule.sync} cannot have one; take one key out"
 
 
-def _possible_families(policy: Policy, rule: Rule) -> set[int]:
+def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
     return (
         families_of(rule.source) & families_of(rule.destination) & service_families(policy, rule)
     )
 
 
-def service_families(policy: Policy, rule: Rule) -> set[int]:
+def service_families(policy: Policy, rule: Conditions) -> set[int]:
     """Families that a rule's services have."""
     if rule.services is None:
         return {4, 6}
-    found: set[int] = set()
-    for name in rule.services:
-        item = policy.services.get(name)
-        found |= _service_families(item) if item else _built_in_families(BUILT_IN[name])
-    return found
-
-
-def _service_families(item: Service) -> set[int]:
-    given = {name for name in type(item).model_fields if getattr(item, name)}
-    return _families_of_protocols(given)
-
-
-def _built_in_families(item: dict[str, list[object]]) -> set[int]:
-    return _families_of_protocols(set(item))
-
-
-def _families_of_protocols(given: set[str]) -> set[int]:
+    given = _protocols(policy, rule.services)
     if given - {"icmp", "icmpv6"}:
         return {4, 6}
     return {4 if name == "icmp" else 6 for name in given}
 
 
-def _nat(policy: Policy) -> Iterator[str]:
-    zones = [*policy.zones, "any"]
-    rules: list[tuple[str, Masquerade]] = [
-        *((f"nat.snat.{n}", rule) for n, rule in enumerate(policy.nat.snat)),
-        *((f"nat.masquerade.{n}", rule) for n, rule in enumerate(policy.nat.masquerade)),
-    ]
-    for path, rule in rules:
-        for key, names in (("from", rule.from_), ("to", rule.to)):
-            for name in names:
-                if name == "self":
-                    yield f"{path}.{key}: the node's own packets are not translated"
-                elif name not in zones:
-                    yield _unknown(f"{path}.{key}", "zone", name, zones)
-        if not families_of(rule.source) & families_of(rule.destination):
-            yield f"{path}: source and destination have no address family in common"
-    for number, snat in enumerate(policy.nat.snat):
-        path = f"nat.snat.{number}.address"
-        yield from _one_a_family(path, snat.address)
-        possible = families_of(snat.source) & families_of(snat.destination)
-        for place, address in enumerate(snat.address):
-            if address.version not in possible:
-                yield f"{path}.{place}: source or destination has no address of this family"
-    for path, dnat in policy.nat.destinations:
-        yield from _destination(path, dnat)
-
-
-def _one_a_family(path: str, addresses: Sequence[Address]) -> Iterator[str]:
-    for family in (4, 6):
-        if sum(address.version == family for address in addresses) > 1:
-            yield f"{path}: more than one IPv{family} address"
-
-
-def _destination(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
-    targets = [target.address for target in dnat.to]
-    yield from _one_a_family(f"{path}.to", targets)
-    for number, target in enumerate(dnat.to):
-        if target.port is not None and (len(dnat.ports) > 1 or len(set(dnat.ports[0])) > 1):
-            yield f"{path}.to.{number}: a port is given, so ports must be a single port"
-        if not families_of([target.address]) & families_of(dnat.source):
-            yield f"{path}.to.{number}: source has no address of this family"
+def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
+    """The keys that these services have."""
+    found: set[str] = set()
+    for name in services:
+        found.update(policy.services[name].given if name in policy.services else BUILT_IN[name])
+    return found
 
 
 def _segments(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
@@ -286,123 +282,11 @@ def _segments(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for zone, segments in policy.zones.items():
         for segment in segments:
             if segment not in there:
-                yield _unknown(f"zones.{zone}", kind, segment, there)
+                yield unknown_name(f"zones.{zone}", kind, segment, there)
     for path, item in policy.nat.destinations:
         for segment in item.on:
             if segment not in there:
-                yield _unknown(f"{path}.on", kind, segment, there)
-
-
-def _segments_of(policy: Policy, zone: str, every: list[str]) -> list[str]:
-    return every if zone == "any" else policy.zones.get(zone, [])
-
-
-def _vips(cluster: ClusterConfig, segments: Sequence[str]) -> list[Address]:
-    return [
-        vip
-        for group in cluster.groups.values()
-        for segment in segments
-        for vip in group.vips.get(segment, [])
-    ]
-
-
-def _addresses(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    own = {
-        str(address.ip): name
-        for name, node in cluster.nodes.items()
-        for port in node.segments.values()
-        for address in port.addresses
-    }
-    every = sorted({name for node in cluster.nodes.values() for name in node.segments})
-    for number, rule in enumerate(policy.nat.masquerade):
-        for zone in rule.to:
-            for segment in _segments_of(policy, zone, every):
-                if segment in cluster.devices:
-                    yield (
-                        f"nat.masquerade.{number}.to: device {segment} has no VIP; use snat, with "
-                        "an address that every gateway has there"
-                    )
-                elif segment in every and not _vips(cluster, [segment]):
-                    yield f"nat.masquerade.{number}.to: no group has a VIP on segment {segment}"
-    for number, snat in enumerate(policy.nat.snat):
-        yield from _own_address(f"nat.snat.{number}.address", snat.address, own)
-        egress = [s for zone in snat.to for s in _segments_of(policy, zone, every)]
-        if any(device in cluster.devices for device in egress):
-            egress = every  # Any VIP may be routed to a device that has none.
-        for place, address in enumerate(snat.address):
-            if address in _vips(cluster, every) and address not in _vips(cluster, egress):
-                yield f"nat.snat.{number}.address.{place}: {address} is a VIP of another segment"
-    for path, item in policy.nat.destinations:
-        yield from _own_address(f"{path}.to", [target.address for target in item.to], own)
-    for number, dnat in enumerate(policy.nat.dnat):
-        vips = _vips(cluster, dnat.on)
-        if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
-            yield f"nat.dnat.{number}: which vip? device {dnat.on[0]} has none of its own"
-            continue
-        for place, vip in enumerate(dnat.vip or []):
-            if vip not in _vips(cluster, every):
-                known = ", ".join(str(known) for known in vips) or "none"
-                yield f"nat.dnat.{number}.vip.{place}: not a VIP there; the VIPs are {known}"
-        families = families_of(dnat.vip or vips)
-        for place, target in enumerate(dnat.to):
-            if target.address.version not in families:
-                version = target.address.version
-                yield f"nat.dnat.{number}.to.{place}: there is no IPv{version} VIP to translate"
-
-
-def _own_address(path: str, addresses: Sequence[Address], own: dict[str, str]) -> Iterator[str]:
-    for place, address in enumerate(addresses):
-        if str(address) in own:
-            yield (
-                f"{path}.{place}: this is {own[str(address)]}'s own address and would die with "
-                "it; use a VIP"
-            )
-
-
-HELPER_PROTOCOLS: dict[str, tuple[str, ...]] = {
-    "ftp": ("tcp",),
-    "sip": ("udp", "tcp"),
-    "tftp": ("udp",),
-}
-"""The conntrack helpers of this release and the protocols each is assigned for."""
-
-Comment = Annotated[str, Field(pattern=COMMENT_PATTERN)]
-HelperName = Literal["ftp", "sip", "tftp"]
-SyncClass = Literal["always", "delayed", "never"]
-Names = Annotated[list[Name], *OneOrMore]
-Segments = Annotated[list[SegmentName], *OneOrMore]
-Addresses = Annotated[list[AddressEntry], *OneOrMany, Field(min_length=1)]
-Ports = Annotated[list[PortRange], *OneOrMore]
-AnyPorts = Annotated[list[PortRange], *OneOrMany]
-Services = Annotated[list[ServiceName], *OneOrMore]
-OneAddress = Annotated[Address, AfterValidator(without_scope)]
-Only = Annotated[Addresses | None, *IfGiven]
-OnlyServices = Annotated[Services | None, *IfGiven]
-OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiven]
-IpProtocol = Literal["ah", "esp", "gre", "igmp", "ipencap", "ospf", "vrrp"]
-
-
-class Service(Model):
-    """What a service is, by protocol. All that are given belong to it."""
-
-    tcp: AnyPorts = Field(default=[], description="Destination ports.")
-    udp: AnyPorts = Field(default=[], description="Destination ports.")
-    sctp: AnyPorts = Field(default=[], description="Destination ports.")
-    icmp: Annotated[list[IcmpType], *OneOrMany] = Field(
-        default=[], description="Types by nft's names (echo-request); `any` is all."
-    )
-    icmpv6: Annotated[list[Icmpv6Type], *OneOrMany] = Field(
-        default=[], description="Types by nft's names; `any` is all."
-    )
-    protocols: Annotated[list[IpProtocol], *OneOrMany] = Field(
-        default=[], description="Whole IP protocols."
-    )
-
-    @model_validator(mode="after")
-    def _relations(self) -> Self:
-        if not any(getattr(self, name) for name in type(self).model_fields):
-            refuse(["a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"])
-        return self
+                yield unknown_name(f"{path}.on", kind, segment, there)
 
 
 class Classifier(Model):
@@ -428,7 +312,48 @@ class Classifier(Model):
         return made
 
 
-class Rule(Model):
+class Log(Model):
+    """How first packets are logged. `true` stands for these defaults."""
+
+    prefix: Comment | None = Field(
+        None, description="Else `hafw` and the rule's comment or place."
+    )
+    level: Literal["emerg", "alert", "crit", "err", "warn", "notice", "info", "debug"] | None = (
+        Field(None, description="In the kernel log; `warn` if left out.")
+    )
+    group: int | None = Field(
+        None,
+        ge=0,
+        le=65535,
+        description="To this NFLOG group (ulogd, `tcpdump -i nflog:2`) instead of the kernel log.",
+    )
+    rate: RateLimit = Field(Rate(10, "second"), description="At most; twice as many at once.")
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        if self.level and self.group is not None:
+            refuse(["level: an NFLOG group has no levels; take one key out"])
+        return self
+
+
+class Synproxy(Model):
+    """What the gateway says in the servers' name. It must be what they would say: `tcpdump -v`
+    shows it in a SYN-ACK. They need timestamps and SACK. `true` stands for these defaults."""
+
+    mss: int = Field(1440, ge=536, le=65535, description="Largest segment.")
+    wscale: int = Field(7, ge=0, le=14, description="Window scale.")
+
+
+class Notrack(Conditions):
+    """What is forwarded without a conntrack entry: before all rules, and untranslated. The way back
+    is open to whatever looks like an answer."""
+
+    from_: Names = Field(alias="from", description="Zones of those who ask.")
+    to: Names = Field(description="Zones of those who answer.")
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+
+class Rule(Conditions):
     """What happens to first packets. Rules are tried in file order; the first that matches
     decides. Later packets of an accepted flow, and what is related to it, pass by themselves."""
 
@@ -443,15 +368,21 @@ class Rule(Model):
         description="Zones it leaves to; `any` is every segment and device, but not the node, "
         "which is `self` (its own addresses and its VIPs).",
     )
-    source: Only = Field(None, description="Addresses, networks and lists; both families.")
-    destination: Only = Field(None, description="The same, after dnat.")
-    services: OnlyServices = Field(None, description="Services; all of them if left out.")
-    action: Literal["accept", "drop", "reject"] = Field(
-        description="`reject` answers with a TCP reset or an ICMP error; never from a VIP."
+    except_services: OnlyServices = later("None of these.")
+    mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = later(
+        "Only flows with this mark."
     )
-    log: bool = Field(
-        False, description="Log first packets to the kernel log, at most 10 a second."
+    limit: Annotated[RateLimit | None, *LimitIfGiven] = later(
+        "Only so many first packets; the others meet the next rules."
     )
+    action: Literal["accept", "drop", "reject", "continue"] = Field(
+        description="`reject` answers with a TCP reset or an ICMP error; never from a VIP. "
+        "`continue` counts, logs or jumps, and goes on to the next rule."
+    )
+    jump: Annotated[Annotated[str, Field(pattern=CHAIN_PATTERN)] | None, *ValueIfGiven] = later(
+        "A chain of an [nft file](nft.md) that is asked first. What it leaves open gets `action`."
+    )
+    log: Annotated[Log | bool, OrTrue(Log)] = Field(False, description="Log first packets.")
     counter: bool = Field(True, description="Count packets and bytes.")
     sync: SyncClass = Field(
         "always",
@@ -482,111 +413,36 @@ class Rule(Model):
         description="Of a rule that accepts: the classifier that has the last word.",
         exclude_if=operator.not_,
     )
-    nft: list[Snippet] = Field(
-        default=[],
-        max_length=16,
-        description="Further conditions, where this model ends: `match` and `limit` of "
-        "libnftables-json(5).",
+    connections_per_source: Annotated[
+        Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
+    ] = later(
+        "Of a rule that accepts: open flows of each source address (of IPv6 each /64). What is "
+        "more is dropped. A load or a move begins to count anew."
     )
-
-
-class Masquerade(Model):
-    """Translate the source to the group's VIP on the segment the packet leaves by. Never to the
-    device's own address: that would die with the node."""
-
-    from_: Names = Field(alias="from", description="Zones the packet comes from.")
-    to: Names = Field(description="Zones it leaves to.")
-    source: Only = Field(None, description="Only these sources.")
-    destination: Only = Field(None, description="Only these destinations.")
-    except_destination: Only = Field(
-        None,
-        description="None of these destinations: what a VPN between sites leads to.",
-        exclude_if=operator.not_,
+    helper: Annotated[HelperName | None, *ValueIfGiven] = later(
+        "Of a rule that accepts: the conntrack helper that looks into these flows."
     )
-    comment: Comment | None = Field(None, description="Shown in `nft list`.")
-
-
-class Snat(Masquerade):
-    """Translate the source to given addresses. Tried before every masquerade."""
-
-    address: Annotated[list[OneAddress], *OneOrMore] = Field(
-        description="One a family: a VIP, or an address that is routed to one."
+    synproxy: Annotated[Synproxy | bool, OrTrue(Synproxy)] = later(
+        "Of a rule that accepts: the gateway shakes hands first, so that a SYN flood reaches "
+        "neither the servers nor the table. For forwarded TCP that no dnat translates.",
+        default=False,
     )
-
-
-class Dnat(Model):
-    """Translate the destination of what comes to a VIP, and accept it. A rule may still drop or
-    reject it first: rules are tried before."""
-
-    on: Segments = Field(description="Segments or devices the packet comes from.")
-    vip: OnlyAddresses = Field(
-        None, description="VIPs on those segments; all of them if left out."
-    )
-    source: Only = Field(None, description="Only these sources.")
-    protocol: Annotated[list[Literal["tcp", "udp", "sctp"]], *OneOrMore] = Field(
-        default=["tcp"], description="Protocols of these ports."
-    )
-    ports: Ports = Field(description="Destination ports at the VIP.")
-    to: Annotated[list[Target], *OneOrMore] = Field(
-        description="One a family: address, or address:port."
-    )
-    sync: SyncClass = Field("always", description="As of a rule.")
-    comment: Comment | None = Field(None, description="Shown in `nft list`.")
-    owner: Annotated[Name | None, *ValueIfGiven] = Field(
-        None,
-        description="As of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
-        "`sync`, the rule's keys count.",
-        exclude_if=operator.not_,
-    )
-    handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
-        None, description="The same.", exclude_if=operator.not_
-    )
-
-
-class Redirect(Model):
-    """Send what asks for a port anywhere to one server, and accept it: DNS, time, a web proxy. Not
-    what is for the gateways themselves (that is `dnat`), nor what the server asks itself."""
-
-    on: Segments = Field(description="Segments the packet comes from.")
-    source: Only = Field(None, description="Only these sources.")
-    except_destination: Only = Field(None, description="None of these destinations.")
-    protocol: Annotated[list[Literal["tcp", "udp", "sctp"]], *OneOrMore] = Field(
-        default=["tcp"], description="Protocols of these ports."
-    )
-    ports: Ports = Field(description="Destination ports.")
-    to: Annotated[list[Target], *OneOrMore] = Field(
-        description="One a family: address, or address:port. A VIP is a service of the gateway."
-    )
-    sync: SyncClass = Field("always", description="As of a rule.")
-    comment: Comment | None = Field(None, description="Shown in `nft list`.")
-
-
-class Nat(Model):
-    """Address translation."""
-
-    snat: list[Snat] = Field(default=[], description="Tried before masquerade.")
-    masquerade: list[Masquerade] = Field(default=[], description="Sources to VIPs.")
-    dnat: list[Dnat] = Field(default=[], description="Destinations, from VIPs.")
-    redirect: list[Redirect] = Field(
-        default=[],
-        description="Destinations, from anywhere. Tried after dnat.",
-        exclude_if=operator.not_,
+    nft: Snippets = Field(
+        default_factory=list,
+        description="Further conditions, where this model ends: in [nft's words](nft.md), or "
+        "`match` and `limit` of libnftables-json(5).",
     )
 
     @property
-    def destinations(self) -> list[tuple[str, Dnat | Redirect]]:
-        """What translates destinations, with its dotted path, in the order of trial."""
-        return [
-            *((f"nat.dnat.{number}", rule) for number, rule in enumerate(self.dnat)),
-            *((f"nat.redirect.{number}", rule) for number, rule in enumerate(self.redirect)),
-        ]
+    def is_narrowed(self) -> bool:
+        """It does not decide about all that its zones, addresses and services say."""
+        excepted = self.except_source or self.except_destination or self.except_services
+        further = self.source_ports or self.mark or self.limit or self.nft or self.jump
+        return bool(excepted or further) or self.action == "continue"
 
 
 class Policy(Model):
     """The whole file, the same on every node. What no rule accepts is dropped."""
-
-    # Keys that are not there at their default (`exclude_if`) came later than others: a policy
-    # without them keeps its hash, so that nodes of two releases can compare theirs.
 
     zones: dict[Name, Segments] = Field(
         min_length=1,
@@ -604,11 +460,13 @@ class Policy(Model):
     rules: list[Rule] = Field(
         default=[], max_length=200_000, description="In order; what none accepts is dropped."
     )
-    log_refused: bool = Field(
-        False,
-        description="Log first packets that no rule accepts, forwarded or to the node, to the "
-        "kernel log, at most 10 a second.",
-        exclude_if=operator.not_,
+    log_refused: Annotated[Log | bool, OrTrue(Log)] = later(
+        "Log first packets that no rule accepts, forwarded or to the node; as a rule's `log`.",
+        default=False,
+    )
+    notrack: list[Notrack] = later("What passes without connection tracking.", [])
+    nft: Annotated[list[str], *OneOrMany] = later(
+        "Files in [nftables' own language](nft.md), relative to policy.yaml.", []
     )
     clamp_mss: bool = Field(
         False,
@@ -620,7 +478,7 @@ class Policy(Model):
     helpers: dict[HelperName, Ports] = Field(
         default={}, description="Conntrack helpers and the destination ports they look at."
     )
-    ssh_from: Annotated[list[AddressEntry], *OneOrMany] = Field(
+    ssh_from: Annotated[list[AddressEntry], *OneOrMany, AfterValidator(flattened)] = Field(
         default=[],
         description="From here the node's own addresses answer ssh (TCP port 22) on every "
         "device, whatever the rules say.",
@@ -628,6 +486,23 @@ class Policy(Model):
     classifiers: dict[Name, Classifier] = Field(
         default={}, max_length=16, description="Whom rules may `ask`.", exclude_if=operator.not_
     )
+
+    _nft_text: NftText = NftText()
+
+    @property
+    def nft_text(self) -> NftText:
+        """What the files under `nft` had when the policy was read."""
+        return self._nft_text
+
+    def with_nft_text(self, text: NftText) -> Self:
+        made = self.model_copy()
+        made._nft_text = text
+        return made
+
+    @property
+    def live_lists(self) -> list[str]:
+        """Those that `hafwctl set` adds to."""
+        return [name for name, addresses in self.addresses.items() if addresses.live]
 
     @property
     def asked(self) -> dict[str, Classifier]:

@@ -1,6 +1,7 @@
-"""`nft:` of a rule: further conditions in libnftables' own JSON, within bounds. Pure.
+"""`nft:` of a rule: further conditions in nft's words or libnftables' JSON, within bounds. Pure.
 
-Conditions only: `match` and `limit`. A statement (a mark, a verdict, notrack) would undo what the
+Words are judged with the nft files (`hafw.policy.door`). In JSON,
+conditions only: `match` and `limit`. A statement (a mark, a verdict, notrack) would undo what the
 tables around it rely on. Words are not checked, that is nft's; the shape is, because the compiler
 and libnftables both trust it: libnftables copies some texts into buffers of 128 bytes and walks
 nested expressions on its stack.
@@ -8,9 +9,10 @@ nested expressions on its stack.
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any
 
-from pydantic import AfterValidator
+from pydantic import BeforeValidator, Field, PlainValidator, WithJsonSchema
 
 BYTES_MAX = 127
 """libnftables.h, nf_log.h (NF_LOG_PREFIXLEN): 128 with the closing zero."""
@@ -26,7 +28,15 @@ _LIMIT = {"rate", "per", "burst", "rate_unit", "burst_unit", "inv"}
 _PER = ("second", "minute", "hour", "day", "week")
 
 
-def _checked(snippet: dict[str, Any]) -> dict[str, Any]:
+def _checked(snippet: Any) -> dict[str, Any] | str:
+    if isinstance(snippet, str):
+        words = snippet.replace("\n", " ").strip()
+        bare = re.sub('"[^"]*"', "", words)
+        if not words or not words.isprintable() or {*bare} & {*'#;"\\'}:
+            raise ValueError("must be conditions of one nft rule, without ; and #")
+        return words
+    if not isinstance(snippet, dict):
+        raise ValueError("must be a mapping, or conditions in nft's words")
     if len(snippet) != 1 or not snippet.keys() <= {"match", "limit"}:
         named = ", ".join(sorted(str(key) for key in snippet)) or "nothing"
         raise ValueError(f"must be one condition, match or limit, not {named}")
@@ -117,4 +127,13 @@ def _bounded(path: str, value: Any, depth: int) -> None:
             raise ValueError(f"{path} must be a word, a number, a list or a mapping")
 
 
-Snippet = Annotated[dict[str, Any], AfterValidator(_checked)]
+_ONE = {"type": ["string", "object"]}
+Snippet = Annotated[dict[str, Any] | str, PlainValidator(_checked)]
+Snippets = Annotated[
+    list[Snippet],
+    Field(max_length=16),
+    BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
+    WithJsonSchema(
+        {"anyOf": [{"type": "string"}, {"type": "array", "items": _ONE, "maxItems": 16}]}
+    ),
+]

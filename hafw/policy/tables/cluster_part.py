@@ -102,9 +102,11 @@ def before_established(table: TableWriter, site: Site) -> None:
     table.rule("forward", *at_tags())
 
 
-def not_established(table: TableWriter) -> None:
+def not_established(table: TableWriter, site: Site) -> None:
     """Rules of chain forward for what belongs to no flow that is known."""
-    table.rule("forward", ct_state("untracked"), count("untracked"), DROP)
+    # What an nft file does not want tracked meets the rules, packet by packet.
+    way = iifname("@unforwarded") if site.policy.nft_text.says("notrack") else None
+    table.rule("forward", ct_state("untracked"), way, count("untracked"), DROP)
     # Another gateway answers hosts of its other segments itself, so that this one sees half of a
     # connection: the rules judge each packet.
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):

@@ -72,6 +72,20 @@ def not_routed_back() -> Expression:
     return _match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False)
 
 
+def routed_by(devices: Any) -> Expression:
+    """``fib daddr oifname``: where the packet will leave."""
+    return _match({"fib": {"result": "oifname", "flags": ["daddr"]}}, devices)
+
+
+def negated(match: Expression) -> Expression:
+    return {"match": {**match["match"], "op": "!="}}
+
+
+def either(matches: Sequence[Expression]) -> Expression:
+    """One of these. nft has no such word: `TableWriter.rule` writes a rule for each."""
+    return matches[0] if len(matches) == 1 else {"either": matches}
+
+
 def payload(protocol: str, field: str, right: Any, op: str = "==") -> Expression:
     return _match({"payload": {"protocol": protocol, "field": field}}, right, op)
 
@@ -266,6 +280,7 @@ class TableWriter:
         self._objects: list[Expression] = []
         self._chains: list[Expression] = []
         self._rules: list[Expression] = []
+        self._users: dict[str, None] = {}
 
     def _at(self, **fields: Any) -> Expression:
         return {"family": "inet", "table": self.name, **fields}
@@ -299,11 +314,18 @@ class TableWriter:
 
     def helper(self, name: str, of: str, protocol: str) -> None:
         made = self._at(name=name, type=of, protocol=protocol, l3proto="inet")
-        self._objects.append({"ct helper": made})
+        if {"ct helper": made} not in self._objects:
+            self._objects.append({"ct helper": made})
 
     def chain(self, name: str) -> None:
         """A chain that no hook calls."""
         self._chains.append({"chain": self._at(name=name)})
+
+    def users_chain(self, name: str) -> None:
+        """One that an nft file fills, for however many rules."""
+        if name not in self._users:
+            self._users[name] = None
+            self.chain(name)
 
     def base_chain(
         self, name: str, hook: str, priority: int, *, of: str = "filter", policy: str = "accept"
@@ -313,7 +335,14 @@ class TableWriter:
 
     def rule(self, chain: str, *parts: Expression | None, comment: str | None = None) -> None:
         """Parts that are None are left out."""
-        made = self._at(chain=chain, expr=[part for part in parts if part is not None])
+        given = [part for part in parts if part is not None]
+        for at, part in enumerate(given):
+            if "either" in part:
+                for place, match in enumerate(part["either"]):
+                    alone = [match, *map(negated, part["either"][:place])]
+                    self.rule(chain, *given[:at], *alone, *given[at + 1 :], comment=comment)
+                return
+        made = self._at(chain=chain, expr=given)
         if comment:
             made["comment"] = cut_bytes(comment, COMMENT_BYTES_MAX)
         self._rules.append({"rule": made})

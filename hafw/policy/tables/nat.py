@@ -31,6 +31,7 @@ from hafw.policy.tables.expressions import (
     TableWriter,
     address_in,
     count,
+    ct,
     ct_mark_is,
     ct_status_has,
     family_is,
@@ -43,6 +44,7 @@ from hafw.policy.tables.expressions import (
     ports_in,
 )
 from hafw.policy.tables.site import Ip, Site
+from hafw.policy.tables.sync_classes import accept_as
 from hafw.policy.tables.ways import zone_set
 from hafw.policy.tables.wishes import write_wish
 
@@ -231,3 +233,39 @@ def _ways_in(site: Site, zone: str, family: int) -> Iterator[list[Expression]]:
     networks = [n for segment in site.zone_segments(zone) for n in site.networks(segment)]
     if hosts := address_in("saddr", networks, family):
         yield [meta("iif", 0), hosts]
+
+
+def accept_translated(table: TableWriter, site: Site) -> None:
+    for path, dnat in site.policy.nat.destinations:
+        _accept_translated(table, site, path, dnat)
+
+
+def _accept_translated(table: TableWriter, site: Site, path: str, dnat: Dnat | Redirect) -> None:
+    """After the rules: a rule may drop some sources of a translated service first. A target that
+    is a VIP is a service of the node itself."""
+    comment = path + (f": {dnat.comment}" if dnat.comment else "")
+    ways = site.ways_in(dnat.on)
+    if not ways:
+        return
+    asked = {vip for part in destination_parts(site, dnat) for vip in part.vips}
+    for target in dnat.to:
+        family = target.address.version
+        to_self = target.address in site.all_vips(family)
+        sources = site.lists.only("saddr", dnat.source, family)
+        if sources is None:
+            continue
+        ports = dnat.ports if target.port is None else [(target.port, target.port)]
+        # nf_nat_core.c, nf_nat_setup_info: what keeps its address and port has no such status.
+        as_it_is = target.address in asked and ports == dnat.ports
+        for protocol in dnat.protocol:
+            table.rule(
+                "input" if to_self else "forward",
+                iifname(one_of(ways)),
+                None if as_it_is else ct("status", "dnat", "in"),
+                *sources,
+                address_in("daddr", [target.address], family),
+                ports_in(protocol, "dport", ports),
+                count(),
+                ACCEPT if to_self else accept_as(dnat.sync),
+                comment=comment,
+            )

@@ -3,7 +3,7 @@
 A client whose connection to a service of the gateway began at the other node speaks to a stack
 that has never heard of it. The stack answers with a reset, and the client connects anew; silence
 would leave it hanging for a quarter of an hour. (First packets are another matter: a VIP does not
-say that a port is closed, `hafw.policy.tables.filter`.)
+say that a port is closed, `hafw.policy.rules.filter`.)
 
 But the same packet may belong to a flow that is translated: its entry can be on its way from the
 other node, or be there and find the packet out of its window. A reset would then kill a live

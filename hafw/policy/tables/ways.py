@@ -47,7 +47,7 @@ def rule_ways(site: Site, rule: Rule) -> Iterator[Way]:
         # Nothing new comes by links so far: `not_established` has dropped it.
         yield "forward", _but_links(site, "out"), None
     elif ingress and egress:
-        yield "forward", [*_by(site, ingress, "in"), *_by(site, egress, "out")], None
+        yield "forward", [*by_zones(site, ingress, "in"), *by_zones(site, egress, "out")], None
     if ingress and "self" in rule.to:
         yield "input", _by_any(site, ingress, "in"), None
         yield from _to_all_gateways(site, ingress)
@@ -76,10 +76,10 @@ def _to_all_gateways(site: Site, zones: Sequence[str]) -> Iterator[Way]:
 
 
 def _by_any(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
-    return _but_links(site, way) if "any" in zones else _by(site, zones, way)
+    return _but_links(site, way) if "any" in zones else by_zones(site, zones, way)
 
 
-def _by(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
+def by_zones(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
     """Devices of some zones: a named set for one, an anonymous one for several."""
     match = iifname if way == "in" else oifname
     found = site.incoming if way == "in" else site.outgoing

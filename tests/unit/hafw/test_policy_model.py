@@ -81,7 +81,7 @@ def test_a_policy_survives_its_own_json():
         ),
         (
             "rules: [{action: allow}]",
-            "p.yaml:2: rules.0.action: must be one of accept, drop, reject (got allow)",
+            "p.yaml:2: rules.0.action: must be one of accept, drop, reject, continue (got allow)",
         ),
         (
             "rules: [{action: drop, sync: never}]",
@@ -284,8 +284,8 @@ def test_a_full_policy_is_right():
     ("text", "said"),
     [
         ("rules: [{source: any, action: drop}]", 'write 0.0.0.0/0 and "::/0" for all'),
-        ("rules: [{source: 10.0.0.1-10.0.0.4, action: drop}]",
-         "write 10.0.0.1/32, 10.0.0.2/31, 10.0.0.4/32"),
+        ("rules: [{source: 10.0.0.4-10.0.0.1, action: drop}]",
+         "from a lower to a higher address"),
         ("rules: [{action: accept, limit_per_source: 5 a minute}]", "such as 5/minute"),
         ("rules: [{action: accept, limit_per_source: 5/week}]", "second, minute, hour, day"),
         ("rules: [{action: drop, limit_per_source: 5/hour}]", "only a rule that accepts has one"),

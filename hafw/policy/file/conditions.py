@@ -1,0 +1,113 @@
+"""Which packets a part of policy.yaml speaks of: the keys that rules, translations and marks
+share."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from difflib import get_close_matches
+from functools import cached_property
+from typing import Annotated, Any, Literal, Protocol, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from hafw.config.fields import (
+    COMMENT_PATTERN,
+    Address,
+    Model,
+    Name,
+    SegmentName,
+    refuse,
+    without_scope,
+)
+from hafw.policy.file.addresses import AddressEntry, flattened
+from hafw.policy.file.fields import (
+    IcmpType,
+    Icmpv6Type,
+    IfGiven,
+    IpProtocol,
+    OneOrMany,
+    OneOrMore,
+    PortRange,
+    ServiceName,
+)
+
+Comment = Annotated[str, Field(pattern=COMMENT_PATTERN)]
+SyncClass = Literal["always", "delayed", "never"]
+Names = Annotated[list[Name], *OneOrMore]
+Segments = Annotated[list[SegmentName], *OneOrMore]
+Addresses = Annotated[
+    list[AddressEntry], *OneOrMany, Field(min_length=1), AfterValidator(flattened)
+]
+Ports = Annotated[list[PortRange], *OneOrMore]
+AnyPorts = Annotated[list[PortRange], *OneOrMany]
+Services = Annotated[list[ServiceName], *OneOrMore]
+OneAddress = Annotated[Address, AfterValidator(without_scope)]
+Only = Annotated[Addresses | None, *IfGiven]
+OnlyServices = Annotated[Services | None, *IfGiven]
+OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiven]
+
+
+class _Versioned(Protocol):
+    @property
+    def version(self) -> int: ...
+
+
+def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
+    """Families a list restricts to; both if there is none, or if it names one: what that has may
+    change from day to day."""
+    found = {0} if networks is None else {getattr(each, "version", 0) for each in networks}
+    return {4, 6} if 0 in found else found
+
+
+def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
+    if kind == "service" and name in ("any", "all"):
+        return f"{path}: no service is named {name}; take the key out for all of them"
+    close = get_close_matches(name, known, n=1, cutoff=0.6)
+    words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
+    return f"{path}: no {kind} is named {name}; {words}"
+
+
+class Service(Model):
+    """What a service is, by protocol. All that are given belong to it."""
+
+    tcp: AnyPorts = Field(default=[], description="Destination ports.")
+    udp: AnyPorts = Field(default=[], description="Destination ports.")
+    sctp: AnyPorts = Field(default=[], description="Destination ports.")
+    icmp: Annotated[list[IcmpType], *OneOrMany] = Field(
+        default=[], description="Types by nft's names (echo-request); `any` is all."
+    )
+    icmpv6: Annotated[list[Icmpv6Type], *OneOrMany] = Field(
+        default=[], description="Types by nft's names; `any` is all."
+    )
+    protocols: Annotated[list[IpProtocol], *OneOrMany] = Field(
+        default=[], description="Whole IP protocols, by name or number."
+    )
+
+    @cached_property
+    def given(self) -> list[str]:
+        """Its keys that are not empty."""
+        return [name for name in type(self).model_fields if getattr(self, name)]
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        if not self.given:
+            refuse(["a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"])
+        return self
+
+
+def later(description: str, default: Any = None) -> Any:
+    """A key that came later than the first release. A policy without it keeps its hash, so that
+    nodes of two releases can compare theirs."""
+    return Field(default, description=description, exclude_if=operator.not_)
+
+
+class Conditions(Model):
+    """All that are given must hold."""
+
+    source: Only = Field(None, description="Addresses, networks, ranges and lists; both families.")
+    except_source: Only = later("None of these.")
+    destination: Only = Field(None, description="As source; after dnat.")
+    except_destination: Only = later("None of these.")
+    services: OnlyServices = Field(None, description="Services; all of them if left out.")
+    source_ports: Annotated[Ports | None, *IfGiven] = later("Of TCP, UDP and SCTP alone.")

@@ -1,0 +1,187 @@
+"""Table hafw_policy, filter part: who may send what where. Pure.
+
+====================== ========================================================================
+first_packets           conntrack helpers (after conntrack, before NAT)
+forward (0)             policy drop: what goes on, the rules, what dnat let in
+input (0)               policy drop: what a gateway needs, then the rules to `self`
+output (0)              policy accept: what a gateway needs, then the rules from `self`
+====================== ========================================================================
+
+These chains begin with what the cluster needs (`hafw.policy.tables.cluster_part`); the chains of
+replication classes are in `hafw.policy.tables.sync_classes`.
+
+A packet of an established flow is what a gateway has most of. It passes chain raw_prerouting
+(`hafw.policy.tables.sources`), hafw_state, and the first rules of forward; so few rules stand
+before the one that accepts it, and a base chain more, even an empty one, costs it some 2 %.
+
+First packets to the node itself that are `invalid` may still meet an accepting rule, unless they
+are for a VIP (dropped before): else the first load would cut every ssh session that conntrack had
+not seen begin.
+"""
+
+from __future__ import annotations
+
+from hafw.policy.file.model import Log
+from hafw.policy.rules.rule import logged, proxied_handshakes, write_rule
+from hafw.policy.rules.untracked import untracked_part
+from hafw.policy.tables.cluster_part import (
+    before_established,
+    cluster_part,
+    not_established,
+)
+from hafw.policy.tables.event_masks import CHAIN as TCP_ENDS
+from hafw.policy.tables.expressions import (
+    ACCEPT,
+    DROP,
+    Expression,
+    TableWriter,
+    address_in,
+    count,
+    ct_state,
+    goto,
+    iifname,
+    jump,
+    meta,
+    oifname,
+    one_of,
+    payload,
+    payload_bits,
+    tcp_flags,
+)
+from hafw.policy.tables.helpers import accept_known, helpers_part
+from hafw.policy.tables.nat import accept_translated
+from hafw.policy.tables.own_protocols import accept_own, peer_sets
+from hafw.policy.tables.site import Site
+from hafw.policy.tables.sync_classes import class_chains
+from hafw.policy.tables.ways import ROUTED, to_gateway, zone_sets
+from hafw.policy.tables.ways import zone_set as zone_set  # Of the first release.
+from hafw.policy.tables.wishes import wish_chains
+
+COUNTERS = {
+    "forward_refused": "first packets that no rule accepts, to be forwarded",
+    "input_refused": "packets to the node that no rule accepts",
+    "vip_refused": "packets to a VIP that nothing translates and no rule accepts",
+}
+"""Named counters of the table and what each counts."""
+
+_ND = ["nd-router-solicit", "nd-router-advert", "nd-neighbor-solicit", "nd-neighbor-advert"]
+_MLD = ["mld-listener-query", "mld-listener-report", "mld-listener-done", "mld2-listener-report"]
+_ICMP_ERRORS = ["destination-unreachable", "time-exceeded", "parameter-problem"]
+_ICMPV6_ERRORS = [
+    "destination-unreachable",
+    "packet-too-big",
+    "time-exceeded",
+    "parameter-problem",
+]
+_CLOSED: dict[int, list[tuple[str, int]]] = {
+    4: [("destination-unreachable", 2), ("destination-unreachable", 3)],
+    6: [("destination-unreachable", 4), ("parameter-problem", 1)],
+}
+"""Types and codes that say that nobody listens to a port or a protocol (RFC 792, RFC 4443)."""
+
+
+def filter_part(table: TableWriter, site: Site) -> None:
+    """Sets, helper objects, chains and rules, in evaluation order."""
+    for name in COUNTERS:
+        table.counter(name)
+    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"vips{family}", of, [str(vip) for vip in site.all_vips(family)])
+        table.set(f"gateways{family}", of, [str(a) for a in site.other_gateways(family)])
+    peer_sets(table, site)
+    site.lists.declare(table)
+    zone_sets(table, site)
+    table.base_chain("forward", "forward", 0, policy="drop")
+    table.base_chain("input", "input", 0, policy="drop")
+    table.base_chain("output", "output", 0)
+    cluster_part(table, site)
+    helpers_part(table, site)
+    before_established(table, site)
+    if site.policy.clamp_mss:
+        _clamp_mss(table)
+    class_chains(table, site)
+    wish_chains(table, site)
+    _before_rules(table, site)
+    _routed_input(table, site)
+    for number, rule in enumerate(site.policy.rules):
+        write_rule(table, site, number, rule)
+    accept_translated(table, site)
+    if site.policy.log_refused:
+        _log_refused(table, site.policy.log_refused)
+    table.rule("forward", count("forward_refused"))
+    table.rule("input", payload("ip", "daddr", "@vips4"), count("vip_refused"), DROP)
+    table.rule("input", payload("ip6", "daddr", "@vips6"), count("vip_refused"), DROP)
+    for chain in ("input", ROUTED):
+        table.rule(chain, count("input_refused"))
+
+
+def _clamp_mss(table: TableWriter) -> None:
+    """Both sides say their size with SYN set, and such packets have a chain of their own in
+    forward. The kernel lowers the size only (nft_exthdr.c:
+    nft_exthdr_tcp_set_eval)."""
+    size: Expression = {"tcp option": {"name": "maxseg", "field": "size"}}
+    lowered: Expression = {"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}
+    table.rule(TCP_ENDS, tcp_flags(("syn",), (), "!="), lowered, comment="clamp_mss")
+
+
+def _log_refused(table: TableWriter, log: Log | bool) -> None:
+    """At the end of the chains, with one bucket."""
+    table.chain("log_refused")
+    table.rule("log_refused", *logged(log, "refused"))
+    for chain in ("forward", "input", ROUTED):
+        table.rule(chain, jump("log_refused"), comment="log_refused")
+
+
+def _silent_vips(table: TableWriter) -> None:
+    """A stack says "closed" for what no socket waits for. From a VIP that may be a lie: the packet
+    can belong to a flow that is translated, and whose entry is on its way from the other node."""
+    why = "a VIP does not say that a port is closed"
+    refusal = [
+        tcp_flags(("rst", "ack", "syn", "fin"), ("rst", "ack")),
+        payload_bits("th", 32, 32, 0),
+    ]
+    for family, errors in _CLOSED.items():
+        protocol, icmp = ("ip", "icmp") if family == 4 else ("ip6", "icmpv6")
+        from_vip = payload(protocol, "saddr", f"@vips{family}")
+        # RFC 9293, section 3.10.7.1: only the answer to a packet without ACK has sequence 0.
+        table.rule("output", from_vip, *refusal, DROP, comment=why)
+        for kind, code in errors:
+            error = [payload(icmp, "type", kind), payload(icmp, "code", code)]
+            table.rule("output", from_vip, *error, DROP, comment=why)
+
+
+def _before_rules(table: TableWriter, site: Site) -> None:
+    _silent_vips(table)
+    accept_known(table, site, "forward")
+    untracked_part(table, site)
+    proxied_handshakes(table, site)
+    not_established(table, site)
+    table.rule("input", iifname("lo"), ACCEPT)
+    table.rule("output", oifname("lo"), ACCEPT)
+    accept_known(table, site, "input")
+    table.rule("output", ct_state("established", "related"), ACCEPT)
+    table.rule("output", ct_state("untracked"), ACCEPT, comment="hafw's own, and ND")
+    accept_own(table, site)
+    hop = payload("ip6", "hoplimit", 255)
+    table.rule("input", hop, payload("icmpv6", "type", one_of(_ND)), ACCEPT)
+    table.rule("input", payload("icmpv6", "type", one_of(_MLD)), ACCEPT)
+    # Errors about hafw's own untracked packets are not `related`; snapshots need them for PMTU.
+    table.rule("input", payload("icmp", "type", one_of(_ICMP_ERRORS)), ACCEPT)
+    table.rule("input", payload("icmpv6", "type", one_of(_ICMPV6_ERRORS)), ACCEPT)
+    table.rule("input", meta("l4proto", "igmp"), ACCEPT)
+    for family in (4, 6):
+        if sources := site.lists.match("saddr", site.policy.ssh_from, family):
+            not_vip = payload("ip" if family == 4 else "ip6", "daddr", f"@vips{family}", "!=")
+            ssh = payload("tcp", "dport", 22)
+            table.rule("input", sources, not_vip, ssh, ACCEPT, comment="ssh_from")
+            table.rule("forward", sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
+
+
+def _routed_input(table: TableWriter, site: Site) -> None:
+    """Who is on another segment than a standby's address gets there through the ACTIVE node. The
+    standby sees such packets come by the device of its address: their source tells the zone."""
+    table.chain(ROUTED)
+    for segment in site.segments:
+        others = [net for s in site.segments if s != segment for net in site.networks(s)]
+        for family in (4, 6):
+            if sources := address_in("saddr", others, family):
+                table.rule("input", iifname(site.device(segment)), sources, goto(ROUTED))

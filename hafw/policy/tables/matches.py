@@ -1,0 +1,71 @@
+"""What addresses, services and source ports become. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from hafw.policy.file.conditions import Conditions
+from hafw.policy.file.fields import ANY_TYPE
+from hafw.policy.tables.expressions import (
+    Expression,
+    family_is,
+    meta,
+    one_of,
+    payload,
+    ports_in,
+)
+from hafw.policy.tables.site import Site
+
+TRANSPORTS = ("tcp", "udp", "sctp")
+_ICMP_PROTOCOLS = {4: 1, 6: 58}
+
+Matches = tuple[int | None, list[Expression]]
+"""Conditions of one nft rule, after the family that they imply (None: both)."""
+
+
+def rule_matches(site: Site, rule: Conditions) -> Iterator[Matches]:
+    """One for each nft rule that it takes. No packet meets two."""
+    for family, addresses in _addresses(site, rule):
+        for service_family, service in service_matches(site, rule.services, rule.source_ports):
+            if family is None or service_family is None or family == service_family:
+                yield family or service_family, [*addresses, *service]
+
+
+def _addresses(site: Site, rule: Conditions) -> Iterator[Matches]:
+    if not (rule.source or rule.destination or rule.except_source or rule.except_destination):
+        yield None, []
+        return
+    for family in (4, 6):
+        sources = site.lists.only("saddr", rule.source, family)
+        destinations = site.lists.only("daddr", rule.destination, family)
+        if sources is not None and destinations is not None:
+            sources += site.lists.none_of("saddr", rule.except_source, family)
+            destinations += site.lists.none_of("daddr", rule.except_destination, family)
+            yield family, [*sources, *destinations] or [family_is(family)]
+
+
+def service_matches(
+    site: Site, names: Sequence[str] | None, source_ports: list[tuple[int, int]] | None = None
+) -> Iterator[Matches]:
+    if names is None and source_ports is None:
+        yield None, []
+        return
+    found = [site.service(name) for name in names or ()]
+    whole = {protocol for service in found for protocol in service.protocols}
+    for protocol in TRANSPORTS:
+        sent_from = [ports_in(protocol, "sport", source_ports)] if source_ports else []
+        if protocol in whole or names is None:
+            yield None, sent_from or [meta("l4proto", protocol)]
+        elif ports := [p for service in found for p in getattr(service, protocol)]:
+            yield None, [*sent_from, ports_in(protocol, "dport", ports)]
+    for family, protocol in ((4, "icmp"), (6, "icmpv6")):
+        types: list[Any] = sorted({t for service in found for t in getattr(service, protocol)})
+        if _ICMP_PROTOCOLS[family] in whole:
+            continue
+        if ANY_TYPE in types:
+            yield family, [family_is(family), meta("l4proto", _ICMP_PROTOCOLS[family])]
+        elif types:
+            yield family, [payload(protocol, "type", one_of(types))]
+    if others := sorted(whole.difference(TRANSPORTS), key=str):
+        yield None, [meta("l4proto", one_of(others))]
