@@ -173,7 +173,8 @@ def compile_all(stage: Path, python: tuple[int, int]) -> None:
 
 
 def files(stage: Path, version: str) -> None:
-    put(stage / "usr/lib/systemd/system/hafwd.service", (HERE / "hafwd.service").read_text())
+    for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
+        put(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
     put(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
     (stage / "etc/hafw").mkdir()
     share = stage / "usr/share"

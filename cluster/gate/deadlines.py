@@ -27,6 +27,7 @@ from cluster.gate.program import (
     ANNOUNCE,
     DROPPED_IN,
     DROPPED_OUT,
+    EPOCH,
     FLAG_ALWAYS_PASS,
     FLAGS,
     GROUP_INDEX_MAX,
@@ -34,6 +35,7 @@ from cluster.gate.program import (
     MAGIC,
     MAP_BYTES,
     SLOT_BYTES,
+    TERM,
     VERSION,
 )
 from hafw.config.model import LEASE_MS_MAX
@@ -204,6 +206,19 @@ class _Page:
             cells[self._cell(group_index, ANNOUNCE)], cells[self._cell(group_index, ACCEPT)]
         )
 
+    def left_s(self, group_index: int) -> float:
+        """Until the node may no longer speak for the group; 0: it may not."""
+        # The clock first: who is held up in between must not take a renewed lease for over.
+        now_ns = _now_ns()
+        return max(0, self._cells[self._cell(group_index, ANNOUNCE)] - now_ns) / 1e9
+
+    def term(self, group_index: int) -> int:
+        """The epoch since which the node is ACTIVE without a break; 0 while the gate is shut."""
+        return self._cells[self._cell(group_index, TERM)] if self.left_s(group_index) else 0
+
+    def epoch(self, group_index: int) -> int:
+        return self._cells[self._cell(group_index, EPOCH)]
+
     def dropped(self, group_index: int) -> tuple[int, int]:
         """Frames dropped at ingress and egress since the map was made."""
         cells = self._cells
@@ -261,6 +276,10 @@ class GateWriter(_Page):
         else:
             cells[announce - ANNOUNCE // 8 + ACCEPT // 8] = accept_ns
             cells[announce] = announce_ns
+
+    def store_term(self, group_index: int, *, term: int, epoch: int) -> None:
+        self._cells[self._cell(group_index, EPOCH)] = epoch
+        self._cells[self._cell(group_index, TERM)] = term
 
 
 def ensure_map(paths: NodePaths) -> bool:

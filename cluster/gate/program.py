@@ -19,7 +19,8 @@ g*64   u64 announce  group g (1..15): egress is open before this, CLOCK_BOOTTIME
 +24    u64 drops out frames dropped at egress
 +32    u64 handover  frames that came in while accept was open and announce was not
 +40    u64 own       packets of the node itself, from a VIP, dropped by `cluster.gate.own_packets`
-+48    16 bytes      zero
++48    u64 term      first epoch of this node's time as ACTIVE, else 0 (`cluster.leased.terms`)
++56    u64 epoch     the newest that is known; no program reads these two
 ====== ============= =====================================================================
 
 Invariant: a frame goes out only if ``now < announce``; it comes in only if ``now < accept``. What
@@ -65,6 +66,7 @@ DROPPED_IN = 16
 DROPPED_OUT = 24
 HANDOVER = 32
 DROPPED_OWN = 40
+TERM, EPOCH = 48, 56
 
 TCX_NEXT = -1
 TCX_DROP = 2

@@ -59,6 +59,7 @@ from cluster.leased.realtime import Collector, Punctuality, make_realtime, read_
 from cluster.leased.sockets import LinkSockets, Recent
 from cluster.leased.standing_file import read_standing
 from cluster.leased.status import GateFacts, in_words, leased_status, other_release
+from cluster.leased.terms import Terms
 from cluster.machine.needs import Needs
 from cluster.machine.upstream import plan_checks
 from cluster.machine.upstream_io import UpstreamSockets
@@ -117,6 +118,8 @@ class Leased:
         self._machine: MachineWatch | None = None
         if node.role == "gateway":
             self._gate = self._open_gate(node_name)
+            followed = [group.index for group in config.followed_groups(node_name).values()]
+            self._terms = Terms(self._gate, self._paths, followed)
             devices = [
                 (group.index, port.ifname)
                 for name, group in config.groups.items()
@@ -356,6 +359,7 @@ class Leased:
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)
+                        self._terms.wake(group)
                 case Announce(group):
                     self._announcers[group].announce()
                 case PersistEra(era):
@@ -366,6 +370,7 @@ class Leased:
                     if self._has_syncd:
                         self._local.send(encode(message), self._syncd)
                         self._tell_fitness(message.group)
+                        self._terms.store(message)
                 case AskPosition(group, epoch):
                     question = encode(PositionRequest(group=group, epoch=epoch))
                     self._local.send(question, self._syncd)

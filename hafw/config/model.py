@@ -10,6 +10,7 @@ wrong``. All of them are found, not only the first: a person mends a file once.
 from __future__ import annotations
 
 import hashlib
+import operator
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface
 from itertools import combinations
@@ -29,6 +30,14 @@ from hafw.config.fields import (
     refuse,
 )
 from hafw.config.modelling import Field, model_validator
+from hafw.config.roles import (
+    COMMANDS_MAX,
+    ROUTES_MAX,
+    ActiveAddress,
+    ActiveRoute,
+    RoleCommand,
+    role_problems,
+)
 
 RELATIONS = (
     "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
@@ -53,6 +62,8 @@ RELATIONS = (
     "`own_next_hop` names segments of all of the group's candidates, each for one group.",
     "An upstream check is on a segment of the group, asks nobody of the cluster, and every "
     "candidate has an own address of its family there.",
+    "A group's `addresses` are on no segment or link, its `routes` hide none, and each is there "
+    "once in the file.",
 )
 """What `cluster_problems` and the models check, for the reference page."""
 
@@ -72,6 +83,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[str]:
         *_other_devices(cluster),
         *_own_next_hops(cluster),
         *_upstream(cluster),
+        *role_problems(cluster),
     ]
 
 
@@ -486,6 +498,29 @@ class GroupConfig(Model):
         description="With `balance`: a flow is handed off after so many packets, unless its rule "
         "says otherwise. Shorter ones are not worth it.",
     )
+    addresses: list[ActiveAddress] = Field(
+        default=[],
+        max_length=ROUTES_MAX,
+        description="Addresses beside the VIPs that only the ACTIVE node has.",
+        exclude_if=operator.not_,
+    )
+    routes: list[ActiveRoute] = Field(
+        default=[],
+        max_length=ROUTES_MAX,
+        description="Routes that only the ACTIVE node has.",
+        exclude_if=operator.not_,
+    )
+    systemd_target: bool = Field(
+        False,
+        description="`hafw-active@NAME.target` runs on the ACTIVE node, and only there.",
+        exclude_if=operator.not_,
+    )
+    on_role: list[RoleCommand] = Field(
+        default=[],
+        max_length=COMMANDS_MAX,
+        description="Commands that are told the node's role, one after the other.",
+        exclude_if=operator.not_,
+    )
 
     @property
     def is_balanced(self) -> bool:
@@ -723,6 +758,15 @@ class ClusterConfig(Model):
     def voters(self) -> VoterSet:
         """The nodes of the file, until Raft holds the set."""
         return VoterSet(id=1, members=tuple(sorted(node.id for node in self.nodes.values())))
+
+    def followed_groups(self, node: str) -> dict[str, GroupConfig]:
+        """Those in which something of a node's system follows its role."""
+        return {
+            name: group
+            for name, group in self.groups.items()
+            if node in group.order
+            and (group.addresses or group.routes or group.systemd_target or group.on_role)
+        }
 
     def node_name(self, node_id: int) -> str:
         """Name of a node id; ``-`` for 0, ``node<id>`` for an id that is not in the file."""

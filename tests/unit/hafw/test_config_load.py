@@ -275,7 +275,8 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         ("ordre", "did you mean order?"),
         (
             "quux",
-            "known keys: balance, handoff_packets, index, order, own_next_hop, upstream, vips, "
+            "known keys: addresses, balance, handoff_packets, index, on_role, order, "
+            "own_next_hop, routes, systemd_target, upstream, vips, "
             "vrid, weights",
         ),
     ],

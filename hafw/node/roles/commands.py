@@ -1,0 +1,207 @@
+"""Run a group's commands as their `Sequence` says, never waiting for one. Shell."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hafw.config.roles import RoleCommand
+from hafw.node.roles.fence import Tether
+from hafw.node.roles.record import Failure, Record
+from hafw.node.roles.sequence import Sequence
+
+if TYPE_CHECKING:
+    import structlog
+
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+OUTPUT_BYTES_MAX = 2048
+"""The end of what a command writes is kept."""
+TARGET_AGAIN_S = 5.0
+_START = """\
+target=hafw-active@$HAFW_GROUP.target
+systemctl --quiet is-active $target || systemctl start $target || exit
+wanted=$(systemctl show -P Wants $target)
+failed=$(systemctl list-units --failed --plain --no-legend $target $wanted)
+[ -z "$failed" ] || { echo "a unit has failed: systemctl status ${failed%% *}"; exit 1; }
+"""
+_STOP = "systemctl stop hafw-active@$HAFW_GROUP.target hafw-lease@$HAFW_GROUP.service"
+TARGET = [
+    RoleCommand(run=_START, when="active", timeout_s=30.0),
+    RoleCommand(run=_STOP, when="backup", timeout_s=30.0),
+]
+"""Unlike an operator's commands these may be repeated: on the ACTIVE node, and after a failure."""
+
+
+class Run:
+    """A command's process group. It begins only if `may` still says so just before the exec.
+    Raises OSError, SubprocessError; ValueError for a NUL; KeyError if there is no such user."""
+
+    def __init__(
+        self, command: RoleCommand, told: dict[str, str], may: Callable[[], bool]
+    ) -> None:
+        user = pwd.getpwnam(command.user)
+        self.until = time.monotonic() + command.timeout_s
+        self.output = b""
+        self._tether = Tether()
+
+        def prepare() -> None:
+            self._tether.tie()
+            with suppress(OSError):  # It is not spared as the daemons are.
+                os.setpriority(os.PRIO_PROCESS, 0, 0)
+                Path("/proc/self/oom_score_adj").write_text("500")
+            if user.pw_uid != os.getuid():
+                os.initgroups(user.pw_name, user.pw_gid)
+                os.setgid(user.pw_gid)
+                os.setuid(user.pw_uid)
+            if not may():
+                os._exit(1)
+
+        try:
+            self.process = subprocess.Popen(
+                ["/bin/sh", "-c", command.run],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env={"PATH": PATH, "HOME": user.pw_dir, "USER": user.pw_name, **told},
+                cwd="/",
+                umask=0o022,
+                start_new_session=True,
+                preexec_fn=prepare,
+            )
+        except BaseException:
+            self._tether.cut()
+            raise
+        assert self.process.stdout is not None
+        self.pipe = self.process.stdout
+        os.set_blocking(self.pipe.fileno(), False)
+
+    def read(self) -> None:
+        if self.pipe.closed:
+            return
+        with suppress(BlockingIOError):
+            more = os.read(self.pipe.fileno(), 1 << 16)
+            self.output = (self.output + more)[-OUTPUT_BYTES_MAX:]
+            if not more:
+                self.pipe.close()
+
+    def kill(self) -> None:
+        self._tether.cut()
+        self.pipe.close()
+
+
+class Commands:
+    """One list, at `path` of cluster.yaml. `look` gives the group's term and newest epoch as they
+    are at that moment; `settle` puts routes right and writes the record."""
+
+    def __init__(
+        self,
+        path: str,
+        commands: list[RoleCommand],
+        told: dict[str, str],
+        look: Callable[[], tuple[int, int]],
+        record: Record,
+        settle: Callable[[], None],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self.path, self._commands, self._told, self._look = path, commands, told, look
+        self._failures, self._settle, self._log = record.failures, settle, log
+        self._whens: list[str] = [command.when for command in commands]
+        self._is_target = commands is TARGET
+        self._again_at = 0.0
+        self.runs: list[Run] = []
+        """Of the role that is told: what they left in the background ends with it."""
+        self._killed: list[Run] = []
+        term, epoch = look()
+        self._sequence = record.sequences.setdefault(path, Sequence(term, term or epoch))
+        if self._sequence.running:
+            self._ended("was killed when hafw-roled ended")
+
+    @property
+    def is_done(self) -> bool:
+        return not self._sequence.term and self._sequence.is_done(len(self._commands))
+
+    @property
+    def until(self) -> float:
+        """When the one that runs is out of time."""
+        return self.runs[-1].until if self._sequence.running else float("inf")
+
+    def fence(self) -> int:
+        """Kill what is of a term that is over. Returns the term of now."""
+        term, epoch = self._look()
+        was_running = self._sequence.running
+        if self._sequence.end_term(term, epoch):
+            self._kill(0)
+            if was_running:
+                self._log.info("role_command_fenced", key=self.path)
+        return term
+
+    def turn(self) -> None:
+        sequence = self._sequence
+        self._killed = [run for run in self._killed if run.process.poll() is None]
+        code = self.runs[-1].process.poll() if sequence.running else None
+        term = self.fence()
+        for run in self.runs:
+            run.read()
+        if sequence.running and code is not None:
+            how = f"ended with exit code {code}" if code > 0 else f"ended by signal {-code}"
+            self._ended(how if code else "", self.runs[-1].output)
+        elif time.monotonic() >= self.until:
+            limit_s = self._commands[sequence.begun - 1].timeout_s
+            self._ended(f"was killed after {limit_s:g} s", self.runs[-1].output)
+            self._kill(-1)
+        elif self._is_due_again(term):
+            self._kill(0)
+            sequence.begun = 0
+        while True:
+            before = sequence.term
+            place = sequence.begin(term, self._whens)
+            if sequence.term != before:
+                self._kill(0)
+            if place is None:
+                return
+            self._start(self._commands[place])
+
+    def _is_due_again(self, term: int) -> bool:
+        rests = self._is_target and not self._sequence.running and term == self._sequence.term
+        wanted = bool(term) or self.path in self._failures
+        return rests and wanted and time.monotonic() >= self._again_at
+
+    def _kill(self, first: int) -> None:
+        for run in self.runs[first:]:
+            run.kill()
+            self._killed.append(run)
+        del self.runs[first:]
+
+    def _start(self, command: RoleCommand) -> None:
+        sequence = self._sequence
+        told = self._told | {"HAFW_ROLE": sequence.role, "HAFW_EPOCH": str(sequence.epoch)}
+        self._settle()
+        try:
+            self.runs.append(Run(command, told, lambda: sequence.term in (0, self._look()[0])))
+        except KeyError:
+            self._ended(f"cannot be started: there is no user {command.user}")
+        except (OSError, ValueError, subprocess.SubprocessError) as error:
+            self._ended(f"cannot be started: {error}")
+
+    def _ended(self, wrong: str, output: bytes = b"") -> None:
+        sequence, now = self._sequence, time.monotonic()
+        sequence.running = False
+        self._again_at = now + TARGET_AGAIN_S
+        key = self.path if self._is_target else f"{self.path}.{sequence.begun - 1}"
+        said = output.decode(errors="replace").strip()
+        facts = {"key": key, "role": sequence.role, "epoch": sequence.epoch, "output": said}
+        before = self._failures.pop(key, None)
+        if wrong:
+            last = "".join(filter(str.isprintable, said.rpartition("\n")[2]))[:200]
+            text = f"the command for {sequence.role} {wrong}{': ' if last else ''}{last}"
+            self._failures[key] = Failure(text, None if self._is_target else now)
+            if self._failures[key] != before:
+                self._log.error("role_command_failed", how=wrong, **facts)
+        elif not self._is_target:
+            self._log.info("role_command_done", **facts)

@@ -1,0 +1,49 @@
+"""hafw-lease@GROUP.service: a process that lives as long as this node's term. Shell::
+
+    python -m hafw.node.roles.lease_unit NODE GROUP
+
+The group's target is bound to it. So systemd stops the target with the lease even if all daemons
+of hafw hang, and nobody can start it on a BACKUP.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+
+from cluster.gate.deadlines import GateReader
+from hafw.errors import HafwError, StateError
+from hafw.node.roles.record import read_record
+from hafw.paths import NodePaths
+
+FEED_S = 0.5
+
+
+def last_for_the_term(node: str, group: str) -> None:
+    """Raises HafwError if there is none."""
+    paths = NodePaths(node)
+    index = read_record(paths).indexes.get(group)
+    if index is None:
+        raise StateError(f"no hafwd runs with groups.{group}.systemd_target on {node}")
+    gate = GateReader.open(paths)
+    if not (term := gate.term(index)):
+        raise StateError(f"{node} is not ACTIVE for {group}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        address = os.environ["NOTIFY_SOCKET"]
+        address = f"\0{address[1:]}" if address.startswith("@") else address
+        systemd.sendto(f"READY=1\nSTATUS=ACTIVE since epoch {term}".encode(), address)
+        fed_at = time.monotonic()
+        while gate.term(index) == term:
+            if time.monotonic() - fed_at >= FEED_S:
+                fed_at = time.monotonic()
+                systemd.sendto(b"WATCHDOG=1", address)
+            time.sleep(gate.left_s(index))
+
+
+if __name__ == "__main__":
+    try:
+        last_for_the_term(*sys.argv[1:])
+    except HafwError as error:
+        sys.exit(f"hafw-lease: error: {error}")
