@@ -56,6 +56,7 @@ from hafw.node.machine.strict_routers import answer_questions, strict_ports
 from hafw.node.machine.tunnels import Tunnels
 from hafw.node.processes import Processes
 from hafw.node.reporter import Reporter
+from hafw.node.role_keeper import RoleKeeper
 from hafw.node.run_folder import keep_run_folder
 from hafw.node.status.rows import build_report
 from hafw.node.status.weights import WeightKeeper
@@ -196,6 +197,7 @@ class Node:
         )
         self.tunnels = Tunnels(config, name, paths, log)
         self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
+        self.roles = RoleKeeper(config, paths, cpus, self._own_arguments, log)
         self._foreign_logged: tuple[str, ...] = ()
         self.serving, self.to_stop = asyncio.Event(), asyncio.Event()
         self.stop_children = True
@@ -235,7 +237,7 @@ class Node:
                 tasks.append(group.create_task(self.others_chains.run()))
                 keeping = keep_run_folder(self, self._own, self._config_file)
                 tasks.append(group.create_task(keeping))
-                logs = LastingLogs(self.paths, [*self._child_names, "classd"])
+                logs = LastingLogs(self.paths, [*self._child_names, "classd", "roled"])
                 logging = group.create_task(keep_logs(logs))
                 serving = group.create_task(self.api.serve())
                 if self.is_gateway:
@@ -245,6 +247,7 @@ class Node:
                     tasks.append(group.create_task(self.group_devices.run()))
                     tasks.append(group.create_task(self.tunnels.run()))
                     tasks.append(group.create_task(self.classifiers.run()))
+                    tasks.append(group.create_task(self.roles.run()))
                 self.serving.set()
                 await self.to_stop.wait()
                 for task in tasks:
@@ -252,7 +255,7 @@ class Node:
                 if self.stop_children:
                     self._events.put_nowait(StopAll())
                     await self._gone.wait()
-                    await self.classifiers.stop()
+                    await asyncio.gather(self.classifiers.stop(), self.roles.stop())
                 supervising.cancel()
                 serving.cancel()
                 logging.cancel()
@@ -261,6 +264,7 @@ class Node:
             kernel.close()
             self._processes.close()
             self.classifiers.close()
+            self.roles.close()
             self.api.close()
             self.paths.hafwd_socket.unlink(missing_ok=True)
 
@@ -421,6 +425,7 @@ class Node:
             alarms.append(f"other nftables chains may drop what the policy accepts: {chains}")
         if self.forwarding.error:
             alarms.append(f"forwarding cannot be set: {self.forwarding.error}")
+        alarms += self.roles.alarms()
         return alarms + self.classifiers.alarms() + self._mended.alarms(now=now)
 
     def in_a_line(self) -> str:
@@ -437,7 +442,8 @@ class Node:
         return f"{role}; look at hafwctl status ({alarms} alarms)" if alarms else role
 
     def notes(self) -> list[str]:
-        return [f"nftables chain of others: {text}" for text in self.policy.foreign]
+        chains = [f"nftables chain of others: {text}" for text in self.policy.foreign]
+        return chains + self.roles.notes()
 
     def counters(self) -> dict[str, int]:
         return {

@@ -32,6 +32,7 @@ _OOM_SCORES = {
     "syncd": (-800, 100),
     "raftd": (-600, 200),
     "classd": (-600, 200),
+    "roled": (-800, 100),
 }
 """Whom the kernel ends last when memory runs out, and the same order for a hafwd that may spare
 nobody. Without syncd a node still holds its groups; for raftd nothing waits."""
@@ -118,6 +119,7 @@ class Processes:
                 "syncd": self._cpus.syncd,
                 "raftd": self._cpus.hafwd,
                 "classd": self._cpus.hafwd,
+                "roled": self._cpus.hafwd,
             }
             with children_on(own.get(name, self._cpus.all)):
                 popen = subprocess.Popen(
