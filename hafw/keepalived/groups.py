@@ -180,13 +180,14 @@ class _Vips:
         return {segment: vips for segment, vips in found.items() if vips}
 
     def _may_be(self, vip: Vip, router: Router, before: int) -> bool:
-        address = vip.address
+        address, instead = vip.address, ""
         if self._owners.get(address) is router:
             return False
         if address in self._owners:
             why = f"it is a VIP of {self._owners[address].first.name} already"
         elif vip.device == "lo":
             why = "it is on no network"
+            instead = f'groups.NAME.addresses: [{{address: "{address}/{address.max_prefixlen}"}}]'
         elif address.is_multicast or address.is_unspecified or address.is_loopback:
             why = "it cannot be a VIP"
         elif before >= VIPS_MAX:
@@ -194,7 +195,7 @@ class _Vips:
         else:
             self._owners[address] = router
             return True
-        self._left_out.append(LeftOut(vip.file, vip.line, f"VIP {address}", why))
+        self._left_out.append(LeftOut(vip.file, vip.line, f"VIP {address}", why, instead))
         return False
 
     def leave_link_locals(self, bundle: _Bundle, vrid: int) -> None:

@@ -11,12 +11,19 @@ _ROUTES = (
     "it would move with the VIP",
     "the system's own routes and rules, the same on both gateways",
 )
+_BY_HAND = "a script may count on keepalived's user, arguments and devices: read it first"
 _SCRIPTS = (
-    "hafw runs no script when a group moves",
-    "daemons run on both gateways; a job for the ACTIVE node alone asks `hafwctl status` first",
+    _BY_HAND,
+    "groups.NAME.on_role: [{run: SCRIPT}], where $HAFW_ROLE is ACTIVE or BACKUP; for a service "
+    "groups.NAME.systemd_target",
 )
+_ON_ACTIVE = (
+    _BY_HAND,
+    "groups.NAME.on_role: [{run: SCRIPT, when: active}]; for a service groups.NAME.systemd_target",
+)
+_ON_BACKUP = (_BY_HAND, "groups.NAME.on_role: [{run: SCRIPT, when: backup}]")
 _CHECKS = (
-    "hafw runs no scripts",
+    "no script decides who is ACTIVE",
     "a ping: groups.NAME.upstream; else a timer that calls `hafwctl node drain` and `online`",
 )
 _ANNOUNCED = ("hafw announces the virtual MAC by itself", "lease.announce_interval_s")
@@ -56,7 +63,15 @@ _KEEPALIVED = {
     "bfd_instance": _CHECKS,
     "global_tracking": _CHECKS,
     "sync_group_tracking_weight": _CHECKS,
-    "virtual_routes": _ROUTES,
+    "notify_master": _ON_ACTIVE,
+    "notify_backup": _ON_BACKUP,
+    "notify_fault": _ON_BACKUP,
+    "notify_stop": _ON_BACKUP,
+    "virtual_routes": (
+        "most need not move, for a BACKUP has the VIPs too",
+        "the system's own routes on both gateways; for the ACTIVE node alone "
+        "groups.NAME.routes: [{to: NETWORK, via: ROUTER, device: SEGMENT}]",
+    ),
     "virtual_rules": _ROUTES,
     "static_routes": _ROUTES,
     "static_rules": _ROUTES,
@@ -81,6 +96,7 @@ _KEEPALIVED = {
 }
 _KEEPALIVED_BEGINNINGS = (
     ("notify", _SCRIPTS),
+    ("vrrp_notify_", _SCRIPTS),
     ("startup_script", _SCRIPTS),
     ("shutdown_script", _SCRIPTS),
     ("garp_", _ANNOUNCED),
@@ -124,7 +140,7 @@ def of_keepalived(statement: Statement, *, is_global: bool = False) -> LeftOut:
     found = _KEEPALIVED.get(keyword) or next(
         (words for start, words in _KEEPALIVED_BEGINNINGS if keyword.startswith(start)), None
     )
-    if found is _SCRIPTS and re.search("conntrackd|primary-backup", rest):
+    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and re.search("conntrackd|primary-backup", rest):
         found = _REPLICATION_SCRIPTS
     if not re.fullmatch(r"[A-Za-z][\w-]{0,40}", keyword):
         keyword = "a line without keyword"

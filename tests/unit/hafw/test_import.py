@@ -96,6 +96,19 @@ def test_everything_left_out_is_named_with_its_line_and_no_secret(imported):
     assert [row.line for row in made.left_out if row.what == "preempt"] == [wan, wan]
 
 
+def test_what_followed_the_master_is_told_its_key(imported):
+    more = "notify_master /up\nnotify_fault /down\nnotify /any\nvirtual_routes {\n10.0.0.0/8\n}\n"
+    more += 'notify_backup "/etc/conntrackd/primary-backup.sh backup"'
+    made = imported({"k.conf": instance(vips="192.0.2.10/24\n10.1.1.1 dev lo", more=more)})
+    instead = {row.what: row.instead for row in made.left_out}
+    assert "on_role: [{run: SCRIPT, when: active}]" in instead["notify_master"]
+    assert "when: backup" in instead["notify_fault"]
+    assert "$HAFW_ROLE" in instead["notify"]
+    assert instead["notify_backup"] == ""
+    assert "groups.NAME.routes" in instead["virtual_routes"]
+    assert '{address: "10.1.1.1/32"}' in instead["VIP 10.1.1.1"]
+
+
 def test_the_order_of_the_files_does_not_matter(imported):
     made = imported({name: PAIR[name] for name in ("conntrackd.conf", "gw2.conf", "gw1.conf")})
     assert cluster(made) == cluster(imported(PAIR))
