@@ -625,7 +625,11 @@ class SyncConfig(Model):
 class RaftConfig(Model):
     """hafw-raftd: members, orders, the history of moves."""
 
-    port: Port = Field(7413, description="UDP port of Raft, on links only.")
+    port: Port = Field(
+        7413,
+        description="UDP port of Raft, and TCP port by which gateways share policies; on links "
+        "only.",
+    )
 
 
 class CpuConfig(Model):
@@ -748,6 +752,12 @@ class ClusterConfig(Model):
         "all links and segments between them are cut, both forward.",
     )
     policy: str = Field("policy.yaml", description="Policy file, relative to this one.")
+    repair_policy: bool = Field(
+        True,
+        description="Load the policy again when somebody else has changed hafw's tables. Without, "
+        "that is only an alarm; tables that were removed always come back.",
+        exclude_if=bool,
+    )
 
     @property
     def cluster_id(self) -> int:
