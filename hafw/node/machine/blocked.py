@@ -56,7 +56,15 @@ class OtherChains:
         self._find, self._log = find, log
         self._changed = asyncio.Event()
         self._blocked: dict[int, str] = {}
+        self._held: dict[int, str] | None = None
         self._deaf: list[str] = []
+
+    def hold(self, reasons: dict[int, str]) -> None:
+        """More groups that this node is not to carry. From now on leased is told each second, also
+        of none: it may have them from a former hafwd."""
+        if reasons != self._held:
+            self._held = reasons
+            self._client.tell_blocked(reasons | self._blocked)
 
     def alarms(self, leased: LeasedStatus | None) -> list[str]:
         """Only while no other node is heard: who is heard is not dropped, whatever rules say."""
@@ -78,8 +86,10 @@ class OtherChains:
             rest_s = max(REST_S, RESTS * (time.monotonic() - begun))
             looked = time.monotonic()
             while time.monotonic() - looked < LOOK_S:
-                if (self._blocked or told) and self._client.tell_blocked(self._blocked):
-                    told = self._blocked
+                reasons = (self._held or {}) | self._blocked
+                due = reasons or told or self._held is not None
+                if due and self._client.tell_blocked(reasons):
+                    told = reasons
                 await asyncio.sleep(rest_s)
                 try:
                     async with asyncio.timeout(REPEAT_S):
