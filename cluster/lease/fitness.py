@@ -21,6 +21,11 @@ UNFILTERED = "no policy is in force: hafwctl policy show"
 _ROUTE_ADD = {4: "ip route add", 6: "ip -6 route add"}
 
 
+def upstream_fails(segment: str) -> str:
+    """hafwd looks for these words among the alarms, to keep new flows off an uplink."""
+    return f"the upstream check of segment {segment} fails"
+
+
 class Fitness:
     """Of one node, for each of its groups."""
 
@@ -133,4 +138,4 @@ class Fitness:
         if not self.faults.unanswered:
             return ""
         silent = sorted(segment for index, segment in self.faults.unanswered if index == group)
-        return "".join(f"the upstream check of segment {name} fails" for name in silent[:1])
+        return "".join(map(upstream_fails, silent[:1]))

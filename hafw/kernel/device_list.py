@@ -19,7 +19,7 @@ from ipaddress import ip_address
 from hafw.kernel.netlink import attributes, dump, text
 
 _GETLINK, _GETADDR = 18, 22
-_IFF_UP = 1
+_IFF_UP, _IFF_RUNNING = 1, 0x40
 _SIOCGIFFLAGS = 0x8913
 _SIOCGIFMTU, _SIOCGIFHWADDR, _SIOCGIFINDEX = 0x8921, 0x8927, 0x8933
 _TENTATIVE_OR_FAILED = 0x40 | 0x08
@@ -55,6 +55,11 @@ def is_up(device: str) -> bool | None:
     """Of one alone. None if there is no such device."""
     answer = _ask(device, _SIOCGIFFLAGS)
     return None if answer is None else bool(struct.unpack_from("16xH", answer)[0] & _IFF_UP)
+
+
+def has_carrier(device: str) -> bool:
+    answer = _ask(device, _SIOCGIFFLAGS)
+    return answer is not None and bool(struct.unpack_from("16xH", answer)[0] & _IFF_RUNNING)
 
 
 def mac_of(device: str) -> str | None:

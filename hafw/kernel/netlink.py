@@ -1,4 +1,4 @@
-"""Netlink's framing, for whoever speaks it by hand. Pure but for dumps.
+"""Netlink's framing, for whoever speaks it by hand. Pure but for dumps and requests.
 
 linux/netlink.h: a message is length, type, flags, sequence and port (16 bytes) and its content; an
 attribute is length, type and value; both are padded to four bytes. nfnetlink's content begins with
@@ -19,7 +19,7 @@ NFTABLES = 10 << 8
 """NFNL_SUBSYS_NFTABLES, to be joined with an NFT_MSG_*."""
 _TYPE_MASK = 0x3FFF
 _ERROR, _DONE = 2, 3
-_REQUEST_DUMP = 0x301
+_REQUEST_DUMP, _REQUEST_ACK = 0x301, 0x5
 _DUMP_BYTES_MAX = 256 << 20
 
 
@@ -81,6 +81,19 @@ def dump(protocol: int, kind: int, asked: bytes, what: str) -> Iterator[tuple[in
     except OSError as error:
         raise KernelError(error.errno or errno.ETIMEDOUT, "a netlink dump", what) from None
     raise KernelError(errno.E2BIG, "a netlink dump", what, "too much to read")
+
+
+def change_routing(kind: int, flags: int, content: bytes, what: str) -> None:
+    """One request of rtnetlink, in the calling thread's network namespace. Raises KernelError."""
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
+            netlink.settimeout(5)
+            netlink.send(message(kind, _REQUEST_ACK | flags, content))
+            code = -struct.unpack_from("=i", netlink.recv(1 << 16), 16)[0]
+    except OSError as error:
+        code = error.errno or errno.ETIMEDOUT
+    if code:
+        raise KernelError(code, "a change of the routing", what)
 
 
 def dump_nftables(kind: int, family: int = 0, query: bytes = b"") -> Iterator[tuple[int, bytes]]:

@@ -12,10 +12,12 @@ import errno
 import socket
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from hafw.errors import KernelError
+from hafw.kernel.netlink import attribute, change_routing
+from hafw.kernel.rules import FAMILIES, OF_UPLINKS
 
 SET_BY = {3: "boot", 4: "static", 9: "ra", 16: "dhcp", 196: "zstatic"}
 """rtnetlink.h, RTPROT_*: by hand, by the system's network files, by an advertisement, by DHCP, and
@@ -28,7 +30,8 @@ _ROUTE = struct.Struct("=8BI")
 _ATTRIBUTE = struct.Struct("=HH")
 _NEXT_HOP = struct.Struct("=HBBi")
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_RTM_NEWROUTE, _RTM_GETROUTE = 24, 26
+_RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26
+_CREATE_OR_REPLACE, _RTN_UNICAST, _RTNH_F_ONLINK, _ANY_SCOPE = 0x500, 1, 4, 255
 _NLM_F_REQUEST_DUMP = 0x1 | 0x300
 _SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
 MAIN = 254
@@ -54,6 +57,8 @@ class Route:
     on_link: bool = False
     """`via` are devices: what is there needs no router."""
     table: int = MAIN
+    ifindex: int = field(default=0, compare=False)
+    """Of the first next hop."""
 
     @property
     def default(self) -> bool:
@@ -74,6 +79,26 @@ def read_routes(others: Iterable[int] = ()) -> list[Route]:
     return sorted(
         found, key=lambda r: (r.table != MAIN, r.table, r.family, not r.default, r.to, r.via)
     )
+
+
+def uplink_route(family: int, table: int) -> tuple[int, str] | None:
+    """Device and router of what `set_uplink_route` wrote. Raises KernelError."""
+    for route in _dump(FAMILIES[family], table, OF_UPLINKS, {}):
+        return route.ifindex, "" if route.on_link else ",".join(route.via)
+    return None
+
+
+def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> None:
+    """The default route of a table: by a device and a router ("" for none), which need not be in a
+    network of that device. None removes it. Raises KernelError."""
+    ifindex, router = way or (0, "")
+    scope, flags = 0 if way else _ANY_SCOPE, _RTNH_F_ONLINK if router else 0
+    body = _ROUTE.pack(FAMILIES[family], 0, 0, 0, 0, OF_UPLINKS, scope, _RTN_UNICAST, flags)
+    body += attribute(_TABLE, struct.pack("=I", table))
+    body += attribute(_OIF, struct.pack("=I", ifindex))
+    body += attribute(_GATEWAY, ip_address(router).packed) if router else b""
+    request = (_RTM_NEWROUTE, _CREATE_OR_REPLACE) if way else (_RTM_DELROUTE, 0)
+    change_routing(*request, body, f"the IPv{family} default route of table {table}")
 
 
 def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list[Route]:
@@ -148,6 +173,7 @@ def _route(body: bytes, family: int, names: dict[int, str]) -> Route | None:
         _KINDS[kind],
         on_link and not _KINDS[kind],
         struct.unpack("=I", said[_TABLE])[0] if _TABLE in said else table,
+        hops[0][0] if hops else 0,
     )
 
 

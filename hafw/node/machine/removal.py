@@ -25,6 +25,7 @@ from hafw.instance import running_pid
 from hafw.kernel import sysctl
 from hafw.kernel.nft_tables import OWN_TABLES, inet_table_exists
 from hafw.node.machine.setup import teardown_node
+from hafw.node.machine.uplinks import keep_routes
 from hafw.paths import NodePaths
 
 STOP_S = 10.0
@@ -33,7 +34,7 @@ STOP_S = 10.0
 
 def stop_daemons(paths: NodePaths) -> Iterator[str]:
     """In hafwd's own order. What does not end is killed: its lease ends in the kernel."""
-    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd"):
+    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled"):
         pid = running_pid(paths, daemon)
         if pid is None:
             continue
@@ -73,6 +74,7 @@ def main(argv: list[str] | None = None) -> int:
     steps: list[Callable[[], Iterator[str]]] = [
         lambda: stop_daemons(NodePaths(options.node)),
         remove_rules,
+        lambda: iter(["removed the routes of uplinks"] if keep_routes([]).changed else []),
         lambda: iter(teardown_node(load_cluster(options.config), options.node)),
     ]
     code = 0

@@ -1,0 +1,196 @@
+"""The ip rules and routing tables of the policy's uplinks, kept as they should be. Shell; hafwd's.
+
+What is wanted is read from the ruleset in the kernel (`hafw.policy.tables.marks`), so it is that
+of the policy in force, however it got there. For packets that are marked with an uplink's id::
+
+    32000   only while it is down: the question whether it takes a new flow gets no route
+    32001   the main table without its default route: inner networks and tunnels
+    32002   table 74100 + id, which has the uplink's default route
+    32003   no route: with this uplink's address as their source, another way is of no use
+
+Until the rules are there, flows get no uplink and follow the main table.
+All stays when hafwd ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import struct
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+import structlog
+
+from cluster.lease.fitness import upstream_fails
+from hafw.config.model import NodeConfig
+from hafw.errors import KernelError
+from hafw.kernel import sysctl
+from hafw.kernel.device_list import has_carrier, index_of, is_up
+from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
+from hafw.kernel.nft_tables import inet_table_exists
+from hafw.kernel.routes import MAIN, set_uplink_route, uplink_route
+from hafw.kernel.rules import (
+    UPLINK_ASKED,
+    UPLINK_BITS,
+    UplinkRule,
+    set_uplink_rule,
+    uplink_mark,
+    uplink_rules,
+)
+from hafw.messages import LeasedStatus
+from hafw.node.machine.mended import Mended
+from hafw.policy.tables.names import POLICY_TABLE
+
+PRIORITY, TABLES_FROM = 32000, 74100
+LOOK_S = 1.0
+REST_S = 0.05
+"""Between two looks, however often devices change."""
+_INET, _GETSETELEM = 1, 13
+_MENDED = (
+    "ip rules or routes of uplinks were gone or changed, and are back; systemd-networkd needs "
+    "ManageForeignRoutes=no and ManageForeignRoutingPolicyRules=no"
+)
+
+
+class Way(NamedTuple):
+    """An uplink in one family. `router` is empty on a tunnel."""
+
+    id: int
+    family: int
+    device: str
+    router: str
+
+    def rules(self, *, down: bool) -> Iterator[UplinkRule]:
+        mark, mask = uplink_mark(self.id), UPLINK_BITS ^ UPLINK_ASKED
+        if down:
+            yield UplinkRule(PRIORITY, self.family, mark | UPLINK_ASKED, UPLINK_BITS)
+        yield UplinkRule(PRIORITY + 1, self.family, mark, mask, MAIN, but_default=True)
+        yield UplinkRule(PRIORITY + 2, self.family, mark, mask, TABLES_FROM + self.id)
+        yield UplinkRule(PRIORITY + 3, self.family, mark, mask)
+
+
+class Kept(NamedTuple):
+    changed: bool
+    refusals: list[str]
+
+
+def loaded_uplinks() -> list[Way] | None:
+    """In the calling thread's network namespace; None without a policy. Raises KernelError."""
+    found = []
+    for family in (4, 6) if sysctl.has_ipv6() else (4,):
+        names = (POLICY_TABLE, f"uplinks{family}")
+        query = b"".join(attribute(at, f"{name}\0".encode()) for at, name in enumerate(names, 1))
+        try:
+            lists = [attributes(said) for _, said in dump_nftables(_GETSETELEM, _INET, query)]
+        except KernelError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return [] if inet_table_exists(POLICY_TABLE) else None
+        for _, element in each_attribute(b"".join(said.get(3, b"") for said in lists)):
+            key = attributes(attributes(element)[1])[1]
+            number, device = struct.unpack_from("=I16s", key)
+            router = str(ip_address(key[20:])) if any(key[20:]) else ""
+            found.append(Way(number, family, text(device), router))
+    return sorted(found)
+
+
+def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
+    """Make these the only uplinks of the calling thread's network namespace. Those by the devices
+    in `down` take no new flows. Raises KernelError; a route that is refused stops nothing else."""
+    changed, refusals = False, []
+    for way in ways:
+        try:
+            changed |= _keep_route(way)
+        except KernelError as error:
+            if way.router or way.family == 4:  # A tunnel may be without IPv6.
+                refusals.append(f"the uplink by {way.device} has no route: {error}")
+    wanted = {rule for way in ways for rule in way.rules(down=way.device in down)}
+    found = uplink_rules()
+    for rule in sorted(wanted - found):
+        set_uplink_rule(rule, present=True)
+    for rule in sorted(found - wanted, reverse=True):
+        # The route first: once the rule is gone, nothing tells of its table.
+        if rule.table > TABLES_FROM and uplink_route(rule.family, rule.table):
+            set_uplink_route(rule.family, rule.table, None)
+        set_uplink_rule(rule, present=False)
+    return Kept(changed or wanted != found, refusals)
+
+
+def _keep_route(way: Way) -> bool:
+    wanted = (index_of(way.device), way.router) if is_up(way.device) else None
+    if wanted and way.family == 4:
+        why = "the main table leads to the Internet by another device"
+        sysctl.apply([sysctl.Sysctl(f"net/ipv4/conf/{way.device}/rp_filter", "0", why)])
+    differs = uplink_route(way.family, TABLES_FROM + way.id) != wanted
+    if differs:
+        set_uplink_route(way.family, TABLES_FROM + way.id, wanted)
+    return differs
+
+
+class Uplinks:
+    """Of one gateway. `leased` gives the last status, which tells of upstream checks."""
+
+    def __init__(
+        self,
+        node: NodeConfig,
+        leased: Callable[[], LeasedStatus | None],
+        mended: Mended,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._segments = {port.device: name for name, port in node.segments.items()}
+        self._leased, self._mended, self._log = leased, mended, log
+        self._changed = asyncio.Event()
+        self._kept: dict[Way, str] | None = None
+        """With why each is down, if it is."""
+        self.alarms: list[str] = []
+
+    def changed(self) -> None:
+        """Devices or the ruleset: look now."""
+        self._changed.set()
+
+    def notes(self) -> list[str]:
+        return sorted(
+            {
+                f"uplink {way.id} by {way.device} (ip route show table {TABLES_FROM + way.id}) "
+                + (f"takes no new flows: {why}" if why else "is up")
+                for way, why in (self._kept or {}).items()
+            }
+        )
+
+    async def run(self) -> None:
+        """For ever."""
+        while True:
+            told, before = self._changed.is_set(), (self._kept, self.alarms)
+            self._changed.clear()
+            try:
+                changed, self.alarms = await asyncio.to_thread(self._look)
+            except KernelError as error:
+                changed, self.alarms = False, [f"uplinks cannot be set up: {error}"]
+            if before != (self._kept, self.alarms):
+                if self._kept or before[0] or self.alarms:
+                    self._log.warning("uplinks_changed", now=self.notes(), problems=self.alarms)
+            elif (
+                changed and not told and self._mended.add("uplinks", _MENDED, now=time.monotonic())
+            ):
+                self._log.warning("uplinks_repaired")
+            await asyncio.sleep(REST_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S if self._kept != {} or self.alarms else None):
+                    await self._changed.wait()
+
+    def _look(self) -> Kept:
+        ways = loaded_uplinks()
+        if ways is None:  # Somebody has flushed nftables, and the policy is about to be back.
+            return Kept(changed=False, refusals=[])
+        self._kept = {way: self._why_down(way.device) for way in ways}
+        return keep_routes(ways, {way.device for way, why in self._kept.items() if why})
+
+    def _why_down(self, device: str) -> str:
+        if not has_carrier(device):
+            return "no carrier"
+        leased, fails = self._leased(), upstream_fails(self._segments.get(device, ""))
+        return fails if leased and any(fails in alarm for alarm in leased.alarms) else ""
