@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from hafw.config.document import Document, locate, read_document, validate
+from hafw.config.document import Document, read_document, validate
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.human import first_few
@@ -21,7 +21,7 @@ from hafw.policy.checks.warned import policy_warnings
 from hafw.policy.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.file.model import Policy
 from hafw.policy.load import policy_file, validate_policy
-from hafw.policy.trial import refused_condition
+from hafw.policy.trial import try_words
 
 Kind = Literal["cluster", "policy", "unknown"]
 
@@ -70,7 +70,7 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
                 return _check_policy_for(file, document, cluster_file)
             return _check_policy(file, document, *_cluster_beside(file.parent / "cluster.yaml"))
     except ConfigError as error:
-        return CheckReport(str(file), kind, error.problems)
+        return CheckReport(error.file, kind, error.problems)
     message = "is neither a cluster nor a policy"
     hint = "a cluster has name, nodes and groups; a policy has zones, rules and nat"
     return CheckReport(str(file), kind, [ConfigProblem("", message, hint=hint)])
@@ -101,7 +101,7 @@ def _named_policy(file: Path, cluster_file: Path) -> CheckReport:
     try:
         return _check_policy(file, read_document(file), *_cluster_beside(cluster_file))
     except ConfigError as error:
-        return CheckReport(str(file), "policy", error.problems)
+        return CheckReport(error.file, "policy", error.problems)
 
 
 def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
@@ -222,11 +222,10 @@ def _check_policy(
             if name not in zoned
         ]
         report.warnings += policy_warnings(policy, cluster)
-        if refused := refused_condition(policy, cluster):
-            path, words = refused
-            parts = tuple(int(part) if part.isdigit() else part for part in path.split("."))
-            problem = locate(document, parts, f"nft refuses this: {words}", None)
-            raise ConfigError(document.file, [problem])
+        if not try_words(document, policy, cluster):
+            report.notes.append(
+                "what is in nft's words was not tried: run this as root on a gateway"
+            )
         report.notes += gaps(policy, cluster)
     report.notes += _policy_notes(policy)
     return report
@@ -258,7 +257,8 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
 def forwards_nothing(policy: Policy) -> bool:
     """Whether all that is accepted is for the gateways themselves."""
     accepts = (rule for rule in policy.rules if rule.action == "accept")
-    return not policy.nat.dnat and all(set(rule.to) == {"self"} for rule in accepts)
+    by_others = policy.nat.dnat or policy.notrack or any(rule.jump for rule in policy.rules)
+    return not by_others and all(set(rule.to) == {"self"} for rule in accepts)
 
 
 def _policy_notes(policy: Policy) -> list[str]:

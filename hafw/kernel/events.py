@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import NETLINK_NETFILTER, NFTABLES, attribute, attributes, messages, text
+from hafw.kernel.nft_tables import FILE_TABLE_PREFIX
 
 _NETLINK_ROUTE = 0
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
@@ -96,7 +97,9 @@ class KernelEvents:
                     if self._elsewhere:
                         self._on_others()
                     self._touched = self._elsewhere = False
-                elif content[0] == _INET and content.startswith(self._tables, 4):
+                elif content.startswith(FILE_TABLE_PREFIX.encode(), 8) or (
+                    content[0] == _INET and content.startswith(self._tables, 4)
+                ):
                     self._touched = True
                 elif kind in _CHAINS_AND_RULES:
                     self._elsewhere = True

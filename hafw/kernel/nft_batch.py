@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import (
@@ -35,7 +35,8 @@ _REQUEST, _CREATE_APPEND = 0x1, 0x400 | 0x800
 _NEWTABLE, _DELTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0, 2, 3, 6, 8
 _NEWSET, _NEWSETELEM, _NEWOBJ = 9, 12, 18
 _SET_ID = 10
-_EXTHDR, _EXTHDR_FLAGS, _EXTHDR_SREG = b"exthdr\0", 5, 7
+_EXTHDR = b"exthdr\0"
+_EXTHDR_DREG, _EXTHDR_OFFSET, _EXTHDR_LEN, _EXTHDR_FLAGS, _EXTHDR_SREG = 1, 3, 4, 5, 7
 _WORDS = {
     _NEWTABLE: "table", _NEWCHAIN: "chain", _NEWRULE: "rule", _NEWSET: "set",
     _NEWSETELEM: "element", _NEWOBJ: "object",
@@ -52,26 +53,33 @@ def make_batch(
     """What gives these inet tables the contents. Of a table that is `kept` only the rules are
     written anew: its sets keep their elements, its objects their counts. Afterwards there is none
     that is `removed`. Pure."""
-    batch = []
-    for name in removed:
-        table = attribute(1, name.encode() + b"\0")
-        batch += [_make(_NEWTABLE, table), _remove(_DELTABLE, table)]
-    for name in (*replaced, *kept):
-        table = attribute(1, name.encode() + b"\0")
-        batch.append(_make(_NEWTABLE, table))
-        if name in replaced:
-            batch += [_remove(_DELTABLE, table), _make(_NEWTABLE, table)]
-    batch += [_make(_NEWOBJ, made) for made in contents.objects]
+    gone = [(INET, name) for name in (*removed, *replaced)]
+    batch = [without([*gone, *contents.beside]), _filled(INET, (*replaced, *kept), contents, kept)]
+    batch += [_filled(family, [name], made) for (family, name), made in contents.beside.items()]
+    return b"".join(batch)
+
+
+def without(tables: Iterable[tuple[int, str]]) -> bytes:
+    """After which there are no tables of these families and names, if there were any. Pure."""
+    named = [(attribute(1, name.encode() + b"\0"), family) for family, name in tables]
+    return b"".join(_make(_NEWTABLE, *table) + _remove(_DELTABLE, *table) for table in named)
+
+
+def _filled(
+    family: int, tables: Iterable[str], contents: TableContents, kept: Collection[str] = ()
+) -> bytes:
+    batch = [_make(_NEWTABLE, attribute(1, name.encode() + b"\0"), family) for name in tables]
+    batch += [_make(_NEWOBJ, made, family) for made in contents.objects]
     for number, made in enumerate(contents.sets, 1):
-        batch.append(_make(_NEWSET, made + attribute(_SET_ID, struct.pack("!I", number))))
-    batch += [_make(_NEWCHAIN, made) for made in contents.chains]
+        batch.append(_make(_NEWSET, made + attribute(_SET_ID, struct.pack("!I", number)), family))
+    batch += [_make(_NEWCHAIN, made, family) for made in contents.chains]
     # After the chains: the verdicts of a map may name them.
-    batch += [_make(_NEWSETELEM, made) for made in contents.elements]
+    batch += [_make(_NEWSETELEM, made, family) for made in contents.elements]
     for chain in contents.chains:
         fields = attributes(chain)
         if text(fields[1]) in kept:
             batch.append(_remove(_DELRULE, attribute(1, fields[1]) + attribute(2, fields[3])))
-    batch += [_make(_NEWRULE, _settable(made)) for made in contents.rules]
+    batch += [_make(_NEWRULE, _settable(made), family) for made in contents.rules]
     return b"".join(batch)
 
 
@@ -84,15 +92,18 @@ def only_rule(table: str, chain: str, expression: bytes) -> bytes:
 
 def _settable(rule: bytes) -> bytes:
     """Without what the kernel lists of an expression and does not take back. nft_exthdr.c,
-    nft_exthdr_tcp_set_init: what writes a TCP option (a clamped MSS) must not have flags."""
+    nft_exthdr_tcp_set_init: what writes a TCP option (a clamped MSS) must not have flags; what
+    removes one, no place either."""
     if _EXTHDR not in rule:
         return rule
     fields = attributes(rule)
     expressions = b""
     for kind, expression in each_attribute(fields[4]):
         parts = attributes(expression)
-        if parts[1] == _EXTHDR and _EXTHDR_SREG in (said := attributes(parts[2])):
+        if parts[1] == _EXTHDR and _EXTHDR_DREG not in (said := attributes(parts[2])):
             said.pop(_EXTHDR_FLAGS, None)
+            if _EXTHDR_SREG not in said:
+                del said[_EXTHDR_OFFSET], said[_EXTHDR_LEN]
             content = b"".join(attribute(*each) for each in said.items())
             expression = attribute(1, _EXTHDR) + attribute(2, content)
         expressions += attribute(kind, expression)
@@ -100,14 +111,14 @@ def _settable(rule: bytes) -> bytes:
     return b"".join(attribute(*each) for each in fields.items())
 
 
-def _make(kind: int, made: bytes) -> bytes:
+def _make(kind: int, made: bytes, family: int = INET) -> bytes:
     return message(
-        NFTABLES | kind, _REQUEST | _CREATE_APPEND, struct.pack("=BBH", INET, 0, 0) + made
+        NFTABLES | kind, _REQUEST | _CREATE_APPEND, struct.pack("=BBH", family, 0, 0) + made
     )
 
 
-def _remove(kind: int, named: bytes) -> bytes:
-    return message(NFTABLES | kind, _REQUEST, struct.pack("=BBH", INET, 0, 0) + named)
+def _remove(kind: int, named: bytes, family: int = INET) -> bytes:
+    return message(NFTABLES | kind, _REQUEST, struct.pack("=BBH", family, 0, 0) + named)
 
 
 def send_batch(batch: bytes, *, commit: bool = True) -> None:

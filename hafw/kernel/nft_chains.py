@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attributes, dump_nftables, each_attribute, text
+from hafw.kernel.nft_tables import FILE_TABLE_PREFIX
 
 _GETCHAIN, _GETRULE = 4, 7
 
@@ -65,7 +66,11 @@ def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
     found = []
     for family, chain in _dump(_GETCHAIN):
         table, name = text(chain[1]), text(chain[3])
-        if 4 not in chain or (family == "inet" and table in ours):
+        if (
+            4 not in chain
+            or table.startswith(FILE_TABLE_PREFIX)
+            or (family == "inet" and table in ours)
+        ):
             continue
         hook = attributes(chain[4])
         policy = "drop" if 5 in chain and _number(chain[5]) == 0 else "accept"

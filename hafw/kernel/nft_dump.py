@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import re
 import struct
+import sys
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
-from hafw.kernel.nft_tables import inet_table_exists
+from hafw.kernel.nft_tables import all_tables
 
 INET = 1
 _GETCHAIN, _GETRULE, _GETSET, _GETSETELEM, _GETOBJ = 4, 7, 10, 13, 19
@@ -31,7 +33,11 @@ _OBJECT = (1, 2, 3, 4)
 _SET_ANONYMOUS, _SET_TIMEOUT, _SET_EVAL = 0x1, 0x10, 0x20
 _COUNTING_OBJECTS = (1, 2)
 """NFT_OBJECT_COUNTER and _QUOTA."""
-_COUNTING = (b"counter\0", b"quota\0", b"last\0")
+_COUNTING = re.compile(
+    b"(%s)"
+    % b"|".join(re.escape(attribute(1, name)) for name in (b"counter\0", b"quota\0", b"last\0"))
+)
+"""NFTA_EXPR_NAME of what changes with packets. The attribute behind it has the numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +50,8 @@ class TableContents:
     elements: list[bytes]
     """Lists of them, each of one set."""
     rules: list[bytes]
+    beside: dict[tuple[int, str], TableContents] = field(default_factory=dict)
+    """Further tables, by family and name. They are not counted."""
 
     @property
     def counts(self) -> dict[str, int]:
@@ -60,9 +68,9 @@ class TableContents:
         }
         # The kernel lists a hash as it lies.
         elements = sorted(
-            _named(listed) + element
+            name + _without_counters(element)
             for listed in self.elements
-            if _named(listed) not in changing
+            if (name := _named(listed)) not in changing
             for _, element in each_attribute(attributes(listed)[3])
         )
         digest = hashlib.sha256()
@@ -72,9 +80,19 @@ class TableContents:
             *self.chains,
             *elements,
             *map(_without_counters, self.rules),
+            *sorted(f"{table} {made.digest()}".encode() for table, made in self.beside.items()),
         ):
             digest.update(len(part).to_bytes(4) + part)
         return digest.hexdigest()[:16]
+
+    def renamed(self, table: str) -> TableContents:
+        """As that of another table, whose name is the first attribute of each object."""
+        name = attribute(1, table.encode() + b"\0")
+        objects, sets, chains, elements, rules = (
+            [name + _behind_first(made) for made in kind]
+            for kind in (self.objects, self.sets, self.chains, self.elements, self.rules)
+        )
+        return TableContents(objects, sets, chains, elements, rules)
 
 
 def chain_names(tables: Collection[str]) -> dict[str, list[str]]:
@@ -85,17 +103,17 @@ def chain_names(tables: Collection[str]) -> dict[str, list[str]]:
     return found
 
 
-def read_tables(tables: Collection[str]) -> TableContents:
-    """Of those inet tables that the calling thread's network namespace has. Raises KernelError."""
-    tables = [name for name in tables if inet_table_exists(name)]
+def read_tables(tables: Collection[str], family: int = INET) -> TableContents:
+    """Of those tables that the calling thread's network namespace has. Raises KernelError."""
+    tables = [name for name in tables if (family, name) in all_tables()]
     try:
-        sets = list(_objects(_GETSET, tables))
+        sets = list(_objects(_GETSET, tables, family))
         return TableContents(
-            objects=[_chosen(made, _OBJECT) for made in _objects(_GETOBJ, tables)],
+            objects=[_chosen(made, _OBJECT) for made in _objects(_GETOBJ, tables, family)],
             sets=[_chosen(made, _SET) for made in sets],
-            chains=[_chosen(made, _CHAIN) for made in _objects(_GETCHAIN, tables)],
-            elements=[listed for made in sets for listed in _elements(made)],
-            rules=[_chosen(made, _RULE) for made in _objects(_GETRULE, tables)],
+            chains=[_chosen(made, _CHAIN) for made in _objects(_GETCHAIN, tables, family)],
+            elements=[listed for made in sets for listed in _elements(made, family)],
+            rules=[_chosen(made, _RULE) for made in _objects(_GETRULE, tables, family)],
         )
     except (LookupError, struct.error) as error:
         raise KernelError(
@@ -103,20 +121,20 @@ def read_tables(tables: Collection[str]) -> TableContents:
         ) from None
 
 
-def _objects(kind: int, tables: Collection[str]) -> Iterator[dict[int, bytes]]:
+def _objects(kind: int, tables: Collection[str], family: int = INET) -> Iterator[dict[int, bytes]]:
     """Of one table after the other. The kernel narrows the dumps of rules, sets and objects by
     itself, all by attribute 1, the table, and those of chains not at all."""
     for name in tables:
         wanted = name.encode() + b"\0"
-        for _, content in dump_nftables(kind, INET, attribute(1, wanted)):
+        for _, content in dump_nftables(kind, family, attribute(1, wanted)):
             fields = attributes(content)
             if fields[1] == wanted:
                 yield fields
 
 
-def _elements(made: dict[int, bytes]) -> Iterator[bytes]:
+def _elements(made: dict[int, bytes], family: int) -> Iterator[bytes]:
     query = attribute(1, made[1]) + attribute(2, made[2])
-    for _, content in dump_nftables(_GETSETELEM, INET, query):
+    for _, content in dump_nftables(_GETSETELEM, family, query):
         fields = attributes(content)
         if fields.get(3):
             yield _chosen(fields, _ELEMENTS)
@@ -142,12 +160,13 @@ def _without_count(made: bytes) -> bytes:
     return _chosen(fields, _OBJECT[:3]) if kind in _COUNTING_OBJECTS else made
 
 
-def _without_counters(rule: bytes) -> bytes:
-    if not any(name in rule for name in _COUNTING):
-        return rule
-    fields = attributes(rule)
-    parts = []
-    for _, expression in each_attribute(fields[4]):
-        name = attributes(expression)[1]
-        parts.append(name if name in _COUNTING else expression)
-    return _chosen(fields, (1, 2, 7)) + b"".join(parts)
+def _without_counters(made: bytes) -> bytes:
+    """Of a rule or an element."""
+    parts = _COUNTING.split(made)
+    parts[2::2] = map(_behind_first, parts[2::2])
+    return b"".join(parts)
+
+
+def _behind_first(listed: bytes) -> bytes:
+    """Attributes without the first."""
+    return listed[int.from_bytes(listed[:2], sys.byteorder) + 3 & ~3 :]

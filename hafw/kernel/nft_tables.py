@@ -12,9 +12,14 @@ import socket
 import struct
 
 from hafw.errors import KernelError
+from hafw.kernel.netlink import attributes, dump_nftables, text
 
 OWN_TABLES = ("hafw_policy", "hafw_state")
 """All are loaded and replaced in one transaction: a policy is in force if they are there."""
+FILE_TABLE_PREFIX = "hafw_nft_"
+"""Stands before the name that a policy's nft file gives a table: others may have that name."""
+FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
+"""NFPROTO_* in nft's words."""
 
 _NETLINK_NETFILTER = 12
 _NLM_F_REQUEST = 0x1
@@ -27,6 +32,16 @@ _NFTA_TABLE_NAME = 1
 def own_tables_exist() -> bool:
     """In the network namespace of the calling thread. Raises KernelError."""
     return all(inet_table_exists(name) for name in OWN_TABLES)
+
+
+def all_tables() -> list[tuple[int, str]]:
+    """Family and name, in the order in which they were made. Raises KernelError."""
+    return [(family, text(attributes(made)[1])) for family, made in dump_nftables(_GETTABLE)]
+
+
+def file_tables() -> list[tuple[int, str]]:
+    """Those that a policy's nft files have made."""
+    return [table for table in all_tables() if table[1].startswith(FILE_TABLE_PREFIX)]
 
 
 def inet_table_exists(name: str) -> bool:

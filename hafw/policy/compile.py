@@ -17,6 +17,8 @@ import hashlib
 import json
 from typing import Any
 
+import msgspec
+
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.checks.coverage import disagreements
@@ -32,21 +34,26 @@ from hafw.policy.tables.state_table import state_table
 from hafw.policy.tables.vip_part import vip_part
 
 
-def compile_policy(policy: Policy, cluster: ClusterConfig, node_name: str) -> dict[str, Any]:
+def compile_policy(
+    policy: Policy, cluster: ClusterConfig, node_name: str, *, merged: bool = True
+) -> dict[str, Any]:
     """The libnftables document. Raises ConfigError if the two files do not agree, RefusedError
-    for a node that has no ruleset."""
+    for a node that has no ruleset. What is in nft's words is not in it (`hafw.policy.door`)."""
     if problems := disagreements(policy, cluster):
         split = [problem.split(": ", 1) for problem in problems]
         raise ConfigError("policy", [ConfigProblem(path, text) for path, text in split])
     site = Site(policy, cluster, node_name)
     table = TableWriter(POLICY_TABLE)
     sources_part(table, site)
-    filter_part(table, site)
+    filter_part(table, site, merged=merged)
     nat_part(table, site)
     vip_part(table, site)
     rest = [*state_table().kept(), *(c for name in FORMER_TABLES for c in removed(name))]
-    table.chain(MARKER + _hash([*table.replaced(), *rest]))
-    return {"nftables": [*table.replaced(), *rest]}
+    commands = table.replaced()
+    words = [line.text for line in policy.nft_text.lines], [r.nft for r in policy.rules if r.nft]
+    digest = hashlib.sha256(msgspec.json.encode([commands, rest, words])).hexdigest()[:16]
+    marker = {"family": "inet", "table": POLICY_TABLE, "name": MARKER + digest}
+    return {"nftables": [*commands, {"add": {"chain": marker}}, *rest]}
 
 
 def policy_hash(policy: Policy) -> str:

@@ -9,15 +9,16 @@ from hafw.config.document import (
     Document,
     in_file_order,
     locate,
-    read_document,
+    parse_document,
     validate,
 )
 from hafw.config.model import ClusterConfig
-from hafw.config.text_file import read_text
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.checks.coverage import disagreements
 from hafw.policy.file.addresses import AddressList, read_lines
 from hafw.policy.file.model import Classifier, Policy
+from hafw.policy.file.nft_text import NftText
+from hafw.policy.sources import Sources
 
 CODE_BYTES_MAX = 1 << 20
 
@@ -30,7 +31,16 @@ def policy_file(config_file: Path, cluster: ClusterConfig) -> Path:
 def load_policy(file: Path, cluster: ClusterConfig | None = None) -> Policy:
     """With a cluster, what the policy says of segments and VIPs is checked too. Raises
     ConfigError."""
-    return validate_policy(read_document(file), cluster)
+    return read_policy(file, cluster)[1]
+
+
+def read_policy(
+    file: Path, cluster: ClusterConfig | None = None, sources: Sources | None = None
+) -> tuple[Document, Policy]:
+    """The document knows the lines. `file` may be a pack."""
+    sources = sources or Sources(file)
+    document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
+    return document, validate_policy(document, cluster, sources)
 
 
 def _list_files(document: Document) -> dict[str, str]:
@@ -39,45 +49,54 @@ def _list_files(document: Document) -> dict[str, str]:
     return {
         name: value["file"]
         for name, value in (named.items() if isinstance(named, dict) else ())
-        if isinstance(value, dict) and value.keys() == {"file"} and isinstance(value["file"], str)
+        if isinstance(value, dict) and isinstance(value.get("file"), str)
     }
 
 
-def _read_list(file: Path) -> AddressList:
-    made, found = read_lines(read_text(file))
+def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
+    made, found = read_lines(sources.text(file))
     if found:
         problems = [ConfigProblem("", text, line, entry) for line, entry, text in found]
-        raise ConfigError(str(file), problems)
-    return made
+        raise ConfigError(sources.shown(file), problems)
+    return replace(made, live=live)
 
 
-def _read_code(folder: Path, classifier: Classifier) -> Classifier:
+def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
     """It is compiled, and not run: this process may be root's."""
-    file = folder / classifier.file
-    code = read_text(file, bytes_max=CODE_BYTES_MAX)
+    file, code = sources.shown(classifier.file), sources.text(classifier.file, CODE_BYTES_MAX)
     try:
         names = compile(code, file, "exec", dont_inherit=True).co_names
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         words, line = getattr(error, "msg", error), getattr(error, "lineno", None)
-        raise ConfigError(str(file), [ConfigProblem("", f"is no Python: {words}", line)]) from None
+        raise ConfigError(file, [ConfigProblem("", f"is no Python: {words}", line)]) from None
     if classifier.function not in names:
-        raise ConfigError(str(file), [ConfigProblem("", f"has no function {classifier.function}")])
+        raise ConfigError(file, [ConfigProblem("", f"has no function {classifier.function}")])
     return classifier.with_code(code)
 
 
-def validate_policy(document: Document, cluster: ClusterConfig | None = None) -> Policy:
-    """Reads the address files and classifiers that the document names, too."""
+def validate_policy(
+    document: Document, cluster: ClusterConfig | None = None, sources: Sources | None = None
+) -> Policy:
+    """Reads the files that the document names, too."""
     if files := _list_files(document):
         # The model sees empty lists there: it asks for names alone, and files are long.
-        lists = document.value["addresses"] | {name: [] for name in files}
+        lists = dict(document.value["addresses"])
+        for name in files:
+            lists[name] = {key: value for key, value in lists[name].items() if key != "file"} or []
         document = replace(document, value={**document.value, "addresses": lists})
     policy = validate(document, Policy)
-    folder = Path(document.file).parent
+    sources = sources or Sources(Path(document.file))
+    if policy.nft:
+        lines = tuple(line for name in policy.nft for line in sources.nft_lines(name))
+        policy = policy.with_nft_text(NftText(lines))
     if policy.classifiers:
-        coded = {name: _read_code(folder, each) for name, each in policy.classifiers.items()}
+        coded = {name: _read_code(sources, each) for name, each in policy.classifiers.items()}
         policy = policy.model_copy(update={"classifiers": coded})
     if files:
-        read = {name: _read_list(folder / file) for name, file in files.items()}
+        read = {
+            name: _read_list(sources, file, live=name in policy.live_lists)
+            for name, file in files.items()
+        }
         policy = policy.model_copy(update={"addresses": policy.addresses | read})
     if cluster is not None and (found := disagreements(policy, cluster)):
         from hafw.config.problems import relation_problems

@@ -6,9 +6,12 @@ out; all else changes only by a load or by somebody else's hand: that is drift.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+from hafw.kernel.nft_batch import send_batch, without
 from hafw.kernel.nft_dump import TableContents, chain_names, read_tables
+from hafw.kernel.nft_tables import file_tables
 from hafw.policy.tables.names import MARKER, TABLES
 
 _KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table": None}
@@ -17,7 +20,13 @@ _KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table":
 
 def kernel_contents() -> TableContents:
     """In the calling thread's network namespace. Raises KernelError."""
-    return read_tables(TABLES)
+    beside = {(family, name): read_tables([name], family) for family, name in file_tables()}
+    return replace(read_tables(TABLES), beside=beside)
+
+
+def send_ruleset(batch: bytes, *, commit: bool = True) -> None:
+    """Tables of the last policy's nft files go in the same transaction. Raises KernelError."""
+    send_batch(without(file_tables()) + batch, commit=commit)
 
 
 def loaded_marker() -> str | None:

@@ -8,10 +8,10 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FLOORS = """
-hafw.cli.setup
+hafw.cli.policy hafw.cli.setup
 hafw.cli
 hafw.cli.bench
-hafw.lab.balance
+hafw.lab.balance hafw.lab.rulesets
 hafw.lab.bench
 hafw.lab.drills
 hafw.cli.show hafw.lab.judges hafw.node

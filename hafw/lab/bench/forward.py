@@ -80,7 +80,7 @@ def measure_forward(rounds: int, say: Say, segments: Sequence[int] = SEGMENTS) -
     """Raises HafwError."""
     load = os.getloadavg()[0]
     say("a client, a gateway and a server")
-    with _world() as world:
+    with forwarding_world() as world:
         documents = {f"hafw, {count} segments": gateway_rules(count) for count in segments}
         world.load(next(iter(documents.values())))
         open_flows(world.client, world.server, FLOWS)
@@ -191,7 +191,7 @@ class _World:
 
 
 @contextmanager
-def _world() -> Iterator[_World]:
+def forwarding_world() -> Iterator[_World]:
     names = [f"hafw-forward-{os.getpid()}-{end}" for end in ("client", "gateway", "server")]
     with tempfile.TemporaryDirectory() as folder:
         program = compile_program(Path(folder), "forward_packets")

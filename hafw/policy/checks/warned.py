@@ -7,6 +7,7 @@ from itertools import chain, islice
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.checks.closed_dnat import refused_translations
+from hafw.policy.checks.nft_files import file_warnings
 from hafw.policy.checks.shadowed import late_parts
 from hafw.policy.checks.unmet import unmet_conditions
 from hafw.policy.checks.wishes import idle_wishes
@@ -18,6 +19,7 @@ WARNINGS_MAX = 20
 def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     found = chain(
         refused_translations(policy, cluster),
+        file_warnings(policy, cluster),
         late_parts(policy, cluster),
         unmet_conditions(policy, cluster),
         idle_wishes(policy, cluster),

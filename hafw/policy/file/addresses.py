@@ -126,18 +126,18 @@ def set_elements(ranges: tuple[Range, ...], family: int) -> list[Any]:
     return [_element(first, last, family) for first, last in ranges]
 
 
-def _address(number: int, family: int) -> str:
+def address_text(number: int, family: int) -> str:
     return socket.inet_ntop(_FAMILY[family], number.to_bytes(_BITS[family] // 8))
 
 
 def _element(first: int, last: int, family: int) -> Any:
-    low = _address(first, family)
+    low = address_text(first, family)
     if first == last:
         return low
     host_bits = (last - first).bit_length()
     if last - first + 1 == 1 << host_bits and first & (last - first) == 0:
         return {"prefix": {"addr": low, "len": _BITS[family] - host_bits}}
-    return {"range": [low, _address(last, family)]}
+    return {"range": [low, address_text(last, family)]}
 
 
 def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
@@ -159,10 +159,13 @@ def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
 
 
 def files_named(text: bytes) -> list[str]:
-    """What a policy file seems to name under `addresses`, without reading it as YAML: whoever only
+    """What a policy file seems to name of other files, without reading it as YAML: whoever only
     wants to know whether something changed may look at a file too many."""
     pattern = rb"""\bfile["']?\s*:\s*(?:"([^"\n]+)"|'([^'\n]+)'|([^\s,}#"']+))"""
-    return [b"".join(found).decode(errors="replace") for found in re.findall(pattern, text)]
+    named = [b"".join(found) for found in re.findall(pattern, text)]
+    for listed in re.findall(rb"""(?m)^nft:(.*(?:\n[ #-].*)*)""", text)[-1:]:
+        named += re.findall(rb"""[^][\s,"'{}]{2,}""", listed)[:100]
+    return [name.decode(errors="replace") for name in named]
 
 
 def _parse_list(value: Any) -> AddressList:

@@ -22,7 +22,8 @@ not seen begin.
 from __future__ import annotations
 
 from hafw.policy.file.model import Log
-from hafw.policy.rules.rule import logged, proxied_handshakes, write_rule
+from hafw.policy.rules.merged import write_rules
+from hafw.policy.rules.rule import logged, proxied_handshakes
 from hafw.policy.rules.untracked import untracked_part
 from hafw.policy.tables.cluster_part import (
     before_established,
@@ -80,7 +81,7 @@ _CLOSED: dict[int, list[tuple[str, int]]] = {
 """Types and codes that say that nobody listens to a port or a protocol (RFC 792, RFC 4443)."""
 
 
-def filter_part(table: TableWriter, site: Site) -> None:
+def filter_part(table: TableWriter, site: Site, *, merged: bool = True) -> None:
     """Sets, helper objects, chains and rules, in evaluation order."""
     for name in COUNTERS:
         table.counter(name)
@@ -102,8 +103,7 @@ def filter_part(table: TableWriter, site: Site) -> None:
     wish_chains(table, site)
     _before_rules(table, site)
     _routed_input(table, site)
-    for number, rule in enumerate(site.policy.rules):
-        write_rule(table, site, number, rule)
+    write_rules(table, site, merged=merged)
     accept_translated(table, site)
     if site.policy.log_refused:
         _log_refused(table, site.policy.log_refused)

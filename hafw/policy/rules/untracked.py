@@ -53,8 +53,9 @@ def untracked_part(table: TableWriter, site: Site) -> None:
                 ),
             ):
                 (way_in,), (way_out,) = by_zones(site, came, "in"), by_zones(site, goes, "out")
-                routed = [is_for_others(), routed_by(way_out["match"]["right"])]
-                table.rule(CHAIN, way_in, *matches, *routed, untrack, comment=comment)
+                for device in sorted({d for zone in goes for d in site.outgoing(zone)}):
+                    routed = [is_for_others(), routed_by(device)]
+                    table.rule(CHAIN, way_in, *matches, *routed, untrack, comment=comment)
                 ways = [ct_state("untracked"), way_in, way_out]
                 table.rule("forward", *ways, *matches, count(), accept, comment=comment)
 

@@ -47,6 +47,7 @@ from hafw.policy.tables.judged_devices import GATE_HANDOVER_MARK, drop_shut
 from hafw.policy.tables.site import Site
 
 FIRST_PACKETS, UNKNOWN_TO_VIP = "first_packets", "unknown_to_vip"
+FIRST_PACKETS_PRIORITY = -190
 COUNTERS = {
     "handover": "first packets during a planned hand-over",
     "other_way": "first packets to a node's own MAC where only the virtual MAC is forwarded for",
@@ -68,7 +69,7 @@ def cluster_part(table: TableWriter, site: Site) -> None:
     table.set("unforwarded", "ifname", sorted({*own, *links} - set(site.judged)))
     # nf_nat_core.c, nf_nat_inet_fn: once a nat chain has translated, later ones are not called.
     # So it comes before anybody's (nft takes none at or before conntrack, -200).
-    table.base_chain(FIRST_PACKETS, "prerouting", -190, of="nat")
+    table.base_chain(FIRST_PACKETS, "prerouting", FIRST_PACKETS_PRIORITY, of="nat")
     _first_packets(table, site)
     _input(table, site)
     _proxied(table, site)

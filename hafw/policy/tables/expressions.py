@@ -72,9 +72,9 @@ def not_routed_back() -> Expression:
     return _match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False)
 
 
-def routed_by(devices: Any) -> Expression:
-    """``fib daddr oifname``: where the packet will leave."""
-    return _match({"fib": {"result": "oifname", "flags": ["daddr"]}}, devices)
+def routed_by(device: str) -> Expression:
+    """``fib daddr oifname``: where the packet will leave. nft compares it with no set."""
+    return _match({"fib": {"result": "oifname", "flags": ["daddr"]}}, device)
 
 
 def negated(match: Expression) -> Expression:
@@ -155,6 +155,12 @@ def source_is_elsewhere() -> Expression:
 def is_for_others() -> Expression:
     """The destination is no address of this node."""
     return _match({"fib": {"result": "type", "flags": ["daddr"]}}, "local", "!=")
+
+
+def is_routed_on() -> Expression:
+    """The destination is neither this node nor many."""
+    here = one_of(["local", "broadcast", "anycast", "multicast"])
+    return _match({"fib": {"result": "type", "flags": ["daddr"]}}, here, "!=")
 
 
 def in_set(key: Expression, name: str) -> Expression:
@@ -303,6 +309,13 @@ class TableWriter:
         if elements:
             made["elem"] = list(elements)
         self._objects.append({"set": made})
+
+    def verdict_map(self, name: str, of: Sequence[str], elements: list[Any]) -> None:
+        """Each element has a counter. With its size the kernel takes a hash that never grows."""
+        made = self._at(name=name, type=of[0] if len(of) == 1 else of, map="verdict")
+        self._objects.append(
+            {"map": {**made, "size": len(elements), "stmt": [count()], "elem": elements}}
+        )
 
     def device_set(self, name: str, devices: Sequence[str]) -> None:
         """Names of devices, of which some may end in ``*``: that takes a slower kind of set."""

@@ -15,6 +15,7 @@ from hafw.policy.tables.expressions import (
     address_in,
     count,
     iifname,
+    is_routed_on,
     jump,
     meta,
     meta_set,
@@ -49,6 +50,10 @@ def judge(table: TableWriter, site: Site) -> None:
         table.rule("judge", meta("mark", GATE_HANDOVER_MARK), {"return": None})
         table.rule("judge", meta("mark", GATE_OPEN_MARK, "!="), meta_set("mark", SHUT_MARK))
         table.rule("judge", meta("mark", GATE_OPEN_MARK), meta_set("mark", 0))
+        if site.policy.nft:  # Its files may set another mark before chain forward looks.
+            drop_shut(table, site, "judge", is_routed_on())
+            drop_shut(table, site, "judge", payload("ip", "daddr", "@vips4"))
+            drop_shut(table, site, "judge", payload("ip6", "daddr", "@vips6"))
 
 
 def drop_shut(table: TableWriter, site: Site, chain: str, *matches: Expression) -> None:

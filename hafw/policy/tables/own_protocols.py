@@ -6,6 +6,7 @@ deltas and beacons      UDP `sync.port`     between gateways: links (set `links4
                                             (`segments4`, `segments6`)
 snapshots               TCP                 as deltas
 Raft                    UDP `raft.port`     links: set `peers4`, to a link's address
+policies, live lists    TCP `raft.port`     between gateways: links
 ====================== =================== ================================================
 
 A segment is shared with strangers, and any of them can take a peer's address there. So nothing is
@@ -57,7 +58,14 @@ def peer_sets(table: TableWriter, site: Site) -> None:
 def arriving(site: Site) -> list[Matches]:
     """Conditions of what peers send to this node. Addressed to it: what is to be forwarded is
     tracked, whatever its ports."""
-    return [*_datagrams(site), *(matches for pair in _snapshots(site) for matches in pair)]
+    pairs = [*_snapshots(site), _policies(site)]
+    return [*_datagrams(site), *(matches for pair in pairs for matches in pair)]
+
+
+def _policies(site: Site) -> tuple[Matches, Matches]:
+    """Conditions of what asks our hafwd, and of what answers it."""
+    way, port = _linked(site), site.cluster.raft.port
+    return [*way, payload("tcp", "dport", port)], [*way, payload("tcp", "sport", port), syn("!=")]
 
 
 def _datagrams(site: Site) -> list[Matches]:
@@ -113,6 +121,8 @@ def leaving(site: Site) -> list[Matches]:
         [payload("ip", "daddr", str(lease.multicast)), heartbeat],
         [payload("ip", "daddr", str(sync.multicast)), delta],
         [peer(4, "out"), raft],
+        [peer(4, "out", "links"), payload("tcp", "dport", site.cluster.raft.port)],
+        [peer(4, "out", "links"), payload("tcp", "sport", site.cluster.raft.port)],
     ]
     for family, of in ((4, "links"), (4, "segments"), (6, "segments")):
         way = peer(family, "out", of)
@@ -128,7 +138,7 @@ def accept_own(table: TableWriter, site: Site) -> None:
     """Rules of chain input. New snapshot connections are bounded, each peer for itself: what is
     over the limit meets the rules."""
     snapshots = _snapshots(site)
-    for matches in (*_datagrams(site), *(answers for _, answers in snapshots)):
+    for matches in (*_datagrams(site), *_policies(site), *(answers for _, answers in snapshots)):
         table.rule("input", *matches, ACCEPT)
     for asked, _ in snapshots:
         table.rule("input", *asked, syn("!="), ACCEPT)

@@ -22,4 +22,11 @@ def state_table() -> TableWriter:
     table.base_chain("raw_prerouting", "prerouting", -310)
     table.rule("raw_prerouting", payload("ip", "saddr", "@blocked4"), count("blocked"), DROP)
     table.rule("raw_prerouting", payload("ip6", "saddr", "@blocked6"), count("blocked"), DROP)
+    # Those of `hafwctl set`, which takes networks: the flags of a set that is kept cannot change.
+    for family, protocol in ((4, "ip"), (6, "ip6")):
+        name = f"live_blocked{family}"
+        table.set(name, f"ipv{family}_addr", [], flags=["interval", "timeout"])
+        table.rule(
+            "raw_prerouting", payload(protocol, "saddr", f"@{name}"), count("blocked"), DROP
+        )
     return table

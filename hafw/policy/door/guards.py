@@ -1,0 +1,126 @@
+"""What an nft file may not do. Pure.
+
+A thing can be written in many ways, so what matters is judged by what the kernel has. The text
+then only tells where. Attributes are those of linux/netfilter/nf_tables.h.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Collection
+from dataclasses import replace
+
+from hafw.errors import ConfigError
+from hafw.flow import MARK_MASK
+from hafw.kernel.netlink import attributes, each_attribute, text
+from hafw.kernel.nft_dump import TableContents
+from hafw.policy.file.nft_text import NftText
+from hafw.policy.tables.cluster_part import FIRST_PACKETS_PRIORITY
+from hafw.policy.tables.names import POLICY_TABLE
+
+_REFUSED = {
+    r"\bflush[\s\\]+ruleset\b": (
+        "flush ruleset would remove hafw's tables and everybody else's",
+        "take it out: each load replaces the file's tables",
+    ),
+    r"(?<![\w$@.-])flowtable\s": (
+        "a flowtable forwards past conntrack, so replicas would not follow their flows",
+        "take it out, with `flow add`",
+    ),
+    r"\bflags\s+(?:\w+\s*,\s*)*(?:dormant|owner|offload)\b": (
+        "a policy's tables and chains have no flags",
+        "take them out",
+    ),
+    r"(?<![\w$@.-])include\s": ("an include must stand alone in its line", 'include "more.nft"'),
+}
+_CT_MARK = (3).to_bytes(4)
+
+
+def check_text(files: NftText) -> None:
+    """Raises ConfigError."""
+    for pattern, (message, hint) in _REFUSED.items():
+        if found := files.find(pattern):
+            raise found[0].error(found[1], message, hint)
+
+
+def check_ours(
+    files: NftText, before: TableContents, after: TableContents, open_chains: Collection[str]
+) -> None:
+    """Chains, sets and objects may be added to hafw_policy, and nothing else. ConfigError."""
+    chains = {name_of(made, 3) for made in before.chains}
+    named = {name_of(made) for made in (*before.sets, *before.objects)}
+
+    def ours(found: list[bytes], names: Collection[str], at: int = 2) -> list[bytes]:
+        return [m for m in found if name_of(m, at) in names or name_of(m, 1) != POLICY_TABLE]
+
+    left = replace(
+        before,
+        objects=ours(after.objects, named),
+        sets=ours(after.sets, named),
+        chains=ours(after.chains, chains, 3),
+        elements=ours(after.elements, named),
+        rules=ours(after.rules, chains.difference(open_chains)),
+    )
+    if left.digest() != before.digest():
+        changed = {re.escape(name_of(made)) for made in {*left.rules} ^ {*before.rules}}
+        where = (
+            rf"(?:chain|hafw_policy)\s+(?:{'|'.join(sorted(changed))})\s",
+            "hafw_(?:policy|state)",
+        )
+        hint = "use a table or a chain with a name of your own"
+        raise _error(files, where, "this changes hafw's own chains or sets", hint)
+
+
+def check_chain(files: NftText, chain: bytes) -> None:
+    """Of a base chain. Raises ConfigError."""
+    fields = attributes(chain)
+    hook, priority = (int.from_bytes(attributes(fields[4])[at], signed=True) for at in (1, 2))
+    if text(fields[7]) == "nat" and hook == 0 and priority <= FIRST_PACKETS_PRIORITY:
+        raise _error(
+            files,
+            [rf"\bchain\b.*\b{re.escape(text(fields[3]))}\b"],
+            "this chain translates before hafw marks a flow, which would not be replicated",
+            f"give it a priority above {FIRST_PACKETS_PRIORITY}",
+        )
+
+
+def check_rule(files: NftText, rule: bytes) -> None:
+    """Raises ConfigError."""
+    if not _keeps_our_mark(rule):
+        setting = r"\bct\s+mark\s+set\b"
+        raise _error(
+            files,
+            [rf"{setting}(?![\s(]*ct\s+mark)", rf"{setting}(?!.*0xffff....)", setting],
+            f"a rule of chain {name_of(rule)} overwrites the upper 16 bits of the ct mark, by "
+            "which hafw replicates",
+            "write: ct mark set ct mark & 0xffff0000 | VALUE",
+        )
+
+
+def _keeps_our_mark(rule: bytes) -> bool:
+    """What is stored was loaded from the mark, and has only met masks that leave our bits."""
+    kept = False
+    for _, expression in each_attribute(attributes(rule).get(4, b"")):
+        parts = attributes(expression)
+        name, said = text(parts[1]), attributes(parts.get(2, b""))
+        if name == "ct" and said[2] == _CT_MARK:
+            if 4 in said and not kept:  # NFTA_CT_SREG
+                return False
+            kept = True
+        elif name == "bitwise" and 4 in said:  # NFTA_BITWISE_MASK, then _XOR
+            mask, xor = (int.from_bytes(attributes(said[at])[1], sys.byteorder) for at in (4, 5))
+            kept = kept and not (~mask | xor) & MARK_MASK
+        else:
+            kept = False
+    return True
+
+
+def name_of(made: bytes, at: int = 2) -> str:
+    """Of a set or an object; of a rule, its chain's. That of a chain is `at` 3, of the table 1."""
+    return text(attributes(made)[at])
+
+
+def _error(files: NftText, patterns: Collection[str], message: str, hint: str) -> ConfigError:
+    line, column = next(filter(None, map(files.find, patterns)), (files.lines[0], 1))
+    return line.error(column, message, hint)

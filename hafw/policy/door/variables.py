@@ -1,0 +1,59 @@
+"""The cluster's facts as nft variables. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+
+from hafw.policy.file.nft_text import Line, NftText
+from hafw.policy.tables.site import Site
+
+
+def definitions(site: Site, text: NftText) -> Iterator[Line]:
+    """Of those that the text uses and does not define. Raises ConfigError for an unknown one."""
+    own = set(re.findall(r"\b(?:re)?define\s+([\w./-]+)", text.code))
+    known = {name.replace("-", "_"): value for name, value in _facts(site, text.code)}
+    for line in text.lines:
+        for used in re.finditer(r"\$([\w./-]+)", line.code):
+            if (name := used[1]) in own:
+                continue
+            if name not in known:
+                close = get_close_matches(name, [*known, *own], n=1)
+                hint = f"did you mean ${close[0]}?" if close else None
+                raise line.error(used.start() + 1, f"${name} is not defined on {site.name}", hint)
+            own.add(name)
+            yield line._replace(text=f"define {name} = {known[name]}")
+
+
+def as_set(values: Iterable[object]) -> str:
+    """One value stands as itself, for where nft takes no set."""
+    words = sorted({str(value) for value in values})
+    return words[0] if len(words) == 1 else f"{{ {', '.join(words)} }}"
+
+
+def _devices(names: Iterable[str]) -> str:
+    """nft takes no empty set, and no device has a slash in its name."""
+    return as_set([f'"{name}"' for name in names] or ['"/"'])
+
+
+def _facts(site: Site, code: str) -> Iterator[tuple[str, str]]:
+    """A zone comes after a segment of its name, and so counts."""
+    for place in site.zone_places("any"):
+        yield f"{place}_in", _devices([site.way_out(place), *site.virtual_devices(place)])
+        yield f"{place}_out", _devices([site.way_out(place)])
+    for zone in ("any", *site.policy.zones):
+        yield f"{zone}_in", _devices(site.incoming(zone))
+        yield f"{zone}_out", _devices(site.outgoing(zone))
+    for family in (4, 6):
+        yield f"vips{family}", as_set(site.all_vips(family))
+        for segment in site.segments:
+            if vips := [vip for vip in site.vips_on([segment]) if vip.version == family]:
+                yield f"{segment}_vip{family}", str(vips[0])
+                yield f"{segment}_vips{family}", as_set(vips)
+            if networks := [net for net in site.networks(segment) if net.version == family]:
+                yield f"{segment}_net{family}", as_set(networks)
+        for name, addresses in site.policy.addresses.items():
+            if not addresses.live and "$list_" in code:
+                texts = [text for text in addresses.texts() if (":" in text) == (family == 6)]
+                yield f"list_{name}{family}", f"{{ {', '.join(texts)} }}"
