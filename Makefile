@@ -10,7 +10,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
 
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-forward bench-dispatch churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-forward bench-dispatch churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -91,7 +91,22 @@ box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 vm-test: install box ## package, systemd, bond, VLANs, reboots on three virtual machines
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
-	tests/world -m pytest -x tests/vm
+	tests/world -m pytest -x tests/vm/test_debian_13.py
+
+# What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
+PROGRAMS := systemd busybox charon-systemd dnsmasq frr libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
+$(VENV)/.programs: $(VENV)/.installed
+	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
+	cd $(VENV)/programs && apt-get update -qq \
+	  && $(APT_DOWNLOAD) tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
+	@touch $@
+
+roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
+	tests/world -m pytest -x tests/integration/test_role_programs.py
+
+pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
+	tests/vm/package
+	tests/world -m pytest -x tests/vm/test_pppoe.py
 
 # Most tests with a kernel wait for something, so there may be more of them than CPUs: three on two, with a busy loop beside
 # them, too. Of those that measure time, or whose leases are counted in milliseconds, two run at a time. Each process has a
@@ -115,7 +130,7 @@ test: install ## what CI runs
 	$(BIN)/pytest -m "not long and timed" --tx "$(WORLD)" $(WORLDS)
 	$(BIN)/pytest -m "not long and alone" tests/integration
 
-test-all: install ## everything, long simulations and fuzzing included
+test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation
 	$(MAKE) -k -O -j$$(nproc) schedules
 	$(BIN)/pytest -m "not long and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS)

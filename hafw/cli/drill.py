@@ -18,6 +18,7 @@ from hafw.cli.bench.measuring import (
     progress,
     write_json,
 )
+from hafw.cli.bench.policy import bench_policy
 from hafw.cli.bench.sync import bench_sync, churn
 from hafw.cli.show.render import format_option, render
 
@@ -179,4 +180,5 @@ drill.add_command(churn)
 drill.add_command(bench_sync)
 drill.add_command(bench_rest)
 drill.add_command(bench_forward)
+drill.add_command(bench_policy)
 drill.add_command(bench_dispatch)

@@ -18,8 +18,9 @@ from msgspec import UNSET
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.instance import claim_instance
-from hafw.kernel.nft_batch import make_batch
+from hafw.kernel.nft_batch import make_batch, send_batch, without
 from hafw.kernel.nft_queue import write_queues
+from hafw.kernel.nft_tables import file_tables
 from hafw.kernel.nftables import Nftables
 from hafw.paths import NodePaths
 from hafw.policy.apply import HASHED, PolicyResult, Ruleset, write_batch, write_ruleset
@@ -104,7 +105,7 @@ def put(paths: NodePaths, prepared: Prepared, extra: bytes = b"") -> PolicyResul
             with Nftables() as nft:
                 nft.json_cmd(json.loads(zlib.decompress(prepared.document)))
             write_queues(POLICY_TABLE, prepared.queues)
-            send_ruleset(extra)
+            send_batch(without(file_tables()) + extra)
             batch, digest = b"", (found := kernel_contents()).digest()
         if loaded_marker() != result.ruleset or found.counts != prepared.counts:
             raise StateError(

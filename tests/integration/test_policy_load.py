@@ -275,7 +275,7 @@ def test_a_kernel_that_does_not_take_it_back_is_given_the_document(site, monkeyp
     def refuse(_batch):
         raise KernelError(errno.EINVAL, "an nft transaction", "a test")
 
-    monkeypatch.setattr(loading, "send_batch", refuse)
+    monkeypatch.setattr(loading, "send_ruleset", refuse)
     mine = os.sched_getaffinity(0)
     site.nft("flush ruleset")
     try:

@@ -16,7 +16,7 @@ hafw.lab.bench
 hafw.lab.drills
 hafw.cli.show hafw.lab.judges hafw.node
 hafw.lab hafw.node.status
-hafw.node.keepers
+hafw.node.keepers hafw.node.roles
 hafw.node.machine hafw.policy sync
 hafw.policy.door sync.handoff
 cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules sync.groups

@@ -32,7 +32,6 @@ _CLUSTER = Path(__file__).parents[1] / "cluster.yaml"
 class Load(msgspec.Struct):
     what: str
     seconds: dict[str, float]
-    mib: dict[str, int]
 
 
 class PolicyReport(msgspec.Struct):
@@ -57,23 +56,23 @@ def _loads(folder: Path, rounds: int, say: Say, shrunk: int) -> Iterator[Load]:
     }
     for kind, (write, counts) in KINDS.items():
         for count in counts:
-            load = Load(f"{count // shrunk:,} {kind}", {}, {})
+            load = Load(f"{count // shrunk:,} {kind}", {})
             for name, text in (files := write(count // shrunk)).items():
                 (folder / name).write_text(text)
             for name in filter(files.get, commands):
                 say(f"{load.what}: {name}")
                 costs = (_cost(commands[name], folder) for _ in range(rounds))
-                load.seconds[name], load.mib[name] = min(costs)
+                load.seconds[name] = min(costs)
             yield load
 
 
-def _cost(command: list[str], folder: Path) -> tuple[float, int]:
+def _cost(command: list[str], folder: Path) -> float:
     with (
         tempfile.TemporaryDirectory() as root,
         subprocess.Popen(
             ["unshare", "--net", *command],
             cwd=folder,
-            env=os.environ | {"HAFW_RUN_ROOT": root, "HAFW_STATE_ROOT": root},
+            env=os.environ | {"HAFW_RUN_ROOT": root, "HAFW_LIB_ROOT": root},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -84,7 +83,7 @@ def _cost(command: list[str], folder: Path) -> tuple[float, int]:
         _, status, used = os.wait4(process.pid, 0)
     if status:
         raise StateError(f"{command[0]} failed: {said[-500:]}")
-    return used.ru_utime + used.ru_stime, used.ru_maxrss >> 10
+    return used.ru_utime + used.ru_stime
 
 
 def _first_packets(rounds: int, counts: tuple[int, ...]) -> dict[int, int]:
@@ -107,13 +106,12 @@ def render_policy(report: PolicyReport) -> str:
                 f"{load.seconds[n]:.2f} s" if n in load.seconds else ""
                 for n in ("hafw", "nft", "iptables")
             ),
-            str(load.mib["hafw"]),
         )
         for load in report.loads
     ]
     lines = [
         *table(
-            ("hafw / nft", "CPU time to load", "hafw", "nft -f", "iptables-restore", "hafw MiB"),
+            ("hafw / nft", "CPU time to load", "hafw", "nft -f", "iptables-restore"),
             rows,
         )
     ]
