@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hafw.policy.file.model import Nat, Policy
+from hafw.policy.file.model import Policy
 
 
 def find_culprit(policy: Policy, refused: Callable[[Policy], bool]) -> str | None:
@@ -27,9 +27,8 @@ def _parts(policy: Policy) -> list[str]:
     return [
         *(f"helpers.{name}" for name in policy.helpers),
         *(f"rules.{number}" for number in range(len(policy.rules))),
-        *(f"nat.snat.{number}" for number in range(len(policy.nat.snat))),
-        *(f"nat.masquerade.{number}" for number in range(len(policy.nat.masquerade))),
-        *(path for path, _ in policy.nat.destinations),
+        *(f"nat.{key}.{number}" for key, items in policy.nat for number in range(len(items))),
+        *(f"marks.{number}" for number in range(len(policy.marks))),
     ]
 
 
@@ -39,12 +38,7 @@ def _only(policy: Policy, parts: set[str]) -> Policy:
     def kept(path: str, items: list[Any]) -> list[Any]:
         return [item for number, item in enumerate(items) if f"{path}.{number}" in parts]
 
-    nat = Nat.model_construct(
-        snat=kept("nat.snat", policy.nat.snat),
-        masquerade=kept("nat.masquerade", policy.nat.masquerade),
-        dnat=kept("nat.dnat", policy.nat.dnat),
-        redirect=kept("nat.redirect", policy.nat.redirect),
-    )
+    nat = policy.nat.model_copy(update={k: kept(f"nat.{k}", items) for k, items in policy.nat})
     helpers = {n: ports for n, ports in policy.helpers.items() if f"helpers.{n}" in parts}
     changes = {"rules": kept("rules", policy.rules), "nat": nat, "helpers": helpers}
-    return policy.model_copy(update=changes)
+    return policy.model_copy(update=changes | {"marks": kept("marks", policy.marks)})

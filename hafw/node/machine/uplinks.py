@@ -3,11 +3,12 @@
 What is wanted is read from the ruleset in the kernel (`hafw.policy.tables.marks`), so it is that
 of the policy in force, however it got there. For packets that are marked with an uplink's id::
 
-    32000   only while it is down: the question whether it takes a new flow gets no route
-    32001   the main table without its default route: inner networks and tunnels
-    32002   table 74100 + id, which has the uplink's default route
+    32000   the main table without its default route: inner networks and tunnels
+    32001   table 74100 + id, which has the uplink's default route
+    32002   the same for the question whether it takes a new flow; not while it is down
     32003   no route: with this uplink's address as their source, another way is of no use
 
+The question must not meet rule 32000: on Linux 7.3 nft's `fib` suppresses no IPv6 route.
 Until the rules are there, flows get no uplink and follow the main table.
 All stays when hafwd ends.
 """
@@ -65,12 +66,12 @@ class Way(NamedTuple):
     router: str
 
     def rules(self, *, down: bool) -> Iterator[UplinkRule]:
-        mark, mask = uplink_mark(self.id), UPLINK_BITS ^ UPLINK_ASKED
-        if down:
-            yield UplinkRule(PRIORITY, self.family, mark | UPLINK_ASKED, UPLINK_BITS)
-        yield UplinkRule(PRIORITY + 1, self.family, mark, mask, MAIN, but_default=True)
-        yield UplinkRule(PRIORITY + 2, self.family, mark, mask, TABLES_FROM + self.id)
-        yield UplinkRule(PRIORITY + 3, self.family, mark, mask)
+        mark, table = uplink_mark(self.id), TABLES_FROM + self.id
+        yield UplinkRule(PRIORITY, self.family, mark, UPLINK_BITS, MAIN, but_default=True)
+        yield UplinkRule(PRIORITY + 1, self.family, mark, UPLINK_BITS, table)
+        if not down:
+            yield UplinkRule(PRIORITY + 2, self.family, mark | UPLINK_ASKED, UPLINK_BITS, table)
+        yield UplinkRule(PRIORITY + 3, self.family, mark, UPLINK_BITS ^ UPLINK_ASKED)
 
 
 class Kept(NamedTuple):
@@ -114,7 +115,7 @@ def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
         set_uplink_rule(rule, present=True)
     for rule in sorted(found - wanted, reverse=True):
         # The route first: once the rule is gone, nothing tells of its table.
-        if rule.table > TABLES_FROM and uplink_route(rule.family, rule.table):
+        if rule.priority == PRIORITY + 1 and uplink_route(rule.family, rule.table):
             set_uplink_route(rule.family, rule.table, None)
         set_uplink_rule(rule, present=False)
     return Kept(changed or wanted != found, refusals)

@@ -17,6 +17,7 @@ from ipaddress import IPv4Network, IPv6Network
 from hafw.config.model import ClusterConfig
 from hafw.policy.file.fields import TargetAddress
 from hafw.policy.file.model import Dnat, Policy, Redirect, Rule
+from hafw.policy.tables.matches import TRANSPORTS
 from hafw.policy.tables.site import Ip, Site
 
 STEPS_MAX = 1_000_000
@@ -26,18 +27,29 @@ STEPS_MAX = 1_000_000
 def refused_translations(policy: Policy, cluster: ClusterConfig) -> list[str]:
     """One line for each dnat and the rule that refuses it; `log_refused` is what most of those
     rules are for."""
+    if not policy.nat.destinations:
+        return []
+    # What comes after the last rule that refuses everybody changes nothing.
+    backwards = range(len(policy.rules) - 1, -1, -1)
+    last = next((place for place in backwards if _refuses(policy.rules[place])), -1)
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
     steps = iter(range(STEPS_MAX))
     found: dict[str, None] = {}
+    rules: dict[str, _RulesFrom] = {}
     for site in (Site(policy, cluster, name) for name in gateways):
-        rules = {segment: _RulesFrom(site, segment) for segment in site.segments}
         for path, dnat in policy.nat.destinations:
-            for segment in set(dnat.on) & rules.keys():
+            for segment in filter(site.has, dnat.on):
+                if segment not in rules:
+                    rules[segment] = _RulesFrom(site, segment, last)
                 for target in dnat.to:
                     place = _first(site, rules[segment], dnat, target, steps)
                     if place is not None and policy.rules[place].action != "accept":
                         found[_words(place, policy.rules[place], path, target)] = None
     return list(found)
+
+
+def _refuses(rule: Rule) -> bool:
+    return rule.action != "accept" and rule.source is None and not rule.is_narrowed
 
 
 def _first(
@@ -66,12 +78,12 @@ def _words(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
 class _RulesFrom:
     """The rules that every packet of one segment may meet, by destination."""
 
-    def __init__(self, site: Site, segment: str) -> None:
+    def __init__(self, site: Site, segment: str, last: int) -> None:
         self._open: list[int] = []
         self._to: dict[IPv4Network | IPv6Network, list[int]] = {}
         zones = {"any", *(z for z, segments in site.policy.zones.items() if segment in segments)}
-        for place, rule in enumerate(site.policy.rules):
-            if rule.source is not None or rule.is_narrowed or zones.isdisjoint(rule.from_):
+        for place, rule in enumerate(site.policy.rules[: last + 1]):
+            if rule.source is not None or zones.isdisjoint(rule.from_):
                 continue
             if rule.destination is None or site.lists.is_set(rule.destination):
                 self._open.append(place)
@@ -93,7 +105,10 @@ class _RulesFrom:
 
 
 def _decides(site: Site, rule: Rule, dnat: Dnat | Redirect, target: TargetAddress) -> bool:
-    """Whether a rule matches all that goes to a target, wherever it comes from."""
+    """Whether a rule matches all that goes to a target, wherever it comes from. One that
+    accepts counts with any further condition: it is there to say what of it passes."""
+    if rule.action != "accept" and rule.is_narrowed:
+        return False
     if target.address in site.all_vips(target.address.version):
         zones = {"self"}
     else:
@@ -105,16 +120,19 @@ def _decides(site: Site, rule: Rule, dnat: Dnat | Redirect, target: TargetAddres
     there = rule.destination
     if there and site.lists.is_set(there) and target.address not in site.lists.resolved(there):
         return False
-    if rule.services is None:
+    if rule.services is None or (dnat.ports is None and rule.action == "accept"):
         return True
     ports = dnat.ports if target.port is None else [(target.port, target.port)]
     services = [site.service(name) for name in rule.services]
+    whole = {protocol for service in services for protocol in service.protocols}
     return all(
-        any(
+        protocol in TRANSPORTS
+        and any(
             low <= first and last <= high
             for service in services
             for low, high in getattr(service, protocol)
         )
         for protocol in dnat.protocol
-        for first, last in ports
+        if protocol not in whole
+        for first, last in ports or [(1, 65535)]
     )

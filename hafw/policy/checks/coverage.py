@@ -15,20 +15,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.checks.wishes import impossible_wishes
+from hafw.policy.file.conditions import Conditions
 from hafw.policy.file.model import (
     Dnat,
     Masquerade,
     Policy,
     Redirect,
-    Rule,
     Snat,
     families_of,
     service_families,
     site_problems,
 )
+from hafw.policy.file.nat import Pool
 from hafw.policy.tables.nat import SourcePart, destination_parts, source_parts
 from hafw.policy.tables.site import Site
 
@@ -40,7 +42,8 @@ def disagreements(policy: Policy, cluster: ClusterConfig) -> list[str]:
     sites = _sites(policy, cluster)
     found = site_problems(policy, cluster) or [
         *(p for path, rule in policy.nat.destinations for p in _destination(path, rule, sites)),
-        *(p for path, rule in _sources(policy) for p in _unused(path, rule, sites)),
+        *(p for path, rule in policy.nat.sources for p in _unused(path, rule, sites)),
+        *(p for path, rule in policy.nat.maps for p in _unasked(path, rule.on, sites)),
     ]
     found += impossible_wishes(policy, cluster)
     if found:
@@ -58,6 +61,85 @@ def gaps(policy: Policy, cluster: ClusterConfig) -> list[str]:
     return list(dict.fromkeys([*silent, *told, *_one_family(policy)]))
 
 
+def unanswered(policy: Policy, cluster: ClusterConfig) -> list[str]:
+    """Warnings of translated flows whose answers will most likely not come back. Not refused:
+    hafw does not know the routes of others."""
+    found: list[str] = []
+    for site in _sites(policy, cluster):
+        routed = [use for use in _outside(site) if use.pool.first not in site.group_of_vip]
+        found += [*_unresolved(site, routed), *_shared(routed), *_bare_uplinks(site)]
+    return list(dict.fromkeys(found))
+
+
+class _Use(NamedTuple):
+    """Addresses that the far side sends to, and whose flows have them as their source."""
+
+    path: str
+    pool: Pool
+    group: str | None
+
+
+def _outside(site: Site) -> Iterator[_Use]:
+    for path, rule in site.policy.nat.sources:
+        yield from (_Use(path, part.address, part.group) for part in source_parts(site, rule))
+    for path, netmap in site.policy.nat.maps:
+        near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]
+        inner = near or [place for place in site.zone_places("any") if place not in netmap.on]
+        for group in site.groups:
+            if any(netmap.inside.version in site.families_by(place, group) for place in inner):
+                yield _Use(path, Pool.of(netmap.outside), group)
+    for number, dnat in enumerate(site.policy.nat.dnat):
+        for entry in dnat.destination or ():
+            if not isinstance(entry, str) and site.segment_of(entry[0]) in dnat.on:
+                yield _Use(f"nat.dnat.{number}", Pool.of(entry), None)
+
+
+def _unresolved(site: Site, routed: list[_Use]) -> Iterator[str]:
+    for segment in site.segments:
+        networks = [Pool.of(network) for network in site.networks(segment)]
+        for path, pool, _ in routed:
+            if any(map(pool.overlaps, networks)):
+                asked = "ARP" if pool.version == 4 else "neighbour solicitations"
+                yield (
+                    f"{path}: nobody answers {asked} for {pool} on {segment}: add it to the "
+                    "group's vips in cluster.yaml, or give the neighbours a route to it by a VIP"
+                )
+
+
+def _shared(routed: list[_Use]) -> Iterator[str]:
+    """A route leads to one group."""
+    farthest: _Use | None = None
+    for use in sorted(
+        (use for use in routed if use.group), key=lambda u: (u.pool.version, int(u.pool.first))
+    ):
+        if farthest and farthest.group != use.group and use.pool.first in farthest.pool:
+            yield (
+                f"{use.path}: groups {farthest.group} and {use.group} both translate to "
+                f"{use.pool.first}, and its answers reach one of them: give each a VIP of its own"
+            )
+        if farthest is None or use.pool.last not in farthest.pool:
+            farthest = use
+
+
+def _bare_uplinks(site: Site) -> Iterator[str]:
+    """A zone that is translated on one way out most likely must be on the other."""
+    policy = site.policy
+    if not policy.uplinks or policy.nft_text.says("snat|masquerade"):
+        return
+    parts = [p for _, rule in policy.nat.sources for p in source_parts(site, rule)]
+    translated = {part.segment for part in parts}.union(*(r.on for _, r in policy.nat.maps))
+    zones = {part.zone for part in parts}
+    for number, item in enumerate(policy.marks):
+        if zones and ("any" in (*zones, *item.from_) or zones.intersection(item.from_)):
+            for name in item.uplink or ():
+                place = policy.uplinks[name].segment
+                if place in site.segments and place not in translated:
+                    yield (
+                        f"marks.{number}: what takes uplink {name} is not translated: name the "
+                        f"zone of {place} in a masquerade"
+                    )
+
+
 def _silent_zones(policy: Policy, sites: list[Site]) -> Iterator[str]:
     """First packets are forwarded only if they come by a group."""
     silent = {
@@ -73,9 +155,10 @@ def _silent_zones(policy: Policy, sites: list[Site]) -> Iterator[str]:
 
 def _no_partner(policy: Policy, site: Site) -> Iterator[str]:
     """Empty lists, and addresses of a family that the other conditions of a rule have none of."""
-    items: list[tuple[str, Rule | Masquerade | Dnat | Redirect, set[int]]] = [
+    items: list[tuple[str, Conditions | Dnat | Redirect, set[int]]] = [
         *((f"rules.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.rules)),
-        *((path, rule, {4, 6}) for path, rule in _sources(policy)),
+        *((f"marks.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.marks)),
+        *((p, r, service_families(policy, r)) for p, r in policy.nat.sources),
         *((p, r, families_of([t.address for t in r.to])) for p, r in policy.nat.destinations),
     ]
     for path, rule, own in items:
@@ -103,19 +186,15 @@ def _sites(policy: Policy, cluster: ClusterConfig) -> list[Site]:
     return [Site(policy, cluster, name) for name in gateways]
 
 
-def _sources(policy: Policy) -> list[tuple[str, Masquerade]]:
-    """In the order in which they are tried."""
-    return [
-        *((f"nat.snat.{n}", rule) for n, rule in enumerate(policy.nat.snat)),
-        *((f"nat.masquerade.{n}", rule) for n, rule in enumerate(policy.nat.masquerade)),
-    ]
+def _unasked(path: str, places: list[str], sites: list[Site]) -> Iterator[str]:
+    for number, place in enumerate(places):
+        if not any(site.ways_in([place]) for site in sites):
+            yield f"{path}.on.{number}: no group has a VIP on segment {place}: nobody asks there"
 
 
 def _destination(path: str, rule: Dnat | Redirect, sites: list[Site]) -> Iterator[str]:
     parts = [part for site in sites for part in destination_parts(site, rule)]
-    for place, segment in enumerate(rule.on):
-        if not any(segment in part.segments for part in parts):
-            yield f"{path}.on.{place}: no group has a VIP on segment {segment}: nobody asks there"
+    yield from _unasked(path, rule.on, sites)
     for place, vip in enumerate((rule.vip or []) if isinstance(rule, Dnat) else []):
         if not any(vip in part.vips for part in parts):
             yield f"{path}.vip.{place}: it leads nowhere: `to` has no IPv{vip.version} address"
@@ -148,7 +227,7 @@ def _unused(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
 
 def _why_unused(rule: Snat, place: int, sites: list[Site]) -> str:
     address = rule.address[place]
-    group = sites[0].group_of_vip.get(address)
+    group = sites[0].group_of_vip.get(address.first)
     zones = " and ".join(rule.from_)
     if group is None:
         return _NOBODY.format(zones)
@@ -168,7 +247,7 @@ class _Gap:
 
 def _untranslated(policy: Policy, sites: list[Site]) -> Iterator[_Gap]:
     """Flows that a rule's zones name and that it does not translate."""
-    rules = _sources(policy)
+    rules = policy.nat.sources
     for site in sites:
         parts = {path: set(source_parts(site, rule)) for path, rule in rules}
         every = {(p.group, p.segment, p.family) for found in parts.values() for p in found}

@@ -1,13 +1,25 @@
-"""The conntrack helpers that a policy may ask for."""
+"""The conntrack helpers that a policy may ask for: all that Linux has."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-HELPER_PROTOCOLS: dict[str, tuple[str, ...]] = {
-    "ftp": ("tcp",),
-    "sip": ("udp", "tcp"),
-    "tftp": ("udp",),
+KERNEL_HELPERS: dict[str, dict[str, str]] = {
+    "amanda": {"udp": "amanda"},
+    "ftp": {"tcp": "ftp"},
+    "h323": {"udp": "RAS", "tcp": "Q.931"},  # Q.931 gives H.245 to the flow that it announces.
+    "irc": {"tcp": "irc"},
+    "netbios-ns": {"udp": "netbios-ns"},
+    "pptp": {"tcp": "pptp"},
+    "sane": {"tcp": "sane"},
+    "sip": {"udp": "sip", "tcp": "sip"},
+    "snmp": {"udp": "snmp"},
+    "snmp-trap": {"udp": "snmp_trap"},
+    "tftp": {"udp": "tftp"},
 }
-"""The conntrack helpers of this release and the protocols each is assigned for."""
-HelperName = Literal["ftp", "sip", "tftp"]
+"""The kernel's name of each, by the protocol that it is assigned for."""
+HELPER_PROTOCOLS = {name: tuple(protocols) for name, protocols in KERNEL_HELPERS.items()}
+HelperName = Literal[
+    "amanda", "ftp", "h323", "irc", "netbios-ns", "pptp", "sane", "sip", "snmp", "snmp-trap",
+    "tftp",
+]  # fmt: skip

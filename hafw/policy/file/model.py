@@ -48,25 +48,13 @@ from hafw.policy.file.fields import (
 )
 from hafw.policy.file.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
 from hafw.policy.file.helpers import HelperName
-from hafw.policy.file.nat import (
-    Dnat as Dnat,
-)
-from hafw.policy.file.nat import (
-    Masquerade as Masquerade,
-)
-from hafw.policy.file.nat import (
-    Nat as Nat,
-)
-from hafw.policy.file.nat import (
-    Redirect as Redirect,
-)
-from hafw.policy.file.nat import (
-    Snat as Snat,
-)
-from hafw.policy.file.nat import (
-    nat_problems,
-    nat_site_problems,
-)
+from hafw.policy.file.marks import Mark, Uplink, mark_problems, marks_problems, marks_site_problems
+from hafw.policy.file.nat import Dnat as Dnat
+from hafw.policy.file.nat import Masquerade as Masquerade
+from hafw.policy.file.nat import Nat as Nat
+from hafw.policy.file.nat import Redirect as Redirect
+from hafw.policy.file.nat import Snat as Snat
+from hafw.policy.file.nat import nat_problems, nat_site_problems, unknown_places
 from hafw.policy.file.nft_text import NftText
 from hafw.policy.file.services import BUILT_IN
 from hafw.policy.file.snippets import Snippets
@@ -85,7 +73,10 @@ RELATIONS = (
     "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
     "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
     "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
-    "Translations have at most one address a family; never a node's own address.",
+    "No translation leads to a node's own address. An snat has one address or pool a family.",
+    "Of a pool or a netmap's `outside`, all addresses are VIPs of one group, or none is.",
+    "`inside` and `outside` have one family and one length. `weights` are as many as `to`.",
+    "An uplink's routers are on its segment, one a family. Uplinks have different ids.",
     "With a port in `to`, a dnat or redirect has a single port.",
     "Segments exist in cluster.yaml. Where masquerade leads, a group has a VIP.",
     "A dnat's VIPs are the cluster's, one of each family it leads to; those of its segments if "
@@ -109,14 +100,20 @@ def policy_problems(policy: Policy) -> list[str]:
         *_zones(policy),
         *_lists(policy),
         *_rules(policy),
+        *_sources_and_marks(policy),
         *nat_problems(policy),
+        *marks_problems(policy),
         *_wishes(policy),
     ]
 
 
 def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
     """What the policy says about segments and VIPs that the cluster does not have."""
-    return [*_segments(policy, cluster), *nat_site_problems(policy, cluster)]
+    return [
+        *_segments(policy, cluster),
+        *nat_site_problems(policy, cluster),
+        *marks_site_problems(policy, cluster),
+    ]
 
 
 def _zones(policy: Policy) -> Iterator[str]:
@@ -148,14 +145,11 @@ def _no_list(path: str, name: str, policy: Policy) -> str:
 
 def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
     """Every list of addresses that narrows something down, with its dotted path."""
-    nat = policy.nat
-    parts: list[tuple[str, Sequence[Conditions | Masquerade | Dnat | Redirect]]] = [
+    parts: list[tuple[str, Sequence[Model]]] = [
         ("rules", policy.rules),
         ("notrack", policy.notrack),
-        ("nat.snat", nat.snat),
-        ("nat.masquerade", nat.masquerade),
-        ("nat.dnat", nat.dnat),
-        ("nat.redirect", nat.redirect),
+        *((f"nat.{key}", items) for key, items in policy.nat),
+        ("marks", policy.marks),
     ]
     yield "ssh_from", policy.ssh_from
     for path, items in parts:
@@ -176,6 +170,7 @@ def _rules(policy: Policy) -> Iterator[str]:
         if not rule.model_fields_set <= PLAIN_KEYS:
             yield from _of_accepting(path, rule)
             yield from _sync(path, rule)
+            yield from mark_problems(path, rule.mark, policy)
             yield from _ask(f"{path}.ask", rule, policy)
     for number, item in enumerate(policy.notrack):
         path = f"notrack.{number}"
@@ -184,10 +179,25 @@ def _rules(policy: Policy) -> Iterator[str]:
             yield f"{path}.services: an ICMP type does not tell its answers; track it"
 
 
+def _sources_and_marks(policy: Policy) -> Iterator[str]:
+    services = BUILT_IN.keys() | policy.services.keys()
+    for path, rule in policy.nat.sources:
+        for key, names in (("from", rule.from_), ("to", rule.to)):
+            if "self" in names:
+                yield f"{path}.{key}: the node's own packets are not translated"
+        yield from _named(path, rule, policy, [*policy.zones, *RESERVED_ZONES], services)
+    for number, item in enumerate(policy.marks):
+        yield from _named(f"marks.{number}", item, policy, [*policy.zones, "any"], services)
+
+
 def _named(
-    path: str, rule: Rule | Notrack, policy: Policy, zones: list[str], services: set[str]
+    path: str,
+    rule: Rule | Notrack | Masquerade | Mark,
+    policy: Policy,
+    zones: list[str],
+    services: set[str],
 ) -> Iterator[str]:
-    for key, names in (("from", rule.from_), ("to", rule.to)):
+    for key, names in (("from", rule.from_), ("to", getattr(rule, "to", ()))):
         for name in names:
             if name not in zones:
                 yield unknown_name(f"{path}.{key}", "zone", name, zones)
@@ -276,17 +286,10 @@ def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
 
 
 def _segments(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    known = sorted({name for node in cluster.nodes.values() for name in node.segments})
-    there = [*known, *cluster.devices]
-    kind = "segment or device" if cluster.devices else "segment"
     for zone, segments in policy.zones.items():
-        for segment in segments:
-            if segment not in there:
-                yield unknown_name(f"zones.{zone}", kind, segment, there)
+        yield from unknown_places(f"zones.{zone}", segments, cluster)
     for path, item in policy.nat.destinations:
-        for segment in item.on:
-            if segment not in there:
-                yield unknown_name(f"{path}.on", kind, segment, there)
+        yield from unknown_places(f"{path}.on", item.on, cluster)
 
 
 class Classifier(Model):
@@ -345,8 +348,8 @@ class Synproxy(Model):
 
 
 class Notrack(Conditions):
-    """What is forwarded without a conntrack entry: before all rules, and untranslated. The way back
-    is open to whatever looks like an answer."""
+    """What is forwarded without a conntrack entry: before all rules, and untranslated. The way
+    back is open to whatever looks like an answer."""
 
     from_: Names = Field(alias="from", description="Zones of those who ask.")
     to: Names = Field(description="Zones of those who answer.")
@@ -475,6 +478,8 @@ class Policy(Model):
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
+    uplinks: dict[Name, Uplink] = later("Ways to the Internet that `marks` chooses from.", {})
+    marks: list[Mark] = later("In order; marks and uplinks of flows.", [])
     helpers: dict[HelperName, Ports] = Field(
         default={}, description="Conntrack helpers and the destination ports they look at."
     )

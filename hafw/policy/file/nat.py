@@ -2,53 +2,95 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Literal
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 
-from hafw.config.fields import (
-    Address,
-    Model,
-    Name,
-)
+from hafw.config.fields import Address, Model, Name, Network, parse_network
 from hafw.policy.file.conditions import (
     Comment,
+    Conditions,
     Names,
-    OneAddress,
     Only,
     OnlyAddresses,
+    OnlyServices,
     Ports,
     Segments,
     SyncClass,
     families_of,
+    later,
     unknown_name,
 )
-from hafw.policy.file.fields import (
-    Handoff,
-    OneOrMore,
-    Target,
-    ValueIfGiven,
-)
+from hafw.policy.file.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
     from hafw.policy.file.model import Policy
 
 
-class Masquerade(Model):
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """Addresses in a row that stand for hosts behind the gateway; often a single one."""
+
+    first: Address
+    last: Address
+
+    @classmethod
+    def of(cls, network: IPv4Network | IPv6Network) -> Pool:
+        return cls(network[0], network[-1])
+
+    @property
+    def version(self) -> int:
+        return self.first.version
+
+    @property
+    def size(self) -> int:
+        return int(self.last) - int(self.first) + 1
+
+    def __contains__(self, address: Address) -> bool:
+        return address.version == self.version and 0 <= int(address) - int(self.first) < self.size
+
+    def overlaps(self, other: Pool) -> bool:
+        return other.first in self or self.first in other
+
+    def __str__(self) -> str:
+        return str(self.first) if self.size == 1 else f"{self.first}-{self.last}"
+
+
+def _parse_pool(value: Any) -> Pool:
+    if isinstance(value, Pool):
+        return value
+    low, dash, high = str(value).partition("-")
+    if not dash:
+        return Pool.of(parse_network(low))
+    pool = Pool(parse_network(low.strip())[0], parse_network(high.strip())[0])
+    if "/" in low + high or pool.last not in pool:
+        raise ValueError("a range goes from a lower to a higher address of one family")
+    return pool
+
+
+AddressPool = Annotated[
+    Pool,
+    PlainValidator(_parse_pool),
+    PlainSerializer(str),
+    WithJsonSchema({"type": "string", "format": "network"}),
+]
+Weight = Annotated[int, Field(ge=0, le=1000, strict=True)]
+Protocol = Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"]
+
+
+class Masquerade(Conditions):
     """Translate the source to the group's VIP on the segment the packet leaves by. Never to the
     device's own address: that would die with the node."""
 
     from_: Names = Field(alias="from", description="Zones the packet comes from.")
     to: Names = Field(description="Zones it leaves to.")
-    source: Only = Field(None, description="Only these sources.")
-    destination: Only = Field(None, description="Only these destinations.")
-    except_destination: Only = Field(
-        None,
-        description="None of these destinations: what a VPN between sites leads to.",
-        exclude_if=operator.not_,
+    services: OnlyServices = later("Services; all of them if left out.")
+    ports: Annotated[PortRange | None, *ValueIfGiven] = later(
+        "New source ports and ICMP ids are from this range; else a free port is kept."
     )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
@@ -56,182 +98,248 @@ class Masquerade(Model):
 class Snat(Masquerade):
     """Translate the source to given addresses. Tried before every masquerade."""
 
-    address: Annotated[list[OneAddress], *OneOrMore] = Field(
-        description="One a family: a VIP, or an address that is routed to one."
+    address: Annotated[list[AddressPool], *OneOrMore] = Field(
+        description="One a family: a VIP, an address that is routed to one, or a range or network "
+        "of either, of which a host always gets the same."
     )
 
 
-class Dnat(Model):
+class _ToServers(Model):
+    on: Segments = Field(description="Segments or devices the packet comes from.")
+    source: Only = Field(None, description="Only these sources.")
+    except_source: Only = later("None of these.")
+    protocol: Annotated[list[Protocol], *OneOrMore] = Field(
+        default=["tcp"], description="Protocols of these ports; without ports, whole protocols."
+    )
+    ports: Annotated[Ports | None, *IfGiven] = Field(
+        None, description="Destination ports. If left out, `protocol` must be given."
+    )
+    to: Annotated[list[Target], *OneOrMore] = Field(
+        description="Address, or address:port. Those of one family share the flows. A VIP is a "
+        "service of the gateway."
+    )
+    weights: Annotated[list[Weight] | None, *ValueIfGiven] = later(
+        "Shares of new flows, one for each of `to`; equal if left out."
+    )
+    sticky: bool = later("All flows of a source go to the same target.", default=False)
+    sync: SyncClass = Field("always", description="As of a rule.")
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+    def shares(self, family: int) -> list[tuple[Target, int]]:
+        """The targets that get new flows, with their weights."""
+        weighted = zip(self.to, self.weights or [1] * len(self.to), strict=True)
+        return [(to, weight) for to, weight in weighted if weight and to.address.version == family]
+
+
+class Dnat(_ToServers):
     """Translate the destination of what comes to a VIP, and accept it. A rule may still drop or
     reject it first: rules are tried before."""
 
-    on: Segments = Field(description="Segments or devices the packet comes from.")
     vip: OnlyAddresses = Field(
         None, description="VIPs on those segments; all of them if left out."
     )
-    source: Only = Field(None, description="Only these sources.")
-    protocol: Annotated[list[Literal["tcp", "udp", "sctp"]], *OneOrMore] = Field(
-        default=["tcp"], description="Protocols of these ports."
+    destination: Only = later("In the place of `vip`: addresses that are routed to a VIP.")
+    owner: Annotated[Name | None, *ValueIfGiven] = later(
+        "As of a rule. If a rule accepts the flow and has `owner`, `handoff` or `sync`, the "
+        "rule's keys count."
     )
-    ports: Ports = Field(description="Destination ports at the VIP.")
-    to: Annotated[list[Target], *OneOrMore] = Field(
-        description="One a family: address, or address:port."
-    )
-    sync: SyncClass = Field("always", description="As of a rule.")
-    comment: Comment | None = Field(None, description="Shown in `nft list`.")
-    owner: Annotated[Name | None, *ValueIfGiven] = Field(
-        None,
-        description="As of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
-        "`sync`, the rule's keys count.",
-        exclude_if=operator.not_,
-    )
-    handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
-        None, description="The same.", exclude_if=operator.not_
-    )
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = later("The same.")
 
 
-class Redirect(Model):
+class Redirect(_ToServers):
     """Send what asks for a port anywhere to one server, and accept it: DNS, time, a web proxy. Not
     what is for the gateways themselves (that is `dnat`), nor what the server asks itself."""
 
-    on: Segments = Field(description="Segments the packet comes from.")
-    source: Only = Field(None, description="Only these sources.")
     except_destination: Only = Field(None, description="None of these destinations.")
-    protocol: Annotated[list[Literal["tcp", "udp", "sctp"]], *OneOrMore] = Field(
-        default=["tcp"], description="Protocols of these ports."
-    )
-    ports: Ports = Field(description="Destination ports.")
-    to: Annotated[list[Target], *OneOrMore] = Field(
-        description="One a family: address, or address:port. A VIP is a service of the gateway."
-    )
-    sync: SyncClass = Field("always", description="As of a rule.")
+
+
+class Netmap(Model):
+    """One network stands for another, address by address, whichever side begins. It accepts
+    nothing: rules do, and they see the inside addresses."""
+
+    on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
+    inside: Network = Field(description="The hosts' own addresses.")
+    outside: Network = Field(description="As many others: VIPs, or addresses routed to one.")
+    destination: Only = Field(None, description="Only for these far ends, both ways.")
+    except_destination: Only = Field(None, description="For none of these.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 
 class Nat(Model):
-    """Address translation."""
+    """Address translation ([recipes](nat.md))."""
 
     snat: list[Snat] = Field(default=[], description="Tried before masquerade.")
     masquerade: list[Masquerade] = Field(default=[], description="Sources to VIPs.")
     dnat: list[Dnat] = Field(default=[], description="Destinations, from VIPs.")
-    redirect: list[Redirect] = Field(
-        default=[],
-        description="Destinations, from anywhere. Tried after dnat.",
-        exclude_if=operator.not_,
-    )
+    redirect: list[Redirect] = later("Destinations, from anywhere. Tried after dnat.", [])
+    netmap: list[Netmap] = later("Whole networks. Tried before snat, and after redirect.", [])
+    nptv6: list[Netmap] = later("The same for [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", [])
+
+    def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
+        return [(f"nat.{k}.{n}", rule) for k in keys for n, rule in enumerate(getattr(self, k))]
+
+    @property
+    def sources(self) -> list[tuple[str, Masquerade]]:
+        """What translates sources, with its dotted path, in the order of trial."""
+        return self._with_paths("snat", "masquerade")
 
     @property
     def destinations(self) -> list[tuple[str, Dnat | Redirect]]:
-        """What translates destinations, with its dotted path, in the order of trial."""
-        return [
-            *((f"nat.dnat.{number}", rule) for number, rule in enumerate(self.dnat)),
-            *((f"nat.redirect.{number}", rule) for number, rule in enumerate(self.redirect)),
-        ]
+        """The same for destinations."""
+        return self._with_paths("dnat", "redirect")
+
+    @property
+    def maps(self) -> list[tuple[str, Netmap]]:
+        """The same for both."""
+        return self._with_paths("netmap", "nptv6")
 
 
 def nat_problems(policy: Policy) -> Iterator[str]:
-    zones = [*policy.zones, "any"]
-    rules: list[tuple[str, Masquerade]] = [
-        *((f"nat.snat.{n}", rule) for n, rule in enumerate(policy.nat.snat)),
-        *((f"nat.masquerade.{n}", rule) for n, rule in enumerate(policy.nat.masquerade)),
-    ]
-    for path, rule in rules:
-        for key, names in (("from", rule.from_), ("to", rule.to)):
-            for name in names:
-                if name == "self":
-                    yield f"{path}.{key}: the node's own packets are not translated"
-                elif name not in zones:
-                    yield unknown_name(f"{path}.{key}", "zone", name, zones)
-        if not families_of(rule.source) & families_of(rule.destination):
-            yield f"{path}: source and destination have no address family in common"
+    """Beside those of names and conditions, which are as in rules."""
     for number, snat in enumerate(policy.nat.snat):
         path = f"nat.snat.{number}.address"
-        yield from _one_a_family(path, snat.address)
+        for family in (4, 6):
+            if sum(pool.version == family for pool in snat.address) > 1:
+                yield f"{path}: more than one IPv{family} address; a pool is a range: FIRST-LAST"
         possible = families_of(snat.source) & families_of(snat.destination)
-        for place, address in enumerate(snat.address):
-            if address.version not in possible:
+        for place, pool in enumerate(snat.address):
+            if pool.version not in possible:
                 yield f"{path}.{place}: source or destination has no address of this family"
     for path, dnat in policy.nat.destinations:
-        yield from _destination(path, dnat)
+        yield from _ports(path, dnat)
+        yield from _targets(path, dnat)
+    for path, netmap in policy.nat.maps:
+        yield from _networks(path, netmap)
 
 
-def _one_a_family(path: str, addresses: Sequence[Address]) -> Iterator[str]:
-    for family in (4, 6):
-        if sum(address.version == family for address in addresses) > 1:
-            yield f"{path}: more than one IPv{family} address"
-
-
-def _destination(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
-    targets = [target.address for target in dnat.to]
-    yield from _one_a_family(f"{path}.to", targets)
+def _ports(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    if dnat.ports is None and "protocol" not in dnat.model_fields_set:
+        # A line that was forgotten must not publish a whole host.
+        yield f"{path}: which ports? give `ports`, or `protocol: any` for the whole address"
+        return
+    for protocol in dnat.protocol:
+        if dnat.ports and protocol not in ("tcp", "udp", "sctp"):
+            yield f"{path}.protocol: {protocol} has no ports; give it an entry without them"
     for number, target in enumerate(dnat.to):
-        if target.port is not None and (len(dnat.ports) > 1 or len(set(dnat.ports[0])) > 1):
+        if target.port and sum(high - low + 1 for low, high in dnat.ports or ()) != 1:
             yield f"{path}.to.{number}: a port is given, so ports must be a single port"
-        if not families_of([target.address]) & families_of(dnat.source):
-            yield f"{path}.to.{number}: source has no address of this family"
 
 
-def _segments_of(policy: Policy, zone: str, every: list[str]) -> list[str]:
-    return every if zone == "any" else policy.zones.get(zone, [])
+def _targets(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    if isinstance(dnat, Dnat) and dnat.vip and dnat.destination:
+        yield f"{path}.destination: stands in the place of vip; write the VIPs here, too"
+    for number, target in enumerate(dnat.to):
+        for key in ("source", "destination"):
+            if target.address.version not in families_of(getattr(dnat, key, None)):
+                yield f"{path}.to.{number}: {key} has no address of this family"
+    if dnat.weights is not None and len(dnat.weights) != len(dnat.to):
+        yield f"{path}.weights: needs one number for each of `to`, which has {len(dnat.to)}"
+        return
+    for family in sorted({target.address.version for target in dnat.to}):
+        if not dnat.shares(family):
+            yield f"{path}.weights: every IPv{family} target has 0; one must take the flows"
 
 
-def _vips(cluster: ClusterConfig, segments: Sequence[str]) -> list[Address]:
-    return [
-        vip
-        for group in cluster.groups.values()
+def _networks(path: str, netmap: Netmap) -> Iterator[str]:
+    inside, outside = netmap.inside, netmap.outside
+    if path.startswith("nat.nptv6") and inside.version != 6:
+        yield f"{path}.inside: must be an IPv6 prefix; netmap is for both families"
+    elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):
+        yield f"{path}.outside: must be as inside is, an IPv{inside.version} /{inside.prefixlen}"
+    elif inside == outside:
+        yield f"{path}.outside: is the same as inside, so nothing is translated"
+    if inside.version not in families_of(netmap.destination):
+        yield f"{path}.destination: has no IPv{inside.version} address"
+
+
+def segment_names(cluster: ClusterConfig) -> list[str]:
+    return sorted({name for node in cluster.nodes.values() for name in node.segments})
+
+
+def unknown_places(path: str, places: Sequence[str], cluster: ClusterConfig) -> Iterator[str]:
+    there = [*segment_names(cluster), *cluster.devices]
+    kind = "segment or device" if cluster.devices else "segment"
+    return (unknown_name(path, kind, place, there) for place in places if place not in there)
+
+
+def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, str]:
+    """Each with its group."""
+    return {
+        vip: name
+        for name, group in cluster.groups.items()
         for segment in segments
         for vip in group.vips.get(segment, [])
-    ]
+    }
 
 
-def nat_site_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    own = {
-        str(address.ip): name
+def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
+    """On segments, each with its node."""
+    return {
+        address.ip: name
         for name, node in cluster.nodes.items()
         for port in node.segments.values()
         for address in port.addresses
     }
-    every = sorted({name for node in cluster.nodes.values() for name in node.segments})
-    for number, rule in enumerate(policy.nat.masquerade):
-        for zone in rule.to:
-            for segment in _segments_of(policy, zone, every):
-                if segment in cluster.devices:
-                    yield (
-                        f"nat.masquerade.{number}.to: device {segment} has no VIP; use snat, with "
-                        "an address that every gateway has there"
-                    )
-                elif segment in every and not _vips(cluster, [segment]):
-                    yield f"nat.masquerade.{number}.to: no group has a VIP on segment {segment}"
-    for number, snat in enumerate(policy.nat.snat):
-        yield from _own_address(f"nat.snat.{number}.address", snat.address, own)
-        egress = [s for zone in snat.to for s in _segments_of(policy, zone, every)]
-        if any(device in cluster.devices for device in egress):
-            egress = every  # Any VIP may be routed to a device that has none.
-        for place, address in enumerate(snat.address):
-            if address in _vips(cluster, every) and address not in _vips(cluster, egress):
-                yield f"nat.snat.{number}.address.{place}: {address} is a VIP of another segment"
-    for path, item in policy.nat.destinations:
-        yield from _own_address(f"{path}.to", [target.address for target in item.to], own)
-    for number, dnat in enumerate(policy.nat.dnat):
-        vips = _vips(cluster, dnat.on)
-        if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
-            yield f"nat.dnat.{number}: which vip? device {dnat.on[0]} has none of its own"
+
+
+def nat_site_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    every = segment_names(cluster)
+    zones = policy.zones | {"any": every}
+    for path, rule in policy.nat.sources:
+        egress = [place for zone in rule.to for place in zones[zone]]
+        if isinstance(rule, Snat):
+            for number, pool in enumerate(rule.address):
+                yield from _pool(f"{path}.address.{number}", pool, egress, cluster)
             continue
-        for place, vip in enumerate(dnat.vip or []):
-            if vip not in _vips(cluster, every):
-                known = ", ".join(str(known) for known in vips) or "none"
-                yield f"nat.dnat.{number}.vip.{place}: not a VIP there; the VIPs are {known}"
-        families = families_of(dnat.vip or vips)
-        for place, target in enumerate(dnat.to):
-            if target.address.version not in families:
-                version = target.address.version
-                yield f"nat.dnat.{number}.to.{place}: there is no IPv{version} VIP to translate"
+        for place in egress:
+            if place in cluster.devices:
+                yield (
+                    f"{path}.to: device {place} has no VIP; use snat, with an address that every "
+                    "gateway has there"
+                )
+            elif place in every and not vips_on(cluster, [place]):
+                yield f"{path}.to: no group has a VIP on segment {place}"
+    for path, netmap in policy.nat.maps:
+        yield from unknown_places(f"{path}.on", netmap.on, cluster)
+        yield from _pool(f"{path}.outside", Pool.of(netmap.outside), netmap.on, cluster)
+    own = own_addresses(cluster)
+    for path, dnat in policy.nat.destinations:
+        for number, target in enumerate(dnat.to):
+            if target.address in own:
+                yield f"{path}.to.{number}: this is {own[target.address]}{_MORTAL}"
+        if isinstance(dnat, Dnat) and not dnat.destination:
+            yield from _asked_vips(path, dnat, cluster)
 
 
-def _own_address(path: str, addresses: Sequence[Address], own: dict[str, str]) -> Iterator[str]:
-    for place, address in enumerate(addresses):
-        if str(address) in own:
-            yield (
-                f"{path}.{place}: this is {own[str(address)]}'s own address and would die with "
-                "it; use a VIP"
-            )
+_MORTAL = "'s own address and would die with it; use a VIP"
+
+
+def _pool(path: str, pool: Pool, egress: list[str], cluster: ClusterConfig) -> Iterator[str]:
+    every = segment_names(cluster)
+    if any(place in cluster.devices for place in egress):
+        egress = every  # Any VIP may be routed to a device that has none.
+    own = [(address, node) for address, node in own_addresses(cluster).items() if address in pool]
+    vips = {vip: group for vip, group in vips_on(cluster, every).items() if vip in pool}
+    if own and pool.size == 1:
+        yield f"{path}: this is {own[0][1]}{_MORTAL}"
+    elif own:
+        yield f"{path}: {own[0][0]} in it is {own[0][1]}'s own address; take a part without it"
+    elif elsewhere := vips.keys() - vips_on(cluster, egress).keys():
+        yield f"{path}: {min(elsewhere, key=int)} is a VIP of another segment"
+    elif vips and (len(vips) < pool.size or len(set(vips.values())) > 1):
+        vip, group = next(iter(vips.items()))
+        yield f"{path}: {vip} in it is a VIP of group {group}; so must all be, or none"
+
+
+def _asked_vips(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:
+    vips = list(vips_on(cluster, dnat.on))
+    if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
+        yield f"{path}: which vip? device {dnat.on[0]} has none of its own"
+        return
+    for place, vip in enumerate(dnat.vip or []):
+        if vip not in vips_on(cluster, segment_names(cluster)):
+            known = ", ".join(map(str, vips)) or "none"
+            yield f"{path}.vip.{place}: not a VIP there; the VIPs are {known}"
+    for place, target in enumerate(dnat.to):
+        if (version := target.address.version) not in families_of(dnat.vip or vips):
+            yield f"{path}.to.{place}: there is no IPv{version} VIP to translate"

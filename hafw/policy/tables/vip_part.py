@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hafw.policy.file.nat import Pool
 from hafw.policy.tables.cluster_part import UNKNOWN_TO_VIP
 from hafw.policy.tables.expressions import (
     DROP,
@@ -46,7 +47,13 @@ def vip_part(table: TableWriter, site: Site) -> None:
 
 def _translated(table: TableWriter, site: Site) -> set[str]:
     """VIPs that flows through this gateway have as an end."""
+    vips = [*site.all_vips(4), *site.all_vips(6)]
+    if site.policy.nft_text.says("snat|dnat|redirect|masquerade"):
+        return set(map(str, vips))  # A map or a variable may stand for any of them.
     new = {str(rule[-1]["snat"]["addr"]) for rule in table.rules_with("nat_postrouting", "snat")}
+    pools = [pool for snat in site.policy.nat.snat for pool in snat.address if pool.size > 1]
+    pools += [Pool.of(rule.outside) for _, rule in site.policy.nat.maps]
+    new |= {str(vip) for vip in vips if any(vip in pool for pool in pools)}
     asked = {
         str(vip)
         for dnat in site.policy.nat.dnat

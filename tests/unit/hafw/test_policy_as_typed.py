@@ -48,9 +48,9 @@ REFUSED = {
         ],
     ),
     "ranges and networks as one address": (
-        "nat:\n  snat: [{from: lan, to: wan, address: 198.51.100.70-198.51.100.77}]\n"
+        "nat:\n  snat: [{from: lan, to: wan, address: 198.51.100.77-198.51.100.70}]\n"
         "  dnat: [{on: wan, vip: 198.51.100.0/24, ports: 80, to: 192.0.2.20}]",
-        ["one address, not a range", "one address, without a prefix length"],
+        ["from a lower to a higher address", "one address, without a prefix length"],
     ),
 }
 FINE = {

@@ -144,8 +144,9 @@ def test_a_policy_survives_its_own_json():
             "5000-5010 (got 0)",
         ),
         (
-            "helpers: {pptp: [1723]}",
-            "p.yaml:2: helpers.pptp: must be one of ftp, sip, tftp",
+            "helpers: {rtsp: [554]}",
+            "p.yaml:2: helpers.rtsp: must be one of amanda, ftp, h323, irc, netbios-ns, pptp, "
+            "sane, sip, snmp, snmp-trap, tftp",
         ),
         (
             "nat: {masquerade: [{from: self, to: wan}]}",
@@ -163,7 +164,8 @@ def test_a_policy_survives_its_own_json():
         ),
         (
             "nat: {snat: [{from: lan, to: wan, address: [198.51.100.9, 198.51.100.8]}]}",
-            "p.yaml:2: nat.snat.0.address: more than one IPv4 address",
+            "p.yaml:2: nat.snat.0.address: more than one IPv4 address; a pool is a range: "
+            "FIRST-LAST",
         ),
         (
             "nat: {snat: [{from: lan, to: wan, source: 192.0.2.9, address: '2001:db8:2::fe'}]}",
@@ -298,7 +300,7 @@ def test_a_full_policy_is_right():
         ("services: {a: {icmp: 8}}", "write echo-request"),
         ("services: {a: {icmpv6: ping}}", "must be any or one of destination-unreachable, "),
         ("services: {a: {icmp: [ttl-exceeded]}}", "did you mean time-exceeded?"),
-        ("nat: {snat: [{from: lan, to: wan, address: 198.51.100.70-198.51.100.77}]}",
+        ("nat: {dnat: [{on: wan, ports: 1, to: 192.0.2.9, vip: 198.51.100.7-198.51.100.9}]}",
          "one address, not a range"),
         ("nat: {dnat: [{on: wan, vip: 198.51.100.0/24, ports: 80, to: 192.0.2.20}]}",
          "one address, without a prefix length"),
