@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import NEWCOMER, NS_PER_MS
-from cluster.lease.fitness import NO_CARRIER
+from cluster.lease.fitness import NO_CARRIER, upstream_fails
 from cluster.lease.voters import founders_missing
 from cluster.lease.wire import VERSION
 from cluster.leased.meters import LinkMeter
@@ -230,8 +230,8 @@ def _alarms(core: LeaseCore, now_ns: int, delay: LoopDelay) -> list[str]:
         if peer.beat is not None and not view.credible(peer.beat.era)
     ]
     for index, group in core.groups.items():
-        upstream = [view.fitness.upstream(index)]
-        alarms += [f"group {index}: {wrong}" for wrong in upstream if wrong]
+        silent = sorted(name for at, name in view.fitness.faults.unanswered if at == index)
+        alarms += [f"group {index}: {upstream_fails(name)}" for name in silent]
         alarms += [_damped_alarm(at) for at in _damped_status(core, index, now_ns)]
         held = group.proposer.held
         if held is None or not held.opened:
