@@ -23,6 +23,7 @@ from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, Gather
+from sync.conntrack.table import Table
 from sync.datagram_reader import Reception
 from sync.event_reader import EventReader
 from sync.groups.ask_hosts import Asker
@@ -43,6 +44,7 @@ from sync.peers.transport import Transport
 from sync.prober import Prober
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.server import Serving, SnapshotServer
+from sync.snapshots.table_server import TableServer
 from sync.verify import Verifier
 from sync.wire.datagram import Seals
 from sync.wire.delta_codec import reader
@@ -206,6 +208,10 @@ class Parts:
                 self._position,
                 self.holder.check_again,
                 native.make_plain(self.registry),
+            ),
+            tables=TableServer(
+                Table(native.gather()),
+                lambda dump: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu, instead=dump),
             ),
         )
 

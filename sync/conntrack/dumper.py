@@ -72,9 +72,11 @@ class Dumper:
         avoid_cpu: int | None,
         raw: bool = False,
         gather: Gather | None = None,
+        instead: Iterator[bytes] | None = None,
     ) -> None:
         """`raw`: chunks are the kernel's bytes, and nobody reads them here. `gather`: so too, and
-        each is many receives."""
+        each is many receives. `instead`: another dump, not yet begun."""
+        self._instead = instead
         self._mark, self._mask = mark, mask
         self._raw = raw or gather is not None
         self._gather = gather
@@ -124,7 +126,7 @@ class Dumper:
             self._keep_off()
             size = buckets()
             with RequestSocket() as requests:
-                chunks: Iterator[Chunk] = (
+                chunks: Iterator[Chunk] = self._instead or (
                     requests.dump_raw(self._mark, self._mask, self._gather)
                     if self._raw
                     else requests.dump(self._mark, self._mask)

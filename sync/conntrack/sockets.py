@@ -15,7 +15,7 @@ import select
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Self
 
 from hafw.errors import KernelError
@@ -292,7 +292,11 @@ class RequestSocket(_Socket):
 
     def dump_raw(self, mark: int, mask: int, gather: Gather | None = None) -> Iterator[bytes]:
         """As `dump`, what the kernel sends: a receive each, or as much as `gather` takes."""
-        with self._dumping(build_dump(seq=1, mark=mark, mask=mask)) as sock:
+        return self.dump_by(build_dump(seq=1, mark=mark, mask=mask), gather)
+
+    def dump_by(self, request: bytes, gather: Gather | None = None) -> Iterator[bytes]:
+        """As `dump_raw`, by any request for a dump."""
+        with self._dumping(request) as sock:
             for chunk, error in gathered(sock, gather) if gather else by_receive(sock):
                 yield chunk
                 if error:
@@ -346,6 +350,10 @@ class RequestSocket(_Socket):
             ) from error
         finally:
             sock.close()
+
+    def namespace(self) -> AbstractContextManager[None]:
+        """To be in its network namespace."""
+        return _namespace_of(self._sock)
 
     def _next(self, count: int) -> int:
         first = self._seq

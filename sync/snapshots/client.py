@@ -30,6 +30,20 @@ REPLY_BYTES_MAX = 256 << 10
 kernel's message of its entry."""
 
 
+def connect(sock: zmq.Socket[bytes], own: str, address: str, port: int, key: bytes) -> None:
+    """To the snapshot server of a peer that seals with `key`. Raises zmq.ZMQError."""
+    pair = curve_keys(key, "client")
+    sock.linger = 0
+    sock.rcvhwm = 256
+    sock.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+    sock.curve_serverkey = curve_keys(key, "server").public
+    sock.curve_publickey = pair.public
+    sock.curve_secretkey = pair.secret
+    sock.setsockopt(zmq.IPV6, is_ipv6(address))
+    # From its own address of that way: it is what the peer's firewall lets in.
+    sock.connect(f"tcp://{literal(own)}:0;{literal(address)}:{port}")
+
+
 class SnapshotClient:
     """At most one request is open."""
 
@@ -115,17 +129,8 @@ class SnapshotClient:
     def _connect(self, own: str, address: str, key: bytes) -> None:
         sock = self._context.socket(zmq.DEALER)
         self._socket, self._address, self._key = sock, address, key
-        pair = curve_keys(key, "client")
-        sock.linger = 0
-        sock.rcvhwm = 256
         sock.setsockopt(zmq.MAXMSGSIZE, REPLY_BYTES_MAX)
-        sock.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-        sock.curve_serverkey = curve_keys(key, "server").public
-        sock.curve_publickey = pair.public
-        sock.curve_secretkey = pair.secret
-        sock.setsockopt(zmq.IPV6, is_ipv6(address))
-        # From its own address of that way: it is what the peer's firewall lets in.
-        sock.connect(f"tcp://{literal(own)}:0;{literal(address)}:{self._port}")
+        connect(sock, own, address, self._port, key)
 
     def use_keys(self, ring: Keyring) -> None:
         """For connections to come."""

@@ -9,6 +9,7 @@ from typing import Protocol
 import msgspec
 
 from hafw.flow import Expectation, FlowEntry, FlowKey
+from sync.conntrack.table import DumpFilter
 from sync.flows.registry import FlowRegistry
 from sync.wire.delta import ExpectUpsert, Upsert
 from sync.wire.flow_hash import bucket_of
@@ -110,7 +111,35 @@ class SnapshotEnd(msgspec.Struct, frozen=True, tag=True):
     seq: int
 
 
-SnapshotAsk = SnapshotRequest | SnapshotCredit
+class TableDump(msgspec.Struct, frozen=True, tag=True):
+    """Of hafwctl (`sync.snapshots.table_server`), as the next three. Begins a dump of the entries,
+    or (None) of devices and routes."""
+
+    only: DumpFilter | None
+
+
+class TableMore(msgspec.Struct, frozen=True, tag=True):
+    """The next chunk of that dump."""
+
+
+class TableKeys(msgspec.Struct, frozen=True, tag=True):
+    """Look these flows up, or delete them."""
+
+    keys: list[FlowKey]
+    delete: bool = False
+
+
+class TableAnswer(msgspec.Struct, frozen=True, tag=True):
+    """To each of those. Without a `chunk` the dump is over."""
+
+    chunk: bytes = b""
+    entries: list[FlowEntry] = []
+    deleted: int = 0
+    error: str = ""
+
+
+TableAsk = TableDump | TableMore | TableKeys
+SnapshotAsk = SnapshotRequest | SnapshotCredit | TableAsk
 SnapshotReply = SnapshotHead | SnapshotRefused | SnapshotChunk | SnapshotEnd
 
 _encoder = msgspec.msgpack.Encoder()
@@ -118,7 +147,7 @@ _asks: msgspec.msgpack.Decoder[SnapshotAsk] = msgspec.msgpack.Decoder(SnapshotAs
 _replies: msgspec.msgpack.Decoder[SnapshotReply] = msgspec.msgpack.Decoder(SnapshotReply)
 
 
-def encode_snapshot(message: SnapshotAsk | SnapshotReply) -> bytes:
+def encode_snapshot(message: SnapshotAsk | SnapshotReply | TableAnswer) -> bytes:
     return _encoder.encode(message)
 
 

@@ -23,7 +23,8 @@ the chunk that it has not got; the server keeps a request, and what of it was se
 acknowledged, for `JOB_SILENT_S`.
 
 Both CURVE secrets derive from the cluster's sync keys (`sync.snapshots.curve`); the ZAP handler
-lets only the derived clients in. So whoever has a sync key, and nobody else, may read the flows.
+lets only the derived clients in. So whoever has a sync key, and nobody else, may read the flows,
+and end them: hafwctl asks by the same socket (`sync.snapshots.table_server`).
 """
 
 from __future__ import annotations
@@ -52,11 +53,13 @@ from sync.snapshots.messages import (
     SnapshotRefused,
     SnapshotReply,
     SnapshotRequest,
+    TableAnswer,
     decode_ask,
     encode_snapshot,
     join_entry,
     join_expectation,
 )
+from sync.snapshots.table_server import TableServer
 from sync.wire.delta import Delta, Upsert
 from sync.wire.delta_codec import encode_delta
 from sync.wire.socket_options import literal, segmented
@@ -126,7 +129,9 @@ class SnapshotServer:
         port: int,
         registry: FlowRegistry,
         serving: Serving,
+        tables: TableServer | None = None,
     ) -> None:
+        self._tables = tables
         self._node_id = node_id
         self._registry = registry
         self._serving = serving
@@ -232,6 +237,8 @@ class SnapshotServer:
     def close(self) -> None:
         for node_id in list(self._jobs):
             self._drop(node_id)
+        if self._tables is not None:
+            self._tables.close()
         self._router.close()
         self._zap.close()
 
@@ -262,6 +269,8 @@ class SnapshotServer:
                     self._go_on(identity, message, now)
                 case SnapshotCredit():
                     self._on_credit(identity, message, now)
+                case _ if self._tables is not None:
+                    self._tables.on_ask(identity, message, now=now)
 
     def _on_credit(self, identity: bytes, message: SnapshotCredit, now: float) -> None:
         for node_id, job in self._jobs.items():
@@ -279,6 +288,9 @@ class SnapshotServer:
 
     def work(self, *, now: float) -> None:
         """Send at most one chunk for each client."""
+        if self._tables is not None:
+            for identity, answer in self._tables.answers(now=now):
+                self._send(identity, answer)
         for node_id, job in list(self._jobs.items()):
             if now - job.heard_at > JOB_SILENT_S:
                 self.counters["snapshot_client_silent"] += 1
@@ -407,7 +419,7 @@ class SnapshotServer:
         if job is not None:
             job.dumper.cancel()
 
-    def _send(self, identity: bytes, message: SnapshotReply) -> bool:
+    def _send(self, identity: bytes, message: SnapshotReply | TableAnswer) -> bool:
         try:
             self._router.send_multipart([identity, encode_snapshot(message)], zmq.NOBLOCK)
         except zmq.ZMQError:

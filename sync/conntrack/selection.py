@@ -1,0 +1,196 @@
+"""Choose entries of a table as the filters of `conntrack` do, with the kernel's help."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from ipaddress import IPv4Network, IPv6Network
+from typing import Protocol
+
+from hafw import flow
+from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
+from sync.conntrack import attributes as nl
+from sync.conntrack.attributes import PROTOS_WITH_PORTS
+from sync.conntrack.replies import messages, parse_dump
+from sync.conntrack.table import DumpFilter, TupleFilter
+
+ICMP = (flow.IPPROTO_ICMP, flow.IPPROTO_ICMPV6)
+Network = IPv4Network | IPv6Network
+_FAMILIES = {4: AF_INET, 6: AF_INET6}
+_NAT = flow.IPS_SRC_NAT | flow.IPS_DST_NAT
+STATUS = {
+    "ASSURED": flow.IPS_ASSURED, "SEEN_REPLY": flow.IPS_SEEN_REPLY, "EXPECTED": flow.IPS_EXPECTED,
+    "FIXED_TIMEOUT": flow.IPS_FIXED_TIMEOUT, "UNREPLIED": 0,
+}  # fmt: skip
+
+
+def state_of(entry: FlowEntry) -> str | None:
+    if entry.tcp is not None:
+        return flow.TCP_STATES[entry.tcp.state]
+    return None if entry.sctp is None else flow.SCTP_STATES[entry.sctp.state]
+
+
+@dataclass(frozen=True)
+class Filter:
+    """All that is given must match. `mark`: value and mask; `group`: an index; `forwarded`: not
+    the flows of a gateway itself."""
+
+    proto: tuple[int, ...] | None = None
+    src: Network | None = None
+    dst: Network | None = None
+    reply_src: Network | None = None
+    reply_dst: Network | None = None
+    sport: range | None = None
+    dport: range | None = None
+    reply_port_src: range | None = None
+    reply_port_dst: range | None = None
+    icmp_type: int | None = None
+    icmp_code: int | None = None
+    icmp_id: int | None = None
+    family: str | None = None
+    mark: tuple[int, int] | None = None
+    state: str | None = None
+    status: tuple[str, ...] | None = None
+    zone: int | None = None
+    src_nat: bool = False
+    dst_nat: bool = False
+    any_nat: bool = False
+    group: int | None = None
+    forwarded: bool = False
+
+    @cached_property
+    def _networks(self) -> dict[int, Network]:
+        given = (self.src, self.dst, self.reply_src, self.reply_dst)
+        return {at: net for at, net in enumerate(given) if net is not None}
+
+    @cached_property
+    def _spans(self) -> list[tuple[int, bytes, bytes]]:
+        return [(at, net[0].packed, net[-1].packed) for at, net in self._networks.items()]
+
+    @cached_property
+    def _ports(self) -> dict[int, range]:
+        given = (self.sport, self.dport, self.reply_port_src, self.reply_port_dst)
+        return {at: ports for at, ports in enumerate(given) if ports is not None}
+
+    @cached_property
+    def _status_bits(self) -> int:
+        nat = flow.IPS_SRC_NAT * self.src_nat | flow.IPS_DST_NAT * self.dst_nat
+        return nat | sum({STATUS[name] for name in self.status or ()})
+
+    @cached_property
+    def families(self) -> list[int]:
+        """That can match."""
+        named = {net.version for net in self._networks.values()}
+        named |= {int(self.family[-1])} if self.family else set()
+        return [family for version, family in _FAMILIES.items() if named <= {version}]
+
+    def matches(self, entry: FlowEntry) -> bool:
+        orig, reply = entry.key.orig, entry.reply
+        for at, first, last in self._spans:
+            if not first <= (orig.src, orig.dst, reply.src, reply.dst)[at] <= last:
+                return False
+        for at, ports in self._ports.items():
+            port = (orig.sport, orig.dport, reply.sport, reply.dport)[at]
+            if port not in ports or orig.proto not in PROTOS_WITH_PORTS:
+                return False
+        icmp = (self.icmp_type, self.icmp_code, self.icmp_id)
+        if icmp != (None, None, None):
+            pairs = zip(icmp, (*divmod(orig.dport, 256), orig.sport), strict=True)
+            if orig.proto not in ICMP or any(given not in (None, its) for given, its in pairs):
+                return False
+        return bool(
+            orig.family in self.families
+            and (self.proto is None or orig.proto in self.proto)
+            and (self.mark is None or entry.mark & self.mark[1] == self.mark[0])
+            and (self.state is None or self.state == state_of(entry))
+            and entry.status & self._status_bits == self._status_bits
+            and not ("UNREPLIED" in (self.status or ()) and entry.status & flow.IPS_SEEN_REPLY)
+            and (not self.any_nat or entry.status & _NAT)
+            and self.zone in (None, entry.key.zone)
+            and (self.group is None or self.group == flow.mark_group(entry.mark))
+            and (entry.mark & flow.MARK_MASK or self._means_own(entry.key))
+        )
+
+    def _means_own(self, key: FlowKey) -> bool:
+        return not self.forwarded and key not in flow.SENTINELS.values()
+
+    def needles(self) -> list[bytes]:
+        """What the kernel's message of such a flow contains."""
+        return [
+            *(net[0].packed[: net.prefixlen // 8] for net in self._networks.values()),
+            *(ports[0].to_bytes(2) for ports in self._ports.values() if len(ports) == 1),
+        ]
+
+    def _exact(self, side: int) -> tuple[list[bytes], list[int]]:
+        """Addresses and ports of the original (0) or reply (2) tuple that are no ranges."""
+        hosts = {at: first for at, first, last in self._spans if first == last}
+        ports = {at: each[0] for at, each in self._ports.items() if len(each) == 1}
+        both = (side, side + 1)
+        return [hosts.get(at, b"") for at in both], [ports.get(at, 0) for at in both]
+
+    def for_kernel(self, *, ungrouped: bool = False) -> list[DumpFilter]:
+        """The dumps that have all such flows, each once; or all that are of no group."""
+        mark, mask = self.mark or (0, 0)
+        if ungrouped or self.group:
+            group = 0 if ungrouped else self.group or 0
+            mark = mark & ~flow.GROUP_MASK | group << flow.GROUP_SHIFT
+            mask |= flow.GROUP_MASK
+        proto = self.proto[0] if self.proto and len(self.proto) == 1 else 0
+        tuples = []
+        for hosts, ports in map(self._exact, (0, 2)):
+            src, dst = (host if len(host) == 4 else b"" for host in hosts)
+            has_ports = proto in (flow.IPPROTO_TCP, flow.IPPROTO_UDP)
+            tuples.append(TupleFilter(src, dst, proto, *(ports if has_ports else ())))
+        families = self.families if proto or len(self.families) < 2 else [0]
+        return [DumpFilter(family, mark, mask, self._status_bits, *tuples) for family in families]
+
+    def key(self) -> FlowKey | None:
+        """If one of the tuples is given whole: no table needs to be walked through."""
+        if self.proto is None:
+            return None
+        family = self.families[0]
+        proto = self.proto[0 if family == AF_INET else -1]
+        for side in (0, 2):
+            (src, dst), (sport, dport) = self._exact(side)
+            whole = proto not in PROTOS_WITH_PORTS or bool(sport and dport)
+            if proto in ICMP:
+                echo = 8 if family == AF_INET else 128
+                sport, dport = self.icmp_id or 0, (self.icmp_type or echo) << 8
+                dport, whole = dport | (self.icmp_code or 0), self.icmp_id is not None and not side
+            if src and dst and whole:
+                return FlowKey(self.zone or 0, Tuple(family, proto, src, dst, sport, dport))
+        return None
+
+
+class Readable(Protocol):
+    def dump(self, only: DumpFilter) -> Iterator[bytes]: ...
+    def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]: ...
+
+
+def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterator[FlowEntry]:
+    """The kernel leaves out what it can. All that it sends is compared again, so a kernel that
+    ignores a filter is only slower."""
+    if key := wanted.key():
+        yield from filter(wanted.matches, table.get([key]))
+        return
+    for only in wanted.for_kernel(ungrouped=ungrouped):
+        yield from filter(wanted.matches, map(entry_of, having(table, only, wanted.needles())))
+
+
+def having(table: Readable, only: DumpFilter, needles: list[bytes]) -> Iterator[bytes]:
+    """Messages that contain all of these; parsing one costs more than all the rest."""
+    rarest = max(needles, key=len, default=b"")
+    for chunk in table.dump(only):
+        at = chunk.find(rarest)
+        for kind, _, _, start, end in messages(chunk):
+            if at < 0:
+                break
+            if at < end:
+                at, message = chunk.find(rarest, end), chunk[start - nl.HEADER_BYTES : end]
+                if kind == nl.CT_NEW and all(map(message.__contains__, needles)):
+                    yield message
+
+
+def entry_of(message: bytes) -> FlowEntry:
+    return parse_dump(message).entries[0]

@@ -1,0 +1,102 @@
+"""Another gateway's conntrack table, for hafwctl: the client of `sync.snapshots.table_server`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+import zmq
+
+from hafw.config.model import ClusterConfig
+from hafw.config.segments import segment_ways
+from hafw.errors import PeerError
+from hafw.flow import FlowEntry, FlowKey
+from hafw.keyring import Keyring
+from sync.conntrack.table import DumpFilter
+from sync.snapshots.client import connect
+from sync.snapshots.messages import (
+    TableAnswer,
+    TableAsk,
+    TableDump,
+    TableKeys,
+    TableMore,
+    encode_snapshot,
+)
+
+KEYS_PER_ASK = 40
+"""So many of IPv6 fit `ASK_BYTES_MAX`."""
+NEXT_WAY_MS = 300
+GREETING_MS = 2000
+ANSWER_MS = 30_000
+"""A kernel may walk through all of its table before it has a chunk."""
+
+
+class PeerTable:
+    """As `sync.conntrack.table.Table`, but all raises PeerError. To be made in the network
+    namespace of `node`."""
+
+    def __init__(self, config: ClusterConfig, node: str, peer: str, ring: Keyring) -> None:
+        self._peer = peer
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        # One way after the other is added, until one has answered. During a rotation the peer may
+        # seal with either key.
+        keys = [each.key for each in (ring.sealing, ring.other) if each is not None]
+        self._tried = zmq.Poller()
+        for own, address, key in ((*way, k) for way in _ways(config, node, peer) for k in keys):
+            sock = self._context.socket(zmq.DEALER)
+            sock.reconnect_ivl = GREETING_MS  # The peer's rules let few connections in.
+            connect(sock, own, address, config.sync.snapshot_port, key)
+            sock.send(encode_snapshot(TableKeys([])), zmq.NOBLOCK)
+            self._tried.register(sock, zmq.POLLIN)
+            if self._tried.poll(NEXT_WAY_MS):
+                break
+        if not (ready := self._tried.poll(GREETING_MS)):
+            self.close()
+            raise PeerError(f"hafw-syncd of {peer} does not answer, or is of an older release")
+        self._socket: zmq.Socket[bytes] = ready[0][0]
+        self._socket.recv()
+        self._socket.sndtimeo = self._socket.rcvtimeo = ANSWER_MS
+
+    def close(self) -> None:
+        self._context.destroy(linger=0)
+
+    def dump(self, only: DumpFilter | None) -> Iterator[bytes]:
+        """One at a time."""
+        ask: TableAsk = TableDump(only)
+        while chunk := self._ask(ask).chunk:
+            yield chunk
+            ask = TableMore()
+
+    def network(self) -> Iterator[bytes]:
+        return self.dump(None)
+
+    def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]:
+        return [entry for answer in self._by_keys(keys, False) for entry in answer.entries]
+
+    def delete(self, keys: Sequence[FlowKey]) -> int:
+        return sum(answer.deleted for answer in self._by_keys(keys, True))
+
+    def _by_keys(self, keys: Sequence[FlowKey], delete: bool) -> Iterator[TableAnswer]:
+        for at in range(0, len(keys), KEYS_PER_ASK):
+            yield self._ask(TableKeys(list(keys[at : at + KEYS_PER_ASK]), delete))
+
+    def _ask(self, ask: TableAsk) -> TableAnswer:
+        try:
+            self._socket.send(encode_snapshot(ask))
+            answer = msgspec.msgpack.decode(self._socket.recv(), type=TableAnswer)
+        except (zmq.Again, msgspec.DecodeError):
+            answer = TableAnswer(error="its hafw-syncd has stopped answering: type this again")
+        if answer.error:
+            raise PeerError(f"{self._peer}: {answer.error}")
+        return answer
+
+
+def _ways(config: ClusterConfig, node: str, peer: str) -> Iterator[tuple[str, str]]:
+    """Own address and the peer's: of the links, then of the segments that may stand in."""
+    other = config.nodes[peer]
+    for name, link in config.nodes[node].links.items():
+        if name in other.links:
+            yield str(link.address.ip), str(other.links[name].address.ip)
+    for way in segment_ways(config, node):
+        if other.id in way.peers:
+            yield str(way.own), str(way.peers[other.id])

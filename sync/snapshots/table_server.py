@@ -1,0 +1,94 @@
+"""Lets hafwctl on another gateway use this one's conntrack table (`sync.conntrack.table`). Shell.
+
+Each question has one answer, and is small: a chunk of a dump, or a few keys. Choosing among the
+entries is left to hafwctl, so that no turn of hafw-syncd grows long. Deletions go by a socket of
+their own, and so hafw-syncd hears of them as of anybody's order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from hafw.errors import KernelError
+from hafw.flow import AF_INET, AF_INET6, FlowKey
+from sync.conntrack.dumper import Dumper
+from sync.conntrack.table import Table
+from sync.snapshots.messages import TableAnswer, TableAsk, TableDump, TableKeys
+
+DUMPS_MAX = 4
+"""One more ends the dump that has been silent longest."""
+SILENT_S_MAX = 300.0
+"""Somebody may be reading a list in a pager."""
+
+
+class _Dump(msgspec.Struct):
+    dumper: Dumper
+    asked_at: float
+    owed: bool = True
+
+
+class TableServer:
+    """Clients are told apart by their connections."""
+
+    def __init__(self, table: Table, in_thread: Callable[[Iterator[bytes]], Dumper]) -> None:
+        self._table = table
+        self._in_thread = in_thread
+        self._dumps: dict[bytes, _Dump] = {}
+        self._answers: list[tuple[bytes, TableAnswer]] = []
+
+    def close(self) -> None:
+        for client in list(self._dumps):
+            self._drop(client)
+        self._table.close()
+
+    def on_ask(self, client: bytes, ask: TableAsk, *, now: float) -> None:
+        if isinstance(ask, TableKeys):
+            self._answers.append((client, self._by_keys(ask)))
+        elif isinstance(ask, TableDump):
+            self._drop(client)
+            if len(self._dumps) >= DUMPS_MAX:
+                self._drop(min(self._dumps, key=lambda other: self._dumps[other].asked_at))
+            chunks = self._table.network() if ask.only is None else self._table.dump(ask.only)
+            self._dumps[client] = _Dump(self._in_thread(chunks), now)
+        elif client in self._dumps:
+            self._dumps[client].asked_at, self._dumps[client].owed = now, True
+        else:
+            self._answers.append((client, TableAnswer(error="the dump was given up: ask again")))
+
+    def answers(self, *, now: float) -> list[tuple[bytes, TableAnswer]]:
+        """Those that are ready, and for whom."""
+        ready, self._answers = self._answers, []
+        for client, dump in list(self._dumps.items()):
+            if dump.owed and isinstance(chunk := dump.dumper.take_any(), bytes):
+                dump.owed = False
+                ready.append((client, TableAnswer(chunk)))
+            elif dump.dumper.done:
+                ready.append((client, TableAnswer(error=str(dump.dumper.error or ""))))
+            if dump.dumper.done or now - dump.asked_at > SILENT_S_MAX:
+                self._drop(client)
+        return ready
+
+    def _by_keys(self, ask: TableKeys) -> TableAnswer:
+        if not all(map(_is_possible, ask.keys)):
+            return TableAnswer(error="no flow can have such a tuple")
+        try:
+            if ask.delete:
+                return TableAnswer(deleted=self._table.delete(ask.keys))
+            return TableAnswer(entries=self._table.get(ask.keys))
+        except KernelError as error:
+            return TableAnswer(error=str(error))
+
+    def _drop(self, client: bytes) -> None:
+        if (dump := self._dumps.pop(client, None)) is not None:
+            dump.dumper.cancel()
+
+
+def _is_possible(key: FlowKey) -> bool:
+    of = key.orig
+    return (
+        len(of.src) == len(of.dst) == {AF_INET: 4, AF_INET6: 16}.get(of.family)
+        and 0 <= of.proto <= 0xFF
+        and all(0 <= number <= 0xFFFF for number in (key.zone, of.sport, of.dport))
+    )
