@@ -1,0 +1,183 @@
+"""One packet through a twin: the rules that it meets, and what becomes of it. Shell.
+
+The kernel tells of each rule that a traced packet matches (linux/netfilter/nf_tables.h,
+NFTA_TRACE_*), and with the first of each chain of the packet as it is there.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from hafw.flow import AF_INET, FlowEntry, Tuple
+from hafw.kernel.netlink import attributes, text
+from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
+from hafw.kernel.nftables import Nftables
+from hafw.policy.load import read_policy
+from hafw.policy.loading import prepare
+from hafw.trace.dice import QUEUED, without_queues
+from hafw.trace.packets import tuple_of
+from hafw.trace.places import Place, Places
+from hafw.trace.twin import FAMILY, FIRST, SELF, TABLE, Twin, chain
+from sync.conntrack.sockets import RequestSocket
+
+_TRACE_GROUPS = 1 << 8
+_TABLE, _CHAIN, _HANDLE, _TYPE, _VERDICT = 1, 2, 3, 4, 5
+_IP, _TRANSPORT, _OIF, _POLICY = 8, 9, 12, 16
+_BY_POLICY = 1
+_VERDICTS = {0: "drop", 1: "accept", 2: "stolen", -3: "jump", -4: "goto", -5: "return"}
+_LISTED_AS = 1 << 2 | 1 << 3 | 1 << 11
+"""NFT_CTX_OUTPUT_STATELESS, _HANDLE and _TERSE."""
+DROPS = {
+    "forward_refused": "no rule accepts it",
+    "input_refused": "no rule with `to: self` accepts it",
+    "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
+    "spoofed": "its source belongs to another segment than the one that it comes by",
+    "blocked": "its source is blocked on this gateway: nft list table inet hafw_state",
+    "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
+    "MAC is forwarded, unless the segment is in the group's own_next_hop",
+    "invalid": "it belongs to no known flow and begins none: TCP begins with a SYN alone",
+    "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
+    "untracked": "it is kept from connection tracking, and no `notrack` lets it pass",
+    "held_elsewhere": "its packet mark says that its device's group is not ACTIVE here",
+    "handover": "its packet mark says that the group is being handed over",
+}
+"""hafw's own drops in words, by their counters."""
+
+
+class Step(NamedTuple):
+    """A rule that the packet matches, or a chain's policy."""
+
+    table: str
+    chain: str
+    verdict: str
+    place: Place
+
+
+@dataclass
+class Journey:
+    """`verdict`: forwarded, delivered, sent, dropped, rejected or taken. `left`: the packet as it
+    was last seen. `entry`: what conntrack made of it."""
+
+    left: Tuple
+    verdict: str = "dropped"
+    why: str = ""
+    way_out: str | None = None
+    entry: FlowEntry | None = None
+    steps: list[Step] = field(default_factory=list)
+
+    @property
+    def passes(self) -> bool:
+        return self.verdict in ("forwarded", "delivered", "sent")
+
+
+def follow(
+    twin: Twin, policy: Path, lists: list[bytes], way: str, packet: bytes, mac: bytes
+) -> Journey:
+    """In a twin that has no policy yet. Raises HafwError."""
+    if way == SELF:  # Only what a program sends has an owner.
+        begin = f"inet {TABLE} {{ {chain('output', FIRST, 'meta skuid 0 meta nftrace set 1')} }}"
+    else:
+        hook = f'ingress device "{twin.carrier(way)}"'
+        begin = f"netdev {TABLE} {{ {chain(hook, FIRST, 'meta nftrace set 1')} }}"
+    twin.watch("", f"table {begin}")
+    twin.load(without_queues(prepare(twin.cluster, twin.node, policy, merged=False).batch), lists)
+    document, read = read_policy(policy)
+    with Nftables() as nft:
+        places = Places(
+            nft.text_cmd("list ruleset", "the copy", _LISTED_AS), document, read.nft_text
+        )
+    listener, journey = twin.listener(_TRACE_GROUPS), Journey(tuple_of(packet))
+    refused = twin.send(way, journey.left, packet, mac)
+    for said in twin.heard(listener):
+        _note(journey, said, places, twin, way)
+    with RequestSocket() as table:
+        journey.entry = next((entry for chunk in table.dump() for entry in chunk), None)
+    if not journey.why:
+        journey.why = _why_passed(journey) if journey.passes else _why_lost(twin, journey, packet)
+        if refused:
+            journey.why = f"it cannot be sent: {os.strerror(refused).lower()}"
+    return journey
+
+
+def _note(journey: Journey, said: dict[int, bytes], places: Places, twin: Twin, way: str) -> None:
+    family, table, name = FAMILIES[said[FAMILY][0]], text(said[_TABLE]), text(said[_CHAIN])
+    if _IP in said and family in ("inet", "ip", "ip6"):
+        journey.left = tuple_of(said[_IP] + said.get(_TRANSPORT, b""))
+    if _OIF in said:
+        journey.way_out = twin.names.get(int.from_bytes(said[_OIF]))
+    if table == TABLE:
+        if name == "input":
+            journey.verdict, journey.why, journey.way_out = "delivered", "", SELF
+        elif name == "postrouting":
+            journey.verdict, journey.why = "sent" if way == SELF else "forwarded", ""
+        return
+    table, kind = table.removeprefix(FILE_TABLE_PREFIX), int.from_bytes(said[_TYPE])
+    if kind == _BY_POLICY:
+        verdict = _VERDICTS[int.from_bytes(said[_POLICY])]
+        place = places.of_policy((family, table, name), verdict)
+    elif _HANDLE in said:  # The end of a chain has none.
+        code = int.from_bytes(attributes(said[_VERDICT])[1], signed=True)
+        verdict = _VERDICTS.get(code if -5 <= code < 0 else code & 0xFF, "continue")
+        place = places.of_rule(family, table, int.from_bytes(said[_HANDLE]))
+        verdict = "reject" if verdict == "drop" and _says(place, "reject") else verdict
+    else:
+        return
+    journey.steps.append(Step(f"{family} {table}", name, verdict, place))
+    if verdict in ("drop", "reject", "stolen"):
+        journey.verdict = {"drop": "dropped", "reject": "rejected", "stolen": "taken"}[verdict]
+        journey.why = _why_ended(journey.steps)
+
+
+def _says(place: Place, words: str) -> bool:
+    return re.search(rf"(?:^| )(?:{words})(?: |$)", re.sub('".*?"', "", place.rule)) is not None
+
+
+def _why_ended(steps: list[Step]) -> str:
+    last = steps[-1].place
+    if _says(last, "synproxy"):
+        return (
+            f"{last.name} answers the SYN itself, and connects to the server after the handshake"
+        )
+    if last.file is not None:
+        if last.rule == "policy drop":
+            return f"no rule of chain {steps[-1].chain} accepts it ({last.name})"
+        silent = last.key and "action: reject" in (last.text or "") and "@vips" in last.rule
+        return f"by {last.name}" + ("; a VIP rejects silently" if silent else "")
+    # The last rule of a chain counts what its policy drops.
+    counted = steps[-2].place if last.rule == "policy drop" else last
+    counter = re.search(r'counter name "(\w+)"', counted.rule)
+    return DROPS.get(counter[1] if counter else "") or last.comment or f"by hafw: {last.rule}"
+
+
+def _why_passed(journey: Journey) -> str:
+    """By the last of hafw's filter chains that it met, and what that one called."""
+    ours = [step for step in journey.steps if step.table == "inet hafw_policy"]
+    begun = [at for at, step in enumerate(ours) if step.chain in ("forward", "input", "output")]
+    rest = ours[begun[-1] :]
+    rest = rest[: 1 + next(at for at, step in enumerate(rest) if step.verdict == "accept")]
+    written = [step.place for step in rest if step.place.file]
+    if written:
+        asked = any(step.place.comment == QUEUED for step in journey.steps)
+        return f"accepted by {written[-1].name}" + ", if the program that is asked agrees" * asked
+    if journey.verdict == "sent":
+        return "what a gateway sends passes, unless a rule stops it"
+    return f"hafw accepts what a gateway needs: {rest[-1].place.rule}"
+
+
+def _why_lost(twin: Twin, journey: Journey, packet: bytes) -> str:
+    """No rule has dropped it."""
+    left = journey.left
+    if not journey.steps:
+        return "its device is down, or the kernel takes no packet of such addresses or length"
+    if packet[8 if left.family == AF_INET else 7] <= 1:
+        return "its TTL ends here"
+    if twin.route_to(left.dst) is None:
+        return f"{twin.node} has no route to its destination"
+    return (
+        "no rule drops it, but the kernel does not route it: a routing rule, rp_filter, the MTU, "
+        "or an address that is never forwarded"
+    )

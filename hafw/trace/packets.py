@@ -1,0 +1,61 @@
+"""The first packet of a flow from its tuple, and back. Pure."""
+
+from __future__ import annotations
+
+import struct
+
+from cluster.checksum import checksum
+from hafw import flow
+from hafw.flow import AF_INET, AF_INET6, Tuple
+from sync.conntrack.selection import ICMP
+
+SYN = 0x02
+WITH_PORTS = (flow.IPPROTO_TCP, flow.IPPROTO_UDP, flow.IPPROTO_SCTP, flow.IPPROTO_UDPLITE)
+HEADERS_BYTES_MAX = 72
+"""IPv6, and SCTP with an INIT."""
+_HEADER_BYTES = {flow.IPPROTO_TCP: 20, flow.IPPROTO_SCTP: 32}
+_SUM_AT = {flow.IPPROTO_TCP: 16, flow.IPPROTO_UDP: 6, flow.IPPROTO_UDPLITE: 6, 1: 2, 58: 2}
+
+
+def build(
+    of: Tuple,
+    *,
+    flags: int = SYN,
+    ttl: int = 64,
+    dscp: int = 0,
+    length: int = 0,
+    tail: bytes = b"",
+) -> bytes:
+    """An IP packet, filled up to `length` bytes, and then `tail`. SCTP gets no checksum."""
+    header_bytes = _HEADER_BYTES.get(of.proto, 8)
+    filling = length - header_bytes - (20 if of.family == AF_INET else 40)
+    rest = bytes(max(0, filling)) + tail
+    size, ends = header_bytes + len(rest), of.src + of.dst
+    if of.proto == flow.IPPROTO_TCP:
+        head = struct.pack("!HHI4xBBH4x", of.sport, of.dport, 1, 5 << 4, flags, 64240)
+    elif of.proto == flow.IPPROTO_SCTP:
+        head = struct.pack("!HH8xBxHIIHHI", of.sport, of.dport, 1, size - 12, 1, 65535, 1, 1, 1)
+    elif of.proto in ICMP:
+        head = struct.pack("!H2xHH", of.dport, of.sport, 1)
+    else:
+        head = struct.pack("!HHH2x", of.sport, of.dport, size * (of.proto in WITH_PORTS))
+    if at := _SUM_AT.get(of.proto):
+        pseudo = (
+            b"" if of.proto == flow.IPPROTO_ICMP else ends + struct.pack("!HH", of.proto, size)
+        )
+        head = head[:at] + (checksum(pseudo + head + rest) or 0xFFFF).to_bytes(2) + head[at + 2 :]
+    if of.family == AF_INET6:
+        return struct.pack("!IHBB", 6 << 28 | dscp << 22, size, of.proto, ttl) + ends + head + rest
+    ip = struct.pack("!BBHHHBB", 0x45, dscp << 2, 20 + size, 1, 0, ttl, of.proto)
+    return ip + checksum(ip + ends).to_bytes(2) + ends + head + rest
+
+
+def tuple_of(packet: bytes) -> Tuple:
+    """Of a packet without IP options and extension headers."""
+    if packet[0] >> 4 == 4:
+        family, proto, src, dst, at = AF_INET, packet[9], packet[12:16], packet[16:20], 20
+    else:
+        family, proto, src, dst, at = AF_INET6, packet[6], packet[8:24], packet[24:40], 40
+    first, second, third = struct.unpack("!HHH", packet[at : at + 6].ljust(6, b"\0"))
+    keys = (first, second) if proto in WITH_PORTS else (third, first) if proto in ICMP else (0, 0)
+    return Tuple(family, proto, src, dst, *keys)
