@@ -31,6 +31,7 @@ hafw.config hafw.config: relations=model
 hafw hafw.config: cpus daemon_main
 hafw.cli hafw.cli.bench: drill_failover=failover drill_rest=idle drill_sync=sync measuring
 hafw.cli hafw.cli.show: render
+hafw.cli hafw.cli.traffic: flows typed_flow
 hafw.config hafw.cli: check=check_file reference=config_reference
 hafw.lab hafw.lab: inside=namespaces lab_clock=clock silence=switch
 hafw.lab hafw.lab.bench: bench_failover=failover bench_failover_run=failover_run

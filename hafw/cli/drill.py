@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.cli.bench.conntrack import bench_conntrack
 from hafw.cli.bench.failover import bench_failover
 from hafw.cli.bench.forward import bench_dispatch, bench_forward
 from hafw.cli.bench.idle import bench_rest
@@ -182,3 +183,4 @@ drill.add_command(bench_rest)
 drill.add_command(bench_forward)
 drill.add_command(bench_policy)
 drill.add_command(bench_dispatch)
+drill.add_command(bench_conntrack)

@@ -4,7 +4,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from hafw.cli.typed_flow import Wanted, parse_flow
+from hafw.cli.traffic.typed_flow import Wanted, parse_flow
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
 
 

@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import NamedTuple
 
-from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, FlowEntry, FlowKey, Tuple
+from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMPV6, FlowEntry, FlowKey, Tuple
+from sync.conntrack.selection import ICMP
 
 PROTOCOLS = {
     1: "icmp", 6: "tcp", 17: "udp", 47: "gre", 50: "esp", 51: "ah", 58: "icmpv6", 132: "sctp",
     136: "udplite",
 }  # fmt: skip
-_ICMP = (IPPROTO_ICMP, IPPROTO_ICMPV6)
 _NAMED = {name: (number,) for number, name in PROTOCOLS.items()} | {
-    "icmp": _ICMP, "ping": _ICMP, "icmp6": (IPPROTO_ICMPV6,),
+    "icmp": ICMP, "ping": ICMP, "icmp6": (IPPROTO_ICMPV6,),
 }  # fmt: skip
 _FILLERS = ("from", "to", "port", "id", "ip", "ip6", "-")
 
@@ -39,7 +39,7 @@ class End(NamedTuple):
 def ends_of(entry: FlowEntry) -> tuple[End, End, End, End]:
     """Source and destination before translation, then both after it."""
     orig, reply = entry.key.orig, entry.reply
-    if orig.proto in _ICMP:
+    if orig.proto in ICMP:
         return (
             End(orig.src, orig.sport),
             End(orig.dst),
@@ -136,7 +136,7 @@ def parse_flow(text: str) -> Wanted:
         raise ValueError(f"name one or two addresses, not {len(ends)}")
     if len(ends[0].address) != len(ends[-1].address):
         raise ValueError("one address is IPv4 and the other IPv6")
-    if protocols and protocols[0] in _ICMP:  # The id belongs to neither end.
+    if protocols and protocols[0] in ICMP:  # The id belongs to neither end.
         ids = tuple(end.port for end in ends if end.port is not None)
         return Wanted(protocols, ports=ids, between=tuple(End(end.address) for end in ends))
     return Wanted(protocols, between=tuple(ends))

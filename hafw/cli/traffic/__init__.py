@@ -1,0 +1,1 @@
+"""The commands about flows and packets: flows, explain, conntrack, trace."""

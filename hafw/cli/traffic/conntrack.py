@@ -1,0 +1,285 @@
+"""hafwctl conntrack: the verbs of `conntrack`, for all gateways at once."""
+
+from __future__ import annotations
+
+import json
+import select
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hafw import flow
+from hafw.cli.show.render import format_option, render
+from hafw.cli.traffic.filters import filter_options, some_of
+from hafw.cli.traffic.gateways import Cluster, end_flows
+from hafw.cli.traffic.rows import COLUMNS, flow_row, flows_in_words, stream, tsv_line
+from hafw.cli.traffic.typed_flow import PROTOCOLS, End
+from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.errors import RefusedError
+from hafw.flow import FlowEntry, FlowKey, Tuple
+from hafw.node.status.gather import inside
+from hafw.paths import NodePaths
+from sync.conntrack.attributes import PROTOS_WITH_PORTS
+from sync.conntrack.replies import CtEvent, EventKind
+from sync.conntrack.selection import ICMP, Filter, state_of
+from sync.conntrack.sockets import EventSocket, Overrun
+
+if TYPE_CHECKING:
+    from hafw.node.status.document import Row
+
+SHOWN_BEFORE_ASKING = 5
+ANEW_S = 0.02
+HOLDERS_S = 2.0
+"""For so long `events` believes who is ACTIVE."""
+MORE_COLUMNS = ("timeout_s", "mark", "assured", "helper")
+_LETTERS = {
+    "-L": "list",
+    "-G": "get",
+    "-C": "count",
+    "-E": "events",
+    "-D": "delete",
+    "-F": "flush",
+}
+_YES = click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+
+
+class _Verbs(click.Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        verbs = [_LETTERS[word] for word in args if word in _LETTERS]
+        return super().parse_args(ctx, verbs + [word for word in args if word not in _LETTERS])
+
+
+@click.group(cls=_Verbs)
+def conntrack() -> None:
+    """The conntrack entries of the whole cluster, on whichever gateway it is typed.
+
+    The filters are those of `conntrack`, and -L, -G, -C, -E, -D and -F stand for the verbs.
+    """
+
+
+def _options(command: Callable[..., Any]) -> Callable[..., Any]:
+    return filter_options(scope_options(format_option(command)))
+
+
+def _wanted(**given: Any) -> Filter:
+    """But for its group, which only the cluster knows."""
+    wanted = Filter(**{key: given[key] for key in given.keys() - {"node", "config_file", "group"}})
+    if not wanted.families:
+        raise click.UsageError("no flow is of both IPv4 and IPv6: name addresses of one family")
+    return wanted
+
+
+def _begin(**given: Any) -> tuple[Cluster, Filter]:
+    wanted = _wanted(**given)
+    require_root()
+    cluster = Cluster(find_scope(given["node"], given["config_file"]))
+    return cluster, replace(wanted, group=cluster.group_index(given["group"]))
+
+
+def _everywhere(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
+    return ((node, entry) for node in cluster.reached for entry in cluster.find(node, wanted))
+
+
+@conntrack.command("list")
+@_options
+def list_(fmt: str, **given: Any) -> None:
+    """Each flow once, also those that are not replicated."""
+    cluster, wanted = _begin(**given)
+    _show(cluster, _everywhere(cluster, wanted), fmt)
+
+
+@conntrack.command()
+@_options
+def get(fmt: str, **given: Any) -> None:
+    """One flow, by its whole tuple of either direction. Exit 1 if there is none."""
+    if _wanted(**given).key() is None:
+        raise click.UsageError(
+            "name -p, -s, -d, and --sport and --dport or --icmp-id; or search: "
+            "hafwctl conntrack list"
+        )
+    cluster, wanted = _begin(**given)
+    if not (found := list(_everywhere(cluster, wanted))):
+        raise RefusedError(f"no such flow on {' or '.join(cluster.reached)}")
+    _show(cluster, found, fmt)
+
+
+@conntrack.command()
+@_options
+def count(fmt: str, **given: Any) -> None:
+    """How many flows `list` would show."""
+    flows = sum(1 for _ in _everywhere(*_begin(**given)))
+    click.echo(f"{flows}\n" if fmt == "pretty" else render([{"flows": flows}], fmt), nl=False)
+
+
+@conntrack.command()
+@_YES
+@_options
+def delete(yes: bool, fmt: str, **given: Any) -> None:
+    """End the flows that match, with their replicas. Exit 1 if there is none.
+
+    Says how many, and asks. TCP connections hang; others may begin anew by the rules in force.
+    """
+    if _wanted(**given) == Filter() and given["group"] is None:
+        raise click.UsageError("name a filter, such as -s ADDRESS; all: hafwctl conntrack flush")
+    if not _end(*_begin(**given), yes, fmt):
+        raise RefusedError("no flow matches")
+
+
+@conntrack.command()
+@_YES
+@_options
+def flush(yes: bool, fmt: str, **given: Any) -> None:
+    """End all forwarded flows, or those that match. Says how many, and asks.
+
+    The gateways' own connections, such as your ssh, go on. Unlike `conntrack -F` it is not undone.
+    """
+    _end(*_begin(**given, forwarded=True), yes, fmt)
+
+
+def _end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
+    cluster.require_holders(wanted.group)
+    ended = 0
+    if yes or _agreed(cluster, wanted):
+        # A group may have moved while the question stood.
+        cluster = cluster if yes else Cluster(cluster.scope)
+        ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
+    said = f"{flows_in_words(ended)} ended\n"
+    click.echo(said if fmt == "pretty" else render([{"ended": ended}], fmt), nl=False)
+    return ended
+
+
+def _agreed(cluster: Cluster, wanted: Filter) -> bool:
+    found = _everywhere(cluster, wanted)
+    if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
+        return False
+    more = sum(1 for _ in found)
+    lines = [_line(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
+    click.echo("\n".join(lines), err=True)
+    question = f"End {flows_in_words(len(first) + more)} on all gateways?"
+    return click.confirm(question, abort=True, err=True)
+
+
+@conntrack.command()
+@click.option(
+    "-e",
+    "--event-mask",
+    "kinds",
+    type=some_of("NEW", "UPDATE", "UPDATES", "DESTROY", "ALL"),
+    default="ALL",
+    metavar="KINDS",
+    help="NEW, UPDATES, DESTROY, with commas between.",
+)
+@_options
+def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
+    """Replicated flows as they begin, change and end, until Ctrl-C. JSON: an object a line."""
+    cluster, wanted = _begin(**given)
+    node, shown = cluster.local[0], {kind.removesuffix("S") for kind in kinds}
+    for group in cluster.config.groups:
+        cluster.source(group)  # Warns.
+    with inside(node, NodePaths(node)):
+        heard = EventSocket()
+    if fmt == "tsv":
+        click.echo("\t".join(("time", "event", *COLUMNS, *MORE_COLUMNS)))
+    with heard, suppress(KeyboardInterrupt):
+        click.echo(f"listening on {node}", err=True)
+        looked_at = time.monotonic()
+        for event in _heard(heard):
+            kind = _kind(event)
+            if shown.isdisjoint((kind, "ALL")) or not wanted.matches(event.entry):
+                continue
+            if time.monotonic() - looked_at > HOLDERS_S:
+                cluster, looked_at = Cluster(cluster.scope), time.monotonic()
+            if fmt == "pretty":
+                sys.stdout.write(f"{f'[{kind}]':>9} {_line(cluster, node, event.entry)}\n")
+                continue
+            row = {"time": round(time.time(), 3), "event": kind} | _row(cluster, node, event.entry)
+            sys.stdout.write(json.dumps(row) + "\n" if fmt == "json" else tsv_line(row))
+
+
+def _heard(heard: EventSocket) -> Iterator[CtEvent]:
+    """Without the end and the beginning of an entry that hafw-syncd makes anew in one write."""
+    deleted: dict[FlowKey, tuple[CtEvent, float]] = {}
+    while True:
+        sys.stdout.flush()
+        select.select([heard], [], [], ANEW_S if deleted else None)
+        now = time.monotonic()
+        try:
+            found = heard.drain(1000)
+        except Overrun:
+            click.echo("hafwctl: warning: events came too fast, and some were lost", err=True)
+            continue
+        for event in found:
+            end, _ = deleted.pop(event.entry.key, (None, 0))
+            if end is not None:
+                if (end.pid, end.entry.reply) == (event.pid, event.entry.reply):
+                    continue
+                yield end
+            if event.kind is EventKind.DESTROY and event.pid:
+                deleted[event.entry.key] = event, now + ANEW_S
+            else:
+                yield event
+        for key in [key for key, (_, due) in deleted.items() if due <= now]:
+            yield deleted.pop(key)[0]
+
+
+def _kind(event: CtEvent) -> str:
+    """The first that a kernel says of a TCP flow is the end of its handshake
+    (`hafw.policy.tables.event_masks`)."""
+    by_packet = event.kind is EventKind.UPDATE and not event.pid and event.entry.tcp is not None
+    return "NEW" if by_packet and state_of(event.entry) == "ESTABLISHED" else event.kind.name
+
+
+def _show(cluster: Cluster, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
+    if fmt != "pretty":
+        stream((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
+        return
+    shown = 0
+    for each in found:
+        sys.stdout.write(_line(cluster, *each) + "\n")
+        shown += 1
+    sys.stdout.flush()
+    click.echo(flows_in_words(shown), err=True)
+
+
+def _whose(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
+    group = cluster.groups.get(flow.mark_group(mark))
+    return group, node if group is None else cluster.owner(group, mark)
+
+
+def _row(cluster: Cluster, node: str, entry: FlowEntry) -> Row:
+    more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
+    row = flow_row(*_whose(cluster, node, entry.mark), entry)
+    return row | dict(zip(MORE_COLUMNS, more, strict=True))
+
+
+def _line(cluster: Cluster, node: str, entry: FlowEntry) -> str:
+    """As `conntrack -L` has it, so that people's scripts read it; then group and owner."""
+    proto = entry.key.orig.proto
+    group, owner = _whose(cluster, node, entry.mark)
+    words = (
+        f"{PROTOCOLS.get(proto, 'unknown'):8} {proto}",
+        entry.timeout_s is not None and str(entry.timeout_s),
+        state_of(entry),
+        _tuple(entry.key.orig),
+        not entry.status & flow.IPS_SEEN_REPLY and "[UNREPLIED]",
+        _tuple(entry.reply),
+        entry.status & flow.IPS_ASSURED and "[ASSURED]",
+        f"mark={entry.mark}",
+        entry.key.zone and f"zone={entry.key.zone}",
+        entry.helper and f"helper={entry.helper}",
+        f"group={group or '-'} owner={owner}",
+    )
+    return " ".join(word for word in words if isinstance(word, str))
+
+
+def _tuple(of: Tuple) -> str:
+    ends = f"src={End(of.src).host} dst={End(of.dst).host}"
+    if of.proto in ICMP:
+        return f"{ends} type={of.dport >> 8} code={of.dport & 0xFF} id={of.sport}"
+    return f"{ends} sport={of.sport} dport={of.dport}" if of.proto in PROTOS_WITH_PORTS else ends

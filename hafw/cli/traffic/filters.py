@@ -1,0 +1,90 @@
+"""The filters of `conntrack` as options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from ipaddress import ip_network
+from typing import Any
+
+import click
+
+from hafw import flow
+from hafw.cli.traffic.typed_flow import parse_port, parse_protocol
+from sync.conntrack.selection import STATUS, Network
+
+
+def parse_network(text: str) -> Network:
+    return ip_network(text, strict=False)
+
+
+def _parse_ports(text: str) -> range:
+    ends = text.replace(":", "-").split("-", 1) if text[:1].isdigit() else [text]
+    if ports := range(parse_port(ends[0]), parse_port(ends[-1]) + 1):
+        return ports
+    raise ValueError(f"{text} has no port: the lower one comes first")
+
+
+def _parse_mark(text: str) -> tuple[int, int]:
+    try:
+        value, *masks = (int(word, 0) for word in text.split("/", 1))
+    except ValueError:
+        value, masks = -1, []
+    if not all(0 <= number <= 0xFFFFFFFF for number in (value, *masks)):
+        raise ValueError(f"{text} is no mark: write 5, or 0x100/0xff00")
+    mask = masks[0] if masks else 0xFFFFFFFF if value & flow.MARK_MASK else flow.USER_MARK_MASK
+    return value & mask, mask
+
+
+def some_of(*known: str) -> Callable[[str], tuple[str, ...]]:
+    """The type of an option that takes words with commas between."""
+
+    def parse(text: str) -> tuple[str, ...]:
+        words = tuple(word.strip() for word in text.upper().split(","))
+        if not set(words) <= set(known):
+            raise ValueError(f"{text} is not among {', '.join(known)}")
+        return words
+
+    return parse
+
+
+def _once(_context: click.Context, _option: click.Parameter, values: tuple[Any, ...]) -> Any:
+    """click would take the last one, and other flows would be ended than were meant."""
+    if len(values) > 1:
+        raise click.BadParameter("it can be given once")
+    return values[0] if values else None
+
+
+_STATES = click.Choice(sorted({*flow.TCP_STATES, *flow.SCTP_STATES}), case_sensitive=False)
+_OPTIONS: tuple[tuple[str, Any, str, str], ...] = (
+    ("-p --proto --protonum", parse_protocol, "NAME", "tcp, udp, icmp, or a number."),
+    ("-s --src --orig-src", parse_network, "NET", "Source of the first packet: ADDRESS[/BITS]."),
+    ("-d --dst --orig-dst", parse_network, "NET", "Its destination, before NAT."),
+    ("-r --reply-src", parse_network, "NET", "Source of answers: the destination after NAT."),
+    ("-q --reply-dst", parse_network, "NET", "Their destination: the source after NAT."),
+    ("--sport --orig-port-src", _parse_ports, "PORT", "Of -s: a number, a name, or FROM-TO."),
+    ("--dport --orig-port-dst", _parse_ports, "PORT", "Of -d."),
+    ("--reply-port-src", _parse_ports, "PORT", "Of -r."),
+    ("--reply-port-dst", _parse_ports, "PORT", "Of -q."),
+    ("--icmp-type --icmpv6-type", click.IntRange(0, 255), "N", "Of the query."),
+    ("--icmp-code --icmpv6-code", click.IntRange(0, 255), "N", "Likewise."),
+    ("--icmp-id --icmpv6-id", click.IntRange(0, 65535), "N", "Likewise."),
+    ("-f --family", click.Choice(("ipv4", "ipv6")), "ipv4|ipv6", "Without it, both."),
+    ("-m --mark", _parse_mark, "MARK[/MASK]", "Up to 65535: of the lower 16 bits."),
+    ("--state", _STATES, "STATE", "Of TCP or SCTP, such as ESTABLISHED."),
+    ("-u --status", some_of(*STATUS), "FLAGS", f"{', '.join(STATUS)}."),
+    ("-w --zone", click.IntRange(0, 65535), "N", "Of conntrack."),
+    ("--group", str, "GROUP", "Replicated flows of this group."),
+    ("-n --src-nat", None, "", "The source is translated."),
+    ("-g --dst-nat", None, "", "The destination is."),
+    ("-j --any-nat", None, "", "Either is."),
+)
+
+
+def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """The fields of `Filter`; `group` is a name."""
+    for names, kind, metavar, text in reversed(_OPTIONS):
+        how: dict[str, Any] = {"is_flag": True}
+        if kind is not None:
+            how = {"type": kind, "metavar": metavar, "multiple": True, "callback": _once}
+        command = click.option(*names.split(), help=text, **how)(command)
+    return command

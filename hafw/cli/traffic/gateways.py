@@ -1,0 +1,196 @@
+"""The gateways' conntrack tables, from any one of them: find flows there, and end them.
+
+A flow is ended where its group is ACTIVE, by its tuple. hafw-syncd takes that for an order
+(`sync.groups.deleted`), tells the peers, and takes the flow back from an owner. A replica that is
+deleted would only be repaired.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
+from itertools import islice
+
+import click
+
+from hafw import flow
+from hafw.cli.status import collect
+from hafw.cli.traffic.typed_flow import Wanted
+from hafw.cli.where import Scope
+from hafw.errors import PeerError, RefusedError, StateError
+from hafw.flow import FlowEntry, FlowKey
+from hafw.keyring import read_keyring
+from hafw.node.status.gather import inside
+from hafw.node.status.verdict import newest_reports
+from hafw.paths import NodePaths
+from sync.codecs import gather
+from sync.conntrack import attributes as nl
+from sync.conntrack.replies import attributes
+from sync.conntrack.selection import Filter, entry_of, find, having
+from sync.conntrack.table import DumpFilter, Table
+from sync.groups.publisher import publishable
+from sync.snapshots.table_client import KEYS_PER_ASK, PeerTable
+
+AnyTable = Table | PeerTable
+ENDED_AT_ONCE = 10_000
+"""Then their replicas are waited for: hafw-syncd's socket holds the events of so many."""
+REPLICAS_S_MAX = 15.0
+MOVES_MAX = 3
+
+
+class Cluster:
+    """The cluster as this machine knows it. `local`: its gateways, ACTIVE ones first."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope, self.config = scope, scope.config()
+        self.groups = {group.index: name for name, group in self.config.groups.items()}
+        self._tables: dict[str, AnyTable] = {}
+        document = collect(scope)
+        self.reports = {row["of"]: row for row in newest_reports(document)}
+        heard = {row["peer"] for row in document["peers"] if row["alive"]}
+        self.silent = {row["peer"] for row in document["peers"]} - heard
+        self.holders: dict[str, str] = {
+            row["group"]: row["holder"]
+            for row in sorted(document["groups"], key=lambda row: row["epoch_number"] or 0)
+            if row["holder"] not in (None, "-")
+        }
+        self.gateways = [name for name, at in self.config.nodes.items() if at.role == "gateway"]
+        self.local = [name for name in scope.nodes if name in self.gateways]
+        self.local.sort(key=lambda name: name not in self.holders.values())
+        if not self.local:
+            there = " or ".join(self.gateways)
+            raise StateError(f"{scope.nodes[0]} is a witness and has no flows: ask on {there}")
+
+    def group_index(self, name: str | None) -> int | None:
+        """Raises RefusedError."""
+        groups = self.config.groups
+        if name is not None and name not in groups:
+            raise RefusedError(f"no group is named {name}; there are {', '.join(groups)}")
+        return None if name is None else groups[name].index
+
+    def is_synced(self, node: str, group: str) -> bool:
+        report = self.reports.get(node)
+        if report is None or report["synced"] is None or node in self.silent:
+            return False
+        return group in report["roles"] and group not in report["not_synced"]
+
+    def source(self, group: str) -> str:
+        """The gateway of this machine that knows the group best. Warns if that is not well."""
+        if self.holders.get(group) in self.local:
+            return self.holders[group]
+        node = max(self.local, key=lambda name: self.is_synced(name, group))
+        if not self.is_synced(node, group):
+            ask = f"; ask on {self.holders[group]}" if group in self.holders else ""
+            text = f"{node} is not synced for group {group}: flows may be missing or over{ask}"
+            click.echo(f"hafwctl: {text}", err=True)
+        return node
+
+    def owner(self, group: str, mark: int) -> str:
+        """Without balance the holder has all flows, also those that it has not adopted yet."""
+        if group in self.holders and not self.config.groups[group].is_balanced:
+            return self.holders[group]
+        return self.config.node_name(flow.mark_owner(mark))
+
+    def table(self, node: str) -> AnyTable:
+        """Open until the command ends. Raises PeerError."""
+        if node not in self._tables:
+            here = node if node in self.local else self.local[0]
+            paths = NodePaths(here)
+            with inside(here, paths):
+                self._tables[node] = (
+                    Table(gather())
+                    if node == here
+                    else PeerTable(self.config, here, node, read_keyring(paths.sync_key))
+                )
+            click.get_current_context().call_on_close(self._tables[node].close)
+        return self._tables[node]
+
+    @cached_property
+    def reached(self) -> list[str]:
+        """The gateways whose tables can be read, ACTIVE ones first. Warns of the others."""
+        for node in self.gateways:
+            try:
+                if node in self.silent and node not in self.local:
+                    raise PeerError(f"{node} is not heard")
+                self.table(node)
+            except PeerError as error:
+                click.echo(f"hafwctl: warning: {error}; its table is left out", err=True)
+        return sorted(self._tables, key=lambda node: node not in self.holders.values())
+
+    @cached_property
+    def _sources(self) -> dict[int, str]:
+        return {
+            index: at if (at := self.holders.get(name, "")) in self.reached else self.source(name)
+            for index, name in self.groups.items()
+        }
+
+    def speaks_for(self, node: str, mark: int) -> bool:
+        """Is this node's entry the one that counts? So each flow is found once."""
+        return self._sources.get(flow.mark_group(mark), node) == node
+
+    def find(self, node: str, wanted: Filter) -> Iterator[FlowEntry]:
+        """The flows that a node speaks for."""
+        ungrouped = node not in self._sources.values()
+        for entry in find(self.table(node), wanted, ungrouped=ungrouped):
+            if self.speaks_for(node, entry.mark):
+                yield entry
+
+    def require_holders(self, only: int | None = None) -> None:
+        """Of all groups, or of the one with this index. Raises StateError."""
+        for index, name in self.groups.items():
+            holder = self.holders.get(name)
+            if only in (None, index) and holder not in self.reached:
+                what = f"type this on {holder}" if holder else "there is none; see hafwctl status"
+                raise StateError(f"only the ACTIVE node of group {name} can end its flows: {what}")
+
+
+def end_flows(
+    cluster: Cluster,
+    choose: Callable[[Cluster, str], Iterable[FlowEntry]],
+    only: int | None = None,
+) -> int:
+    """Ends what is chosen of each gateway, and waits for the replicas to go; how many. Once more
+    if a group has moved meanwhile. Raises StateError."""
+    ended = 0
+    for _ in range(MOVES_MAX):
+        cluster.require_holders(only)
+        late: list[str] = []
+        for node in cluster.reached:
+            chosen = iter(choose(cluster, node))
+            while some := list(islice(chosen, ENDED_AT_ONCE)):
+                ended += cluster.table(node).delete([entry.key for entry in some])
+                copied = [e.key for e in some if flow.mark_group(e.mark) and publishable(e)]
+                late = late or _await_replicas(cluster, node, copied[-KEYS_PER_ASK:])
+        before, cluster = cluster, Cluster(cluster.scope)
+        if cluster.holders == before.holders:
+            if late:
+                text = f"{ended} flows were ended, but replicas are left on {', '.join(late)}"
+                raise StateError(f"{text}: see hafwctl sync status")
+            return ended
+    raise StateError(f"{ended} flows were ended, but groups keep moving: see hafwctl status")
+
+
+def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[str]:
+    """Who has them still. Ends are replicated in order, so the last ones tell of all."""
+    until = time.monotonic() + REPLICAS_S_MAX
+    while True:
+        has = {node: {e.key for e in cluster.table(node).get(last)} for node in cluster.reached}
+        # What the holder has again, packets have begun anew.
+        late = [node for node in has if has[node] - has[holder] and node not in cluster.silent]
+        if not late or time.monotonic() > until:
+            return late
+        time.sleep(0.02)
+
+
+def scan(table: AnyTable, wanted: Wanted, only: DumpFilter | None = None) -> Iterator[bytes]:
+    """The kernel's message of each such flow."""
+    found = having(table, only or DumpFilter(), wanted.needles())
+    return found if wanted == Wanted() else (m for m in found if wanted.matches(entry_of(m)))
+
+
+def mark_of(message: bytes) -> int:
+    for kind, start, end in attributes(message, nl.HEADER_BYTES, len(message)):
+        if kind == nl.CTA_MARK:
+            return int.from_bytes(message[start:end], "big")
+    return 0

@@ -1,0 +1,78 @@
+"""Flows as rows, and rows as output."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from hafw import flow
+from hafw.cli.show.layout import paragraph
+from hafw.cli.show.render import terminal_width
+from hafw.cli.traffic.typed_flow import PROTOCOLS, ends_of
+from hafw.flow import FlowEntry
+
+if TYPE_CHECKING:
+    from hafw.node.status.document import Row
+
+COLUMNS = (
+    "group", "owner", "protocol", "state", "src", "sport", "dst", "dport", "nat_src", "nat_sport",
+    "nat_dst", "nat_dport", "zone",
+)  # fmt: skip
+
+
+def flow_row(group: str | None, owner: str, entry: FlowEntry) -> Row:
+    proto = entry.key.orig.proto
+    state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
+    if entry.tcp is not None:
+        state = flow.TCP_STATES[entry.tcp.state]
+    ends = [part for end in ends_of(entry) for part in (end.host, end.port)]
+    values = (group, owner, PROTOCOLS.get(proto, str(proto)), state, *ends, entry.key.zone)
+    return dict(zip(COLUMNS, values, strict=True))
+
+
+def between(row: Row, prefix: str = "") -> str:
+    ends = (
+        (row[f"{prefix}src"], row[f"{prefix}sport"]),
+        (row[f"{prefix}dst"], row[f"{prefix}dport"]),
+    )
+    return " to ".join(
+        host if port is None else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        for host, port in ends
+    )
+
+
+def labelled(said: Iterable[tuple[str, object]]) -> list[str]:
+    """Lines of a name and its text; none where there is no text."""
+    width = terminal_width()
+    return [
+        line
+        for name, text in said
+        if text
+        for line in paragraph(str(text), width, first=f"  {name:12}", rest=" " * 14)
+    ]
+
+
+def flows_in_words(count: int) -> str:
+    return f"{count} flow{'s' * (count != 1)}"
+
+
+def tsv_line(row: Row) -> str:
+    cells = ["yes" if c is True else "no" if c is False else c for c in row.values()]
+    return "\t".join(["-" if cell is None else str(cell) for cell in cells]) + "\n"
+
+
+def stream(rows: Iterable[Row], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
+    """As `render`, without keeping them."""
+    write = sys.stdout.write
+    if fmt == "tsv":
+        write("\t".join(columns) + "\n")
+        for row in rows:
+            write(tsv_line(row))
+    else:
+        write("[")
+        for number, row in enumerate(rows):
+            write(f"{',' if number else ''}\n{json.dumps(row)}")
+        write("\n]\n")
+    sys.stdout.flush()

@@ -1,0 +1,249 @@
+"""hafwctl trace: would this packet pass, and why."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hafw import flow
+from hafw.cli.show.layout import paragraph
+from hafw.cli.show.render import format_option, render, terminal_width
+from hafw.cli.traffic.filters import some_of
+from hafw.cli.traffic.gateways import Cluster
+from hafw.cli.traffic.rows import between, flow_row, labelled
+from hafw.cli.traffic.typed_flow import parse_flow
+from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.config.gated_devices import named
+from hafw.errors import KernelError, RefusedError, StateError
+from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
+from hafw.human import first_few
+from hafw.kernel.nft_chains import foreign_base_chains
+from hafw.node.status.gather import inside
+from hafw.paths import NodePaths
+from hafw.policy.apply import read_ruleset
+from hafw.policy.tables.names import TABLES
+from hafw.trace.follow import Journey, follow
+from hafw.trace.packets import WITH_PORTS, build
+from hafw.trace.twin import SELF, SOME_MAC, Twin, live_elements, twin_of
+from sync.conntrack.selection import ICMP
+
+if TYPE_CHECKING:
+    from hafw.node.status.document import Row
+
+SOME_PORT = 49152
+_FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
+_EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
+
+
+def _parse_mac(text: str) -> bytes:
+    if not re.fullmatch(r"[0-9a-f]{2}([:-][0-9a-f]{2}){5}", text.lower()):
+        raise ValueError(f"{text} is no MAC, such as {SOME_MAC.hex(':')}")
+    return bytes.fromhex(re.sub("[:-]", "", text))
+
+
+@click.command(context_settings={"ignore_unknown_options": True})  # An arrow is no option.
+@click.argument("words", metavar="PACKET", nargs=-1, required=True)
+@click.option(
+    "--policy",
+    "file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A policy that is not applied.  [default: the one in force]",
+)
+@click.option(
+    "--in",
+    "way",
+    metavar="NAME",
+    help="The segment or device that it comes by.  [default: where its source is routed]",
+)
+@click.option("--group", metavar="GROUP", help="Whose virtual MAC it is sent to.")
+@click.option(
+    "--flags",
+    type=some_of(*_FLAGS, "NONE"),
+    default="SYN",
+    metavar="FLAGS",
+    help="Of TCP, such as syn,ack.  [default: syn]",
+)
+@click.option(
+    "--icmp-type", type=click.IntRange(0, 255), metavar="N", help="[default: echo request]"
+)
+@click.option("--icmp-code", type=click.IntRange(0, 255), default=0, metavar="N", help="Its code.")
+@click.option("--ttl", type=click.IntRange(1, 255), default=64, metavar="N", help="Or hop limit.")
+@click.option("--dscp", type=click.IntRange(0, 63), default=0, metavar="N", help="Its class.")
+@click.option(
+    "--length",
+    type=click.IntRange(0, 65535),
+    default=0,
+    metavar="BYTES",
+    help="With its IP header.",
+)
+@click.option("--mac", type=_parse_mac, metavar="MAC", help="Of its sender.")
+@click.option("--all", "every", is_flag=True, help="Show hafw's own rules too, as nft has them.")
+@scope_options
+@format_option
+def trace(
+    words: tuple[str, ...], file: Path | None, way: str | None, group: str | None,
+    flags: tuple[str, ...], icmp_type: int | None, icmp_code: int, mac: bytes | None, every: bool,
+    node: str | None, config_file: Path | None, fmt: str, **header: Any,
+) -> int:  # fmt: skip
+    """Would this packet pass, and why: rule by rule, with translation, way out and owner.
+
+    PACKET is protocol, source and destination, like `tcp 192.0.2.7 198.51.100.9:443` or `ping
+    2001:db8::7 2001:db8:2::9`; or a line of conntrack, `tcpdump -n` or an nftables log, in quotes.
+    It goes through a copy of this gateway that has no wire. Exit 1 if it is dropped or rejected.
+    """
+    try:
+        of = _tuple(words, icmp_type, icmp_code)
+    except ValueError as error:
+        raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
+    packet = build(of, flags=sum(1 << at for at, f in enumerate(_FLAGS) if f in flags), **header)
+    require_root()
+    cluster = Cluster(find_scope(node, config_file))
+    cluster.group_index(group)
+    holder = cluster.holders.get(group or "")
+    node = holder if holder in cluster.local else cluster.local[0]
+    policy = file or _in_force(NodePaths(node))
+    with inside(node, NodePaths(node)):
+        lists, notes = live_elements(), _beside_the_policy(cluster, node, of)
+    with twin_of(cluster.config, node, cluster.table(node).network()) as twin:
+        way = _way_in(twin, of, way, group)
+        journey = follow(twin, policy, lists, way, packet, mac or SOME_MAC)
+    if twin.left_out:
+        notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
+    row = _row(cluster, node, of, way, journey) | {"notes": notes}
+    if fmt == "pretty":
+        click.echo(_in_words(row, every=every))
+    else:
+        click.echo(json.dumps(row, indent=2) if fmt == "json" else render(row["steps"], fmt)[:-1])
+    return int(journey.verdict in ("dropped", "rejected"))
+
+
+def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:
+    """Raises ValueError."""
+    if unknown := [word for word in words if re.match("--?[a-z]", word)]:
+        raise ValueError(f"there is no option {unknown[0]}")
+    typed = parse_flow(text := " ".join(words))
+    protocols = typed.protocols or [n for n, w in ((6, ": Flags ["), (17, ": UDP")) if w in text]
+    if len(typed.between) != 2 or not protocols:
+        raise ValueError("name a protocol, a source and a destination")
+    (src, sport), (dst, dport) = typed.between
+    family = AF_INET if len(src) == 4 else AF_INET6
+    proto = protocols[0 if family == AF_INET else -1]
+    if proto in ICMP:
+        kind = (8 if family == AF_INET else 128) if icmp_type is None else icmp_type
+        return Tuple(family, proto, src, dst, (*typed.ports, 1)[0], kind << 8 | icmp_code)
+    if proto not in WITH_PORTS:
+        if sport or dport:
+            raise ValueError("this protocol has no ports")
+        return Tuple(family, proto, src, dst, 0, 0)
+    if dport is None:
+        raise ValueError("name the destination's port, as ADDRESS:PORT or [ADDRESS]:PORT")
+    return Tuple(family, proto, src, dst, SOME_PORT if sport is None else sport, dport)
+
+
+def _in_force(paths: NodePaths) -> Path:
+    if (ruleset := read_ruleset(paths)) is None:
+        raise StateError(f"{paths.node} has no policy in force: name a file with --policy")
+    return Path(ruleset.file)
+
+
+def _beside_the_policy(cluster: Cluster, node: str, of: Tuple) -> list[str]:
+    """What could make a real packet fare otherwise."""
+    notes = []
+    if others := sorted(set(cluster.holders.values()) - {node}):
+        notes.append(f"as if {node} were ACTIVE, without routes that only {others[0]} has")
+    with suppress(KernelError):  # No flow has an ICMP error's tuple.
+        if cluster.table(node).get([FlowKey(0, of)]):
+            notes.append("such a flow exists, and goes on as it began: see hafwctl explain")
+    if tables := sorted({f"{c.family} {c.table}" for c in foreign_base_chains(TABLES) if c.drops}):
+        notes.append(f"tables that are not the policy's may drop it too: {first_few(tables)}")
+    return notes
+
+
+def _way_in(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
+    config, segments = twin.cluster, twin.cluster.nodes[twin.node].segments
+    known = ", ".join([*segments, *config.devices])
+    if name is None:
+        if ways := twin.ways_in(of, group):
+            return ways[0]
+        raise RefusedError(f"{twin.node} has no route to the source: add --in with one of {known}")
+    if name in segments and segments[name].device in twin.devices:
+        return twin.ways_on(segments[name].device, of, group)[0]
+    if name in config.devices:
+        names = config.devices[name].on(twin.node)
+        there = [twin.route_to(of.src), *twin.devices]
+        name = next((d for d in there if d and named(names, d)), names.replace("*", "0"))
+        if name not in twin.devices:
+            twin.add_device(name)
+    if name in (SELF, "lo"):
+        return SELF
+    if name not in twin.devices:
+        raise RefusedError(f"{twin.node} has no segment or device {name}; there are {known}")
+    return name
+
+
+def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> Row:
+    entry = journey.entry if journey.passes else None
+    row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
+    del row["state"], row["zone"]
+    steps = [
+        {"table": step.table, "chain": step.chain, "verdict": step.verdict, **step.place._asdict()}
+        for step in journey.steps
+    ]
+    return {
+        "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
+        "out": journey.way_out, **row, **_whose(cluster, node, entry),
+        "mark": entry and entry.mark & flow.USER_MARK_MASK, "helper": entry and entry.helper,
+        "steps": steps,
+    }  # fmt: skip
+
+
+def _whose(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
+    """As its ct mark says."""
+    mark = entry.mark if entry else 0
+    at_once = cluster.groups.get(flow.mark_group(mark))
+    group = at_once or cluster.groups.get(mark >> flow.CHOSEN_SHIFT)
+    handoff = None
+    if group is not None and (config := cluster.config.groups[group]).is_balanced:
+        wish = flow.mark_wish(mark) if at_once else flow.WISH_NONE
+        if pinned := flow.wished_owner(wish):
+            handoff = f"to {cluster.config.node_name(pinned)} at once"
+        elif wish != flow.WISH_DIRECTOR:
+            handoff = (
+                f"by weight after {flow.wished_packets(wish, config.handoff_packets)} packets"
+            )
+    return {
+        "group": group,
+        "owner": entry and cluster.holders.get(group or "", node),
+        "sync": entry and ("always" if at_once else "delayed" if group else "never"),
+        "handoff": handoff,
+    }
+
+
+def _in_words(row: Row, *, every: bool) -> str:
+    came = f"sent by {row['node']}" if row["in"] == SELF else f"to {row['node']} by {row['in']}"
+    lines = [f"{row['protocol']} {between(row)}, {came}"]
+    shown: list[tuple[str, str]] = []
+    for step in row["steps"]:
+        place = ":".join(str(part) for part in (step["file"], step["line"]) if part)
+        if every:
+            shown.append((place or "hafw", f"{step['table']} {step['chain']}: {step['rule']}"))
+        elif step["file"] and step["rule"] != "policy accept":
+            shown.append((place, " ".join(filter(None, (step["key"], step["text"])))))
+        elif step["comment"].startswith("hairpin"):
+            shown.append(("hafw", "hairpin: the server's neighbours come as the segment's VIP"))
+    width = max((len(place) for place, _ in shown), default=0)
+    lines += [f"  {place:{width}}  {text}" for (place, text), _ in groupby(shown)]
+    lines += paragraph(f"{row['verdict']}: {row['why']}", terminal_width(), first="", rest="  ")
+    said = [
+        ("after NAT", between(row, "nat_") != between(row) and between(row, "nat_")),
+        ("way out", row["out"] != SELF and row["out"]),
+        *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
+        *(("note", note) for note in row["notes"]),
+    ]
+    return "\n".join(lines + labelled(said))

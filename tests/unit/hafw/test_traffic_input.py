@@ -1,0 +1,39 @@
+"""What `hafwctl conntrack` and `hafwctl trace` refuse before they ask anybody."""
+
+import pytest
+from click.testing import CliRunner
+
+from hafw.cli.main import cli
+from hafw.flow import FlowKey, Tuple
+from sync.snapshots.messages import ASK_BYTES_MAX, TableKeys, encode_snapshot
+from sync.snapshots.table_client import KEYS_PER_ASK
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("conntrack -D -y", "name a filter"),
+        ("conntrack -D -s 192.0.2.1 -s 192.0.2.2", "can be given once"),
+        ("conntrack -D -s 192.0.2.1 -f ipv6", "of one family"),
+        ("conntrack -F --src=", "IPv4 or IPv6"),
+        ("conntrack -F --mark 1/", "is no mark"),
+        ("conntrack -F --mark 0x100000000", "is no mark"),
+        ("conntrack -F --dport 90-80", "the lower one"),
+        ("conntrack -L -u ASSURED,ODD", "is not among"),
+        ("conntrack -L -F", "extra argument"),
+        ("conntrack get -p tcp -s 192.0.2.1 -d 192.0.2.2", "--sport and --dport"),
+        ("trace 192.0.2.1 192.0.2.2:80", "name a protocol"),
+        ("trace tcp 2001:db8::1 2001:db8::2:80", "[ADDRESS]:PORT"),
+        ("trace esp 192.0.2.1 192.0.2.2:80", "has no ports"),
+        ("trace ping 192.0.2.1 192.0.2.2 --iif lan", "no option --iif"),
+        ("trace ping 192.0.2.1 192.0.2.2 --mac 1:2", "is no MAC"),
+    ],
+)
+def test_it_says_what_is_wrong(words, said):
+    done = CliRunner().invoke(cli, words.split())
+    assert (done.exit_code, said in done.stderr) == (2, True), done.stderr
+
+
+def test_the_longest_question_fits_a_sealed_frame():
+    key = FlowKey(65535, Tuple(10, 255, bytes(16), bytes(16), 65535, 65535))
+    assert len(encode_snapshot(TableKeys([key] * KEYS_PER_ASK))) + 64 <= ASK_BYTES_MAX
