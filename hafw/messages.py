@@ -682,3 +682,6 @@ class PolicyFacts:
     error: str = ""
     source: str = ""
     """Hash of the bytes of the policy and cluster files."""
+    cluster_generation: int | None = None
+    confirm_left_s: float | None = None
+    live_entries: int | None = None

@@ -2,7 +2,7 @@
 
 ====================== ======================================================================
 /run/hafw/NODE          hafwd.sock leased.sock syncd.sock raftd.sock, *.pid, *.lock, *.log
-/var/lib/hafw/NODE      era, voters, standing, weights, log/, raft/ (hafw-raftd's own user)
+/var/lib/hafw/NODE      era, voters, standing, weights, log/, policy/, raft/ (raftd's user)
 /etc/hafw/NODE          lease.key sync.key raft.key (mode 0600)
 /sys/fs/bpf/hafw/NODE   gate, prog-*, link-*
 ====================== ======================================================================
@@ -72,6 +72,21 @@ class NodePaths:
     def raft_folder(self) -> Path:
         """The journal, term, vote and dump of hafw-raftd."""
         return self.lib / "raft"
+
+    @property
+    def staged(self) -> Path:
+        """Policies on their way into force (`hafw.policy.stored.store`)."""
+        return self.run / "policy"
+
+    @property
+    def loaded_pack(self) -> Path:
+        """The files of the policy in force, as they were when it was loaded."""
+        return self.run / "ruleset.pack"
+
+    @property
+    def load_begun(self) -> Path:
+        """While this exists, the kernel may have another policy than hafwd has recorded."""
+        return self.run / "policy.begun"
 
     @property
     def era(self) -> Path:

@@ -188,7 +188,8 @@ class SetWeights(_Command, frozen=True):
 
 
 class SetPolicy(_Command, frozen=True):
-    """The policy generation in force; it only grows."""
+    """Step and id of a `hafw.policy.stored.terms.Decision`. The step only grows: of two that were
+    made at once, one is refused."""
 
     generation: Annotated[int, msgspec.Meta(ge=1)]
     hash: Hash

@@ -18,6 +18,7 @@ from hafw.messages import (
     SyncdStatus,
     VerifyReply,
 )
+from hafw.node.generations.requests import change_lists, change_policy
 from hafw.node.group_move import move_group
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable
@@ -26,6 +27,7 @@ from hafw.node.status.gather import SYNC_DISABLED, daemon_facts, now_ns, read_de
 from hafw.node.status.rows import build_tables
 from hafw.node.status.sync_rows import resynced, verdicts
 from hafw.node.supervisor import ChildReport, ChildState
+from hafw.policy.stored.elements import live_sets
 
 if TYPE_CHECKING:
     from hafw.node.node import Node
@@ -59,6 +61,14 @@ class Answers:
                 return dict(tables["policy"][0])
             case api.PolicyApply(file):
                 return await self._apply(file)
+            case api.PolicyChange():
+                self._require_gateway()
+                return await change_policy(node.generations, request, self._shares)
+            case api.SetChange():
+                self._require_gateway()
+                return await change_lists(node.generations, request)
+            case api.LiveSets():
+                return {"sets": await asyncio.to_thread(live_sets)}
             case api.Move():
                 return await move_group(node.config, node.name, request)
             case api.SyncVerify():
@@ -70,10 +80,15 @@ class Answers:
             case _:
                 assert_never(request)
 
+    def _shares(self, name: str) -> bool:
+        reports = (heard.report for heard in self._node.reporter.heard())
+        return any(one.node == name and one.policy and one.policy.shares for one in reports)
+
     async def _apply(self, file: str) -> dict[str, Any]:
         node = self._node
         self._require_gateway()
         record = await node.policy.load(Path(file) if file else None, by_hand=True)
+        await node.generations.loaded_by_hand()
         node.policy.decided = True
         node.decide()
         return {
@@ -108,7 +123,10 @@ class Answers:
                 node.raft.status_async(),
             )
         )
-        return replace(facts, devices=read_devices(node.config, node.name, node.paths))
+        notes = facts.notes + await node.generations.notes()
+        return replace(
+            facts, notes=notes, devices=read_devices(node.config, node.name, node.paths)
+        )
 
     def facts_of(
         self,
@@ -138,7 +156,7 @@ class Answers:
             syncd=None if isinstance(syncd, Unavailable) else syncd,
             raft=None if isinstance(raft, Unavailable) else raft,
             gates=read_gates(node.config, node.name, node.paths, alarms),
-            policy=node.policy.facts() if node.is_gateway else None,
+            policy=node.generations.facts() if node.is_gateway else None,
             alarms=alarms,
             notes=node.notes(),
             counters={

@@ -38,6 +38,7 @@ from hafw.kernel.nft_tables import OWN_TABLES
 from hafw.messages import LeasedStatus
 from hafw.node.answers import Answers
 from hafw.node.classifiers import ClassifierKeeper
+from hafw.node.generations.keeper import GenerationKeeper
 from hafw.node.keepers.policy import PolicyKeeper
 from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
@@ -91,6 +92,8 @@ async def ask_children(node: Node) -> None:
             node.tell(SetWanted("raftd", wanted=True))
         raft = await node.raft.status_async()
         node.leased = None if isinstance(leased, Unavailable) else leased
+        if node.is_gateway:
+            await node.generations.look(node.leased, raft)
         if not isinstance(leased, Unavailable):
             node.tell(ChildAnswered("leased"))
             node.keep_punctual(leased)
@@ -184,6 +187,16 @@ class Node:
             log,
             config,
         )
+        self._make_keepers(cpus)
+
+    def _make_keepers(self, cpus: CpuPlan) -> None:
+        config, name, paths, parts, log = (
+            self.config,
+            self.name,
+            self.paths,
+            self._parts,
+            self._log,
+        )
         self._mended = Mended()
         self.forwarding = ForwardingKeeper(
             lambda on: parts.set_forwarding(on, devices_used(config, name)), self._mended, log
@@ -195,6 +208,11 @@ class Node:
         self.others_chains = OtherChains(
             config, name, self.client, lambda: parts.dead_ends(config, name), log
         )
+        self.generations = GenerationKeeper(
+            config, paths, self.policy, self.decide, self.others_chains.hold, log
+        )
+        self.policy_care.reload_by = self.generations.reload
+        self.policy_care.repairs = config.repair_policy
         self.tunnels = Tunnels(config, name, paths, log)
         self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
         self.roles = RoleKeeper(config, paths, cpus, self._own_arguments, log)
@@ -242,6 +260,7 @@ class Node:
                 serving = group.create_task(self.api.serve())
                 if self.is_gateway:
                     tasks.append(group.create_task(self.policy_care.run()))
+                    tasks.append(group.create_task(self.generations.run()))
                     if strict := strict_ports(self.config, self.name):
                         tasks.append(group.create_task(answer_questions(strict)))
                     tasks.append(group.create_task(self.group_devices.run()))
@@ -362,6 +381,8 @@ class Node:
                 reason = "no policy is in force, and without one this node must not forward"
             elif self.forwarding.error:
                 reason = f"forwarding cannot be switched on: {self.forwarding.error}"
+            elif not (reason or self.generations.started):
+                return  # The others may have a newer policy. A leased that runs goes on.
         self._want("leased", not reason, reason)
 
     def _settings_changed(self) -> None:
@@ -390,6 +411,7 @@ class Node:
             if repaired:
                 self._mended.add("devices", f"repaired: {repaired}", now=time.monotonic())
             self._devices_decided = True
+            self.generations.devices_ready.set()
             self.decide()
             if self.devices.error:
                 await asyncio.sleep(SETUP_RETRY_S)
@@ -418,6 +440,7 @@ class Node:
             alarms.append(f"the node's devices cannot be set up: {self.devices.error}")
         alarms += self.others_chains.alarms(self.leased)
         alarms += [*self.devices.others, *self.group_devices.alarms(), *self.relay.alarms()]
+        alarms += self.generations.alarms()
         if self.policy.drift:
             alarms.append(f"policy: {self.policy.drift}")
         if self.policy.foreign_drops:
@@ -453,6 +476,7 @@ class Node:
             "policy_loaded": self.policy.loads,
             "policy_refused": self.policy.failures,
             "policy_vanished": self.policy.vanished,
+            "policy_connections_refused": self.generations.channel.refused,
             "moves_made": self.relay.moved,
             "moves_refused": self.relay.refused,
             **self.classifiers.counters(),

@@ -7,6 +7,8 @@ On any failure nothing has changed: the old rules stay. One line of JSON on stdo
 (`hafw.policy.apply.PolicyResult`); exit 0 or 1.
 
 ``--check`` stops after the dry run. ``--verify`` compares the kernel with what was loaded last.
+``--staged`` is where a check leaves its work, and where a load takes it from if it is there.
+``--pack`` only packs the files into the store; `hash` is then the pack's name.
 Beside the result, ``RUN/ruleset.json`` keeps what was loaded, for ``--verify``, and
 ``RUN/ruleset.batch`` the transaction itself, for a hafwd whose tables somebody has flushed.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import select
 import sys
 import time
 from collections.abc import Sequence
@@ -47,7 +50,13 @@ def _pin(cpus: CpuConfig) -> None:
 
 
 def run(
-    node: str, config: Path, policy: Path | None, *, check: bool = False, verify: bool = False
+    node: str,
+    config: Path,
+    policy: Path | None,
+    *,
+    check: bool = False,
+    verify: bool = False,
+    staged: Path | None = None,
 ) -> PolicyResult:
     """Raises HafwError; then nothing has changed (but see `hafw.policy.loading`)."""
     started = time.monotonic()
@@ -57,11 +66,29 @@ def run(
         _pin(cluster.cpus)
         return _verify(paths, started)
     # To compare takes neither a reader nor a compiler, and is done once a minute.
-    from hafw.policy.loading import load
+    from hafw.policy.staging import load, try_here
 
     _pin(cluster.cpus)
-    made = load(cluster, paths, policy or config.parent / cluster.policy, only_try=check)
+    file = policy or config.parent / cluster.policy
+    if check:
+        made = try_here(cluster, paths, file, staged)
+    else:
+        made = load(cluster, paths, file, staged, _is_awaited)
     return msgspec.structs.replace(made, seconds=round(time.monotonic() - started, 3))
+
+
+def _is_awaited() -> bool:
+    """A pipe that nobody reads any more has an error."""
+    output = select.poll()
+    output.register(1, select.POLLERR)
+    return not output.poll(0)
+
+
+def _pack(node: str, file: Path) -> PolicyResult:
+    from hafw.policy.pack import pack
+    from hafw.policy.stored.store import Store
+
+    return PolicyResult(ok=True, hash=Store(NodePaths(node)).stage(pack(file)))
 
 
 def _verify(paths: NodePaths, started: float) -> PolicyResult:
@@ -121,14 +148,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--check", action="store_true", help="dry run only")
     what.add_argument("--verify", action="store_true", help="compare the kernel with the record")
+    what.add_argument("--pack", action="store_true", help="bring --policy into the store")
+    parser.add_argument("--staged", type=Path, help="what --check has made")
     given = parser.parse_args(arguments)
     try:
-        result = run(
-            given.node, given.config, given.policy, check=given.check, verify=given.verify
-        )
+        if given.pack:
+            result = _pack(given.node, given.policy)
+        else:
+            how = {"check": given.check, "verify": given.verify, "staged": given.staged}
+            result = run(given.node, given.config, given.policy, **how)
     except HafwError as error:
         result = PolicyResult(ok=False, error=str(error))
-    if not given.check:
+    if not (given.check or given.pack):
         result = _with_foreign_chains(result)
     sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
     return 0 if result.ok else 1

@@ -1,76 +1,334 @@
-"""hafwctl policy: load a policy file, show what is in force."""
+"""hafwctl policy: one policy for all gateways, tried, applied, confirmed and taken back."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from datetime import UTC, datetime
+from difflib import unified_diff
+from os import environ
 from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
+from click.core import ParameterSource
 
+from hafw.cli.policy.asking import Duration, a_gateway, ask, gateways_of, warn
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import RefusedError, StateError
+from hafw.node.local import api
 from hafw.paths import NodePaths
+from hafw.policy.sources import unpack
+from hafw.policy.stored.store import Store
+from hafw.policy.stored.terms import Decision, Generation
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
 
+_file = click.argument(
+    "file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
+)
+_number = click.argument("generation", required=False, type=click.IntRange(0, 1 << 32))
+_trial = click.option(
+    "--confirm",
+    "confirm_s",
+    type=Duration("2s", "1d"),
+    help="Go back unless `hafwctl policy confirm` is typed in this time, e.g. 60s.",
+)
+_flush = click.option(
+    "--flush-changed",
+    "flush",
+    is_flag=True,
+    help="End the flows that the new policy would judge or translate otherwise.",
+)
+
+
+def _together(command: Callable[..., Any]) -> Callable[..., Any]:
+    return click.option(
+        "--without",
+        multiple=True,
+        metavar="NODE",
+        help="Do not ask this gateway; it follows when it can.",
+    )(scope_options(format_option(command)))
+
 
 @click.group()
 def policy() -> None:
-    """The policy of this node, or of all gateways of a running lab."""
+    """The policy of the cluster; type it on any gateway.
+
+    FILE is by default the one that cluster.yaml names.
+    """
 
 
 @policy.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@_file
+@_together
+def check(
+    file: Path | None, node: str | None, config_file: Path | None, fmt: str, **how: Any
+) -> None:
+    """Have the kernel of every gateway try FILE. Nothing changes."""
+    scope = find_scope(node, config_file)
+    result = _change(scope, verb="check", file=str(_meant(scope, file)), **how)
+    for name in result["away"]:
+        warn(f"{name} has not tried it")
+    rows = [{"node": name, **facts} for name, facts in result["done"].items()]
+    _show([{key: row[key] for key in row if key != "generation"} for row in rows], fmt)
+
+
+@policy.command()
+@_file
+@_trial
+@_flush
+@click.option("--local", is_flag=True, help="On this gateway alone, until the next generation.")
+@_together
+def apply(
+    file: Path | None,
+    flush: bool,
+    local: bool,
+    node: str | None,
+    config_file: Path | None,
+    fmt: str,
+    **how: Any,
+) -> None:
+    """Load FILE on all gateways, or on none.
+
+    Each tries it in its kernel first, and keeps it with all files that it names, also over a
+    reboot. A gateway that is down loads it before it forwards again. --node, but not HAFW_NODE,
+    means --local.
+    """
+    scope = find_scope(node, config_file)
+    file = _meant(scope, file)
+    local |= (
+        click.get_current_context().get_parameter_source("node") is ParameterSource.COMMANDLINE
+    )
+    if local and (flush or any(how.values())):
+        raise click.UsageError(
+            "--confirm, --flush-changed and --without take no --local or --node"
+        )
+    if flush and how["confirm_s"]:
+        raise click.UsageError(
+            "flows that were ended do not come back; later: hafwctl policy confirm --flush-changed"
+        )
+    result = {} if local else _change(scope, verb="apply", file=str(file), **how)
+    if "done" in result:
+        _tell(scope, result, fmt, flush=flush)
+    elif flush:
+        raise RefusedError(f"--flush-changed takes all gateways: {result['alone']}")
+    else:
+        _show(_apply_here(scope, file), fmt)
+        if not local:
+            warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
+
+
+@policy.command()
+@_flush
+@_together
+def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
+    """Keep the generation that is on trial.
+
+    Type it in a new ssh session: an established one goes on whatever the policy says.
+    """
+    scope = find_scope(node, config_file)
+    _tell(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)
+
+
+@policy.command()
+@_number
+@_trial
+@_together
+def rollback(
+    generation: int | None, node: str | None, config_file: Path | None, fmt: str, **how: Any
+) -> None:
+    """Go back to the policy of before, or to that of a GENERATION."""
+    scope = find_scope(node, config_file)
+    _tell(scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=False)
+
+
+@policy.command()
 @scope_options
 @format_option
-def apply(file: Path, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Load FILE into the kernel: all of it or nothing.
-
-    On this gateway alone: `hafwctl status` says as long as the gateways differ. Beside a lab, on
-    one gateway after the other, up to the first that refuses it. It is in force until another one
-    is applied; after a reboot hafwd loads the file that cluster.yaml names.
-    """
-    require_root()
-    from hafw.node.local import api
-    from hafw.node.local.client import Unavailable, ask_hafwd
-
-    scope = find_scope(node, config_file)
-    roles = scope.config().nodes
-    rows: list[dict[str, Any]] = []
-    warnings: dict[str, None] = {}
-    for name in scope.nodes:
-        if name in roles and roles[name].role != "gateway":
-            continue
-        request = api.PolicyApply(file=str(file.resolve()))
-        reply = ask_hafwd(NodePaths(name), request, APPLY_S_MAX)
-        done = "; ".join(f"in force on {row['node']}" for row in rows) or "nothing was changed"
-        if isinstance(reply, Unavailable):
-            raise StateError(f"{name}: {reply.reason} ({done})")
-        if not reply.ok:
-            raise RefusedError(f"{name}: {reply.error} ({done})")
-        for warning in reply.result.pop("warnings", []):  # A hafwd of before has none.
-            warnings.setdefault(warning)
-        rows.append(reply.result)
+def history(node: str | None, config_file: Path | None, fmt: str) -> None:
+    """The last generations: who, when, and what came of them."""
+    head = Store(a_gateway(find_scope(node, config_file))).ledger().head
+    rows = [
+        {
+            "generation": one.number,
+            "state": _state(head, one),
+            "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
+            "by": one.by,
+            "hash": one.hash[:12] if fmt == "pretty" else one.hash,
+            "rules": one.rules,
+            "file": one.file,
+        }
+        for one in head.history
+        if one.pack
+    ]
     if not rows:
-        raise RefusedError("there is no gateway among the nodes named: a witness has no policy")
-    for warning in warnings:
-        click.echo(f"hafwctl: warning: {warning}", err=True)
+        click.echo("No generation yet. The first: hafwctl policy apply", err=True)
     click.echo(render(rows, fmt), nl=False)
 
 
 @policy.command()
+@click.argument("sides", nargs=-1, metavar="[[OLD] NEW]")
+@click.option("--exit-code", is_flag=True, help="Exit with 1 if they differ.")
+@scope_options
+def diff(
+    sides: tuple[str, ...], exit_code: bool, node: str | None, config_file: Path | None
+) -> None:
+    """What an apply would change, in the policy and the files that it names.
+
+    OLD and NEW are files or numbers of generations. OLD is by default what is in force.
+    """
+    if len(sides) > 2:
+        raise click.UsageError("at most two: OLD and NEW")
+    scope = find_scope(node, config_file)
+    paths = a_gateway(scope)
+    both = (None, *(sides or [str(_meant(scope, None))]))[-2:]
+    old, new = (_texts(paths, side) for side in both)
+    old = dict(zip([next(iter(new)), *list(old)[1:]], old.values(), strict=True))
+    lines = [
+        line
+        for name in new | old
+        for line in unified_diff(
+            old.get(name, "").splitlines(), new.get(name, "").splitlines(),
+            name, name, f"({both[0] or 'in force'})", f"({both[1]})", lineterm="",
+        )
+    ]  # fmt: skip
+    click.echo("\n".join(lines) or "No difference.", err=not lines)
+    if lines and exit_code:
+        click.get_current_context().exit(1)
+
+
+@policy.command()
+@_number
+@click.option("--text", is_flag=True, help="Print its policy.yaml.")
+@click.option(
+    "--to",
+    "folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Write all its files into this folder, over those that are there.",
+)
 @scope_options
 @format_option
-def show(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """What is in force, with its hash, and why not if it is not."""
+def show(
+    generation: int | None,
+    text: bool,
+    folder: Path | None,
+    node: str | None,
+    config_file: Path | None,
+    fmt: str,
+) -> None:
+    """What is in force, and why not if it is not; or the text of a GENERATION."""
     require_root()
+    scope = find_scope(node, config_file)
+    if text or folder or generation is not None:
+        texts = _texts(a_gateway(scope), None if generation is None else str(generation))
+        (_, main), *named = texts.items()
+        if folder:
+            _write(folder, [(Path(scope.config().policy).name, main), *named])
+        else:
+            click.echo(main, nl=False)
+        return
     from hafw.cli.status import collect
 
-    rows = collect(find_scope(node, config_file))["policy"]
+    rows = collect(scope)["policy"]
     if not rows:
         raise RefusedError("there is no gateway among the nodes asked: a witness has no policy")
     click.echo(render(rows, fmt), nl=False)
     if any(row["state"] not in ("in force", "recorded") for row in rows):
         raise RefusedError("a policy is not in force as it should be")
+
+
+def _meant(scope: Scope, file: Path | None) -> Path:
+    return (file or scope.config_file.parent / scope.config().policy).resolve()
+
+
+def _change(scope: Scope, **what: Any) -> dict[str, Any]:
+    given = {key: value for key, value in what.items() if value is not None}
+    request = api.PolicyChange(user=environ.get("SUDO_USER", "root"), **given)
+    return ask(a_gateway(scope), request, "hafwctl policy history")
+
+
+def _apply_here(scope: Scope, file: Path) -> list[dict[str, Any]]:
+    """Beside a lab on one gateway after the other, up to the first that refuses it."""
+    from hafw.node.local.client import Unavailable, ask_hafwd
+
+    rows: list[dict[str, Any]] = []
+    for name in gateways_of(scope):
+        reply = ask_hafwd(NodePaths(name), api.PolicyApply(file=str(file)), APPLY_S_MAX)
+        done = "; ".join(f"in force on {row['node']}" for row in rows) or "nothing was changed"
+        if isinstance(reply, Unavailable):
+            raise StateError(f"{name}: {reply.reason} ({done})")
+        if not reply.ok:
+            raise RefusedError(f"{name}: {reply.error} ({done})")
+        rows.append(reply.result)
+    return rows
+
+
+def _show(rows: list[dict[str, Any]], fmt: str) -> None:
+    for warning in dict.fromkeys(text for row in rows for text in row.pop("warnings", ())):
+        warn(warning)
+    click.echo(render(rows, fmt), nl=False)
+
+
+def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
+    head = msgspec.convert(result["head"], Decision)
+    loaded = head.generation_of(head.pack) or head.last
+    rows = [
+        {"node": name, **{key: facts[key] for key in ("hash", "generation", "rules")}}
+        | {"file": loaded.file, **facts, "cluster_generation": loaded.number}
+        for name, facts in result["done"].items()
+    ]
+    _show(rows, fmt)
+    for name in result["away"]:
+        warn(f"{name} is not known to have it: it loads it when it is back")
+    words = f"Generation {loaded.number} is in force."
+    if (left_s := result["confirm_left_s"]) is not None:
+        words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
+    click.echo(words, err=True)
+    if flush and loaded.back:
+        from hafw.cli.traffic.changed import flush_changed
+
+        store = Store(a_gateway(scope))
+        flush_changed(scope, store.path(loaded.back), store.path(loaded.pack))
+
+
+def _state(head: Decision, one: Generation) -> str:
+    if one.undone:
+        return f"undone: {one.undone}"
+    if one.confirm_s:
+        return "on trial"
+    return "in force" if one == head.generation_of(head.pack) else "replaced"
+
+
+def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
+    """The files of what is in force, of a generation by its number, or of a policy file."""
+    if which is None:
+        if not paths.loaded_pack.exists():
+            raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
+        return unpack(paths.loaded_pack.read_bytes())
+    if not which.isdecimal():
+        from hafw.policy.pack import pack
+
+        return unpack(pack(Path(which)))
+    store = Store(paths)
+    content = store.pack(store.ledger().head.numbered(int(which)).pack)
+    if content is None:
+        raise StateError(
+            f"{paths.node} lacks the files of generation {which}: ask another gateway"
+        )
+    return unpack(content)
+
+
+def _write(folder: Path, texts: list[tuple[str, str]]) -> None:
+    for name, text in texts:
+        if {*name} & {*"*?["}:
+            continue  # What a pattern of `include` has found.
+        file = folder / name
+        if not file.resolve().is_relative_to(folder.resolve()):
+            file = folder / "elsewhere" / file.resolve().relative_to("/")
+            warn(f"the policy names {name}, outside of {folder}: copy {file} there")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text, encoding="utf-8")
+        click.echo(file)

@@ -11,7 +11,7 @@ the outage.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Protocol
 
@@ -34,6 +34,23 @@ class Asked(Protocol):
     async def ask_leased_async(self, timeout_s: float = ...) -> LeasedStatus | Unavailable: ...
 
 
+class SharedWork:
+    """Of several pieces of heavy work at once: it is over with the last."""
+
+    def __init__(self, leased: Asked) -> None:
+        self._leased = leased
+        self._pieces = 0
+
+    @asynccontextmanager
+    async def piece(self) -> AsyncIterator[None]:
+        self._pieces += 1
+        try:
+            async with heavy_work(self._leased, goes_on=lambda: self._pieces > 1):
+                yield
+        finally:
+            self._pieces -= 1
+
+
 def holds_long(leased: LeasedStatus) -> bool:
     """Whether every group held here is held by a lease as long as is asked for now. Half of it:
     what is left right after a renewal."""
@@ -43,7 +60,7 @@ def holds_long(leased: LeasedStatus) -> bool:
 
 
 @asynccontextmanager
-async def heavy_work(leased: Asked) -> AsyncIterator[None]:
+async def heavy_work(leased: Asked, goes_on: Callable[[], bool] = bool) -> AsyncIterator[None]:
     """While the body runs. Does nothing without a leased: then this node holds no group."""
     there = leased.tell_heavy_work(HEAVY_S_MAX)
     repeating = asyncio.create_task(_repeat(leased))
@@ -55,7 +72,8 @@ async def heavy_work(leased: Asked) -> AsyncIterator[None]:
         yield
     finally:
         repeating.cancel()
-        leased.tell_heavy_work(0.0)
+        if not goes_on():
+            leased.tell_heavy_work(0.0)
 
 
 async def _agreed(leased: Asked) -> None:

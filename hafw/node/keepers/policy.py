@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable
-from contextlib import suppress
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache
+from glob import glob
 from pathlib import Path
 from typing import Literal
 
@@ -25,14 +27,16 @@ from hafw.classifier.terms import Order
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.instance import write_atomically
-from hafw.kernel.nft_batch import send_batch
 from hafw.messages import PolicyFacts
-from hafw.node.keepers.long_lease import heavy_work
+from hafw.node.keepers.long_lease import SharedWork
 from hafw.node.local.client import LocalClient
 from hafw.node.local.worker import WorkerResult, run_worker
 from hafw.paths import NodePaths
-from hafw.policy.apply import LOAD_S_MAX, parse_result, read_batch
+from hafw.policy.apply import LOAD_S_MAX, PolicyResult, parse_result, read_batch
 from hafw.policy.file.addresses import files_named
+from hafw.policy.loaded import send_ruleset
+from hafw.policy.sources import MAGIC
+from hafw.policy.stored.elements import filling
 
 VERIFY_S_MAX = 60.0
 TURN_S_MAX = 5.0
@@ -103,19 +107,22 @@ class PolicyKeeper:
         cluster: ClusterConfig | None = None,
     ) -> None:
         self._paths = paths
-        self._configured = configured
+        self.configured = configured
         self._config_file = config_file
         self._command = command
         self._cpus = cpus
         self._in_kernel = in_kernel
         self._cluster = cluster
-        self._record = read_policy_record(paths)
+        self.record = read_policy_record(paths)
         self._failure: _Failure | None = None
         self._present = in_kernel()
         self._current = configured
-        if self._present and self._record is not None:
-            self._current = Path(self._record.file)
-        self._turn = asyncio.Lock()
+        if self._present and self.record is not None:
+            self._current = Path(self.record.file)
+        self._turn, self._trying = asyncio.Lock(), asyncio.Lock()
+        self._heavy = SharedWork(LocalClient(paths))
+        self.changing = False
+        """hafwd itself writes to a live list."""
         self.decided = False
         """It is known whether a policy is in force: loading was tried, or none was needed."""
         self.loads = 0
@@ -141,11 +148,11 @@ class PolicyKeeper:
     def least_packets(self) -> int | None:
         """The fewest after which a rule or a classifier of the loaded policy may have a flow
         handed off; None if none says."""
-        return (self._record.least_packets or None) if self._record else None
+        return (self.record.least_packets or None) if self.record else None
 
     def classifiers(self) -> tuple[Order, ...] | None:
         """Those that the loaded policy asks; None if it is not known what is loaded."""
-        return (self._record.classifiers or ()) if self._record else None
+        return (self.record.classifiers or ()) if self.record else None
 
     @property
     def wanted_file(self) -> Path:
@@ -154,14 +161,20 @@ class PolicyKeeper:
         itself, not even if the file was removed meanwhile and the kernel still has it."""
         if self._present or self._current.exists():
             return self._current
-        return self._configured
+        return self.configured
+
+    def begin_with(self, file: Path) -> None:
+        """In place of the configured file, if it is there."""
+        if file.is_file():
+            self._current = file
 
     def up_to_date(self) -> bool:
         """The loaded policy is what the files say now."""
-        record = self._record
+        record = self.record
         return (
             self.in_force
             and record is not None
+            and not self._paths.load_begun.exists()
             and record.source == self._source(Path(record.file))
         )
 
@@ -179,6 +192,7 @@ class PolicyKeeper:
         comparison that was made counts: a worker that could not run says nothing."""
         if self.loading or not self._present:
             return
+        loads = self.loads
         result = await run_worker(
             [*self._command, "--verify"],
             timeout_s=VERIFY_S_MAX,
@@ -186,7 +200,7 @@ class PolicyKeeper:
             cluster=self._cluster,
         )
         report = parse_result(result.stdout)
-        if report is not None and not self.loading:
+        if report is not None and not self.loading and loads == self.loads:
             self.drift = "" if report.ok else report.error
             self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
 
@@ -217,9 +231,49 @@ class PolicyKeeper:
         except TimeoutError:
             raise RefusedError("another policy is being loaded right now; try again") from None
         try:
-            return await self._load(file or self._configured, by_hand=by_hand)
+            return await self._load(file or self.configured, by_hand=by_hand)
         finally:
             self._turn.release()
+
+    async def prepare(self, file: Path) -> PolicyResult:
+        """Compile `file` and have the kernel try it, so that its load is quick. Raises
+        RefusedError."""
+        async with self._trying:
+            result = await self._work(
+                file, "--check", f"--staged={self._staged(self._source(file))}"
+            )
+        return self._accepted(result)
+
+    async def pack(self, file: Path) -> str:
+        """Bring `file` with all that it names into the store; its name there. RefusedError."""
+        return self._accepted(await self._work(file, "--pack")).hash
+
+    def _accepted(self, result: WorkerResult) -> PolicyResult:
+        report = parse_result(result.stdout)
+        if report is None or not report.ok:
+            self.failures += 1
+            raise RefusedError(report.error if report else result.error)
+        return report
+
+    async def ensure(self, file: Path) -> bool:
+        """Load `file` when it is its turn; False if it is in force already. RefusedError."""
+        async with self._turn:
+            there = self.record is not None and self.record.file == str(file)
+            if there and self.up_to_date() and not self.drift:
+                self._failure, self._current = None, file
+                return False
+            await self._load(file, by_hand=True)
+            return True
+
+    @asynccontextmanager
+    async def own_change(self, *, heavy: bool) -> AsyncIterator[None]:
+        """What the kernel tells of meanwhile is no reason to compare all rules."""
+        async with self._heavy.piece() if heavy else nullcontext():
+            self.changing = True
+            try:
+                yield
+            finally:
+                self.changing = False
 
     async def restore(self) -> bool:
         """Give the kernel once more what it was given last: no file is read, nothing compiled.
@@ -229,16 +283,18 @@ class PolicyKeeper:
             if self._present and not self.drift:
                 return True
             batch = await asyncio.to_thread(read_batch, self._paths)
-            if batch is None or self._record is None:
+            if batch is None or self.record is None:
                 return False
+            if self._cluster is not None:
+                batch += await asyncio.to_thread(filling, self._paths, self._cluster, batch)
             try:
-                await asyncio.to_thread(send_batch, batch)
+                await asyncio.to_thread(send_ruleset, batch)
             except KernelError:
                 return False
             self._present = True  # If somebody flushes them again, that is for `look` to find.
             self.drift = ""
-            self._current = Path(self._record.file)
-            self._keep_record(self._record)
+            self._current = Path(self.record.file)
+            self._keep_record(self.record)
             return True
 
     async def check(self) -> None:
@@ -254,7 +310,7 @@ class PolicyKeeper:
 
     def facts(self) -> PolicyFacts:
         """For `status`: the kernel is asked now, because the last look may be a moment old."""
-        record, failure = self._record, self._failure
+        record, failure = self.record, self._failure
         try:
             present = self._in_kernel()
         except KernelError:
@@ -282,7 +338,7 @@ class PolicyKeeper:
 
     async def _load(self, file: Path, *, by_hand: bool) -> PolicyRecord:
         source = self._source(file)
-        result = await self._work(file)
+        result = await self._work(file, f"--staged={self._staged(source)}")
         report = parse_result(result.stdout)
         error = (report.error if report is not None else "") or result.error
         if not error and (report is None or not report.ok):
@@ -308,16 +364,17 @@ class PolicyKeeper:
                 hash=report.hash,
                 rules=report.rules,
                 seconds=report.seconds,
-                generation=self._record.generation if self._record else 0,
+                generation=self.record.generation if self.record else 0,
                 loaded_at="",
                 least_packets=report.least_packets,
                 classifiers=report.classifiers,
             )
         )
+        self._paths.load_begun.unlink(missing_ok=True)
         return msgspec.structs.replace(record, warnings=report.warnings)
 
     async def _work(self, file: Path, *options: str) -> WorkerResult:
-        async with heavy_work(LocalClient(self._paths)):
+        async with self._heavy.piece():
             return await run_worker(
                 [*self._command, "--policy", str(file), *options],
                 timeout_s=LOAD_S_MAX,
@@ -327,31 +384,41 @@ class PolicyKeeper:
     def _keep_record(self, loaded: PolicyRecord) -> PolicyRecord:
         """With the next generation, loaded now."""
         self.loads += 1
-        self._record = msgspec.structs.replace(
+        self.record = msgspec.structs.replace(
             loaded,
             generation=loaded.generation + 1,
             loaded_at=datetime.now(UTC).isoformat(timespec="seconds"),
         )
         with suppress(StateError):  # A full /run: what is loaded is in force all the same.
             write_atomically(
-                _record_file(self._paths), msgspec.json.encode(self._record), mode=0o600
+                _record_file(self._paths), msgspec.json.encode(self.record), mode=0o600
             )
-        return self._record
+        return self.record
 
     def _look(self) -> None:
         with suppress(KernelError):  # Not an answer: what was seen last stands, the next is soon.
             self._present = self._in_kernel()
 
+    def _staged(self, source: str) -> Path:
+        return self._paths.staged / f"{source}.tried"
+
     def _source(self, file: Path) -> str:
-        """Of the address files that the policy names, too."""
-        digest = hashlib.sha256(_compiler_hash())
-        parts = [file, self._config_file]
-        for part in parts:
-            try:
-                content = part.read_bytes()
-            except OSError as error:
-                content = f"unreadable: {error.errno}".encode()
-            if part is file:
-                parts += [file.parent / name for name in files_named(content)]
-            digest.update(hashlib.sha256(content).digest())
-        return digest.hexdigest()
+        return hash_of_files(file, self._config_file, seed=_compiler_hash())
+
+
+def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:
+    """Of the files that the policy names, too."""
+    digest = hashlib.sha256(seed)
+    parts = [policy, *more]
+    for part in parts:
+        try:
+            content = part.read_bytes()
+        except OSError as error:
+            content = f"unreadable: {error.errno}".encode()
+        if part is policy and not content.startswith(MAGIC):
+            parts += [policy.parent / name for name in files_named(content)]
+        for pattern in re.findall(rb'include\s+"([^"\0\n]+)"', content):
+            found = sorted(glob(pattern.decode(errors="replace"), root_dir=policy.parent))
+            parts += [file for name in found if (file := policy.parent / name) not in parts]
+        digest.update(hashlib.sha256(content).digest())
+    return digest.hexdigest()

@@ -6,7 +6,7 @@ what happens                    then
 start, SIGHUP                   the file is loaded, unless the kernel has it already
 our tables are gone             forwarding off; what was loaded last goes back as it was, whatever
                                 its file says by now; if that would be refused, it is said
-somebody changed our tables     the same, once a comparison has said so
+somebody changed our tables     the same, once a comparison has said so, if `repairs`
 no policy in force              both are tried again, the file at once when it changes
 =============================== ==================================================================
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import structlog
@@ -37,6 +37,8 @@ VERIFY_S = 60.0
 SETTLE_S = 1.0
 """After a change by somebody else, until it is compared: he may not be done."""
 
+Load = Callable[[Path], Awaitable[bool]]
+
 
 class PolicyCare:
     """`decide` is called whenever a policy may have come into force or gone."""
@@ -52,6 +54,9 @@ class PolicyCare:
         self._policy, self._forwarding, self._mended = policy, forwarding, mended
         self._decide = decide
         self._log = log
+        self.repairs = True
+        self.reload_by: Callable[[Load], Awaitable[object]] = lambda load: load(policy.configured)
+        """Chooses what SIGHUP loads."""
         self._wake = asyncio.Event()
         self._reload = self._again = False
         self._reloaded: Callable[[], None] = lambda: None
@@ -76,7 +81,7 @@ class PolicyCare:
         """By a transaction of ours, too: then a comparison finds nothing."""
         if not author.endswith(f"(pid {os.getpid()})"):
             self._author = author
-        if not self._policy.loading:
+        if not (self._policy.loading or self._policy.changing):
             self._verify_at = min(self._verify_at, time.monotonic() + SETTLE_S)
         self._wake.set()
 
@@ -109,7 +114,7 @@ class PolicyCare:
         failed = policy.failed_file
         if self._reload:
             self._reload = False
-            await self._load(None)
+            await self.reload_by(self._load)
             if not self._reload:  # Else again, at once.
                 self._reloaded()
         elif self._again:
@@ -122,7 +127,7 @@ class PolicyCare:
         elif now >= self._verify_at:
             self._verify_at = now + VERIFY_S
             await policy.verify()
-            if policy.drift and now - self._repaired >= RETRY_S:
+            if policy.drift and self.repairs and now - self._repaired >= RETRY_S:
                 await self._repair()
             elif self._check_file:
                 self._check_file = False
@@ -159,13 +164,13 @@ class PolicyCare:
             self._log.info("policy_put_back")
         return restored
 
-    async def _load(self, file: Path | None) -> None:
+    async def _load(self, file: Path) -> bool:
         self._tried = time.monotonic()
         try:
             record = await self._policy.load(file)
         except RefusedError as error:
             self._log.error("policy_load_failed", error=str(error))
-            return
+            return False
         self._log.info(
             "policy_loaded",
             file=record.file,
@@ -174,3 +179,4 @@ class PolicyCare:
             seconds=record.seconds,
             generation=record.generation,
         )
+        return True

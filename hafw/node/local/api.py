@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -33,6 +33,29 @@ class PolicyApply(_Request, frozen=True):
     file: str
 
 
+class PolicyChange(_Request, frozen=True):
+    """For all gateways but those `without`. Answered with ``done`` (facts by gateway), ``away``,
+    ``head`` and ``confirm_left_s``; or with ``alone``: why each must load it by itself."""
+
+    verb: Literal["check", "apply", "confirm", "rollback"]
+    user: str = "root"
+    file: str = ""
+    number: int | None = None
+    confirm_s: float = 0.0
+    without: tuple[str, ...] = ()
+
+
+class SetChange(_Request, frozen=True):
+    """`file` has `hafw.policy.stored.spans.Lists`: they may be megabytes. Answered with ``errors``
+    by gateway (empty: done) and ``away``."""
+
+    file: str
+
+
+class LiveSets(_Request, frozen=True):
+    """Answered with ``sets``: the kernel's of all live lists."""
+
+
 class Move(_Request, frozen=True, omit_defaults=True):
     """`hafw.messages.MoveRequest` by names. `force`: asked of the target's hafwd."""
 
@@ -51,7 +74,18 @@ class SyncResync(_Request, frozen=True):
     """Answered with ``groups`` (names) that are fetched again, and ``refused`` (name: why not)."""
 
 
-Request = Ping | Status | PolicyShow | PolicyApply | Move | SyncVerify | SyncResync
+Request = (
+    Ping
+    | Status
+    | PolicyShow
+    | PolicyApply
+    | PolicyChange
+    | SetChange
+    | LiveSets
+    | Move
+    | SyncVerify
+    | SyncResync
+)
 
 
 class Reply(msgspec.Struct, frozen=True):

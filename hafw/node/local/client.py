@@ -92,8 +92,12 @@ def ask_hafwd(
             asked = [(Ping(), ALIVE_S)] if timeout_s > ALIVE_S else []
             for question, within_s in (*asked, (request, timeout_s)):
                 dealer.send(encode_request(question))
-                if not dealer.poll(round(within_s * 1e3)):
-                    return Unavailable("silent", f"hafwd did not answer in {within_s:g} s")
+                until = time.monotonic() + within_s
+                while not dealer.poll(round(min(within_s, 0.5) * 1e3)):
+                    if running_pid(paths, "hafwd") != pid:
+                        return Unavailable("silent", "hafwd ended before it answered")
+                    if time.monotonic() >= until:
+                        return Unavailable("silent", f"hafwd did not answer in {within_s:g} s")
                 answer = decode_reply(dealer.recv())
             return answer
     finally:

@@ -165,8 +165,7 @@ def _policy_words(row: Row, usual: Row) -> tuple[str, str]:
     return (
         f"{node} has another policy in force ({row['policy'][:12]}) than {other} "
         f"({usual['policy'][:12]})",
-        f"copy the right policy.yaml to all gateways; then on {other} and {node}: "
-        "hafwctl policy apply /etc/hafw/policy.yaml",
+        f"on {other} or {node}, where policy.yaml is right: hafwctl policy apply",
     )
 
 

@@ -65,7 +65,10 @@ COLUMNS: dict[str, tuple[str, ...]] = {
         "node", "group", "director", "owner", "weight", "share", "flows", "packets", "load",
         "links", "carried", "why_not", "age_ms",
     ),
-    "policy": ("node", "state", "hash", "generation", "rules", "file", "loaded_at", "error"),
+    "policy": (
+        "node", "state", "hash", "generation", "rules", "file", "loaded_at", "error",
+        "cluster_generation", "confirm_left_s", "live_entries",
+    ),
     "counters": ("node", "daemon", "counter", "value"),
     "alarms": ("node", "source", "alarm"),
     "notes": ("node", "source", "note"),

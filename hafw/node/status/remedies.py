@@ -14,6 +14,7 @@ FAILURE, LOOK = "failure", "look"
 _LOOK: tuple[tuple[str, str], ...] = (
     (r"\(\d+ s ago(, \d+ times by now)?\)$", ""),  # hafwd has mended it.
     (r" is damped", ""),
+    (r"of the policy is on trial", "hafwctl policy confirm, or hafwctl policy rollback"),
     (r"taken unsynced, because", ""),
     (r"other nftables chains may drop", "nft list ruleset; accept there what hafw's policy does"),
     (r"came and went \d+ times", ""),

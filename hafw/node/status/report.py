@@ -45,6 +45,8 @@ class PolicyReport(_Part, frozen=True):
     hash: str = ""
     source: str = ""
     generation: int = 0
+    shares: bool = False
+    """Its release knows generations of the cluster."""
 
 
 class RouteReport(_Part, frozen=True):

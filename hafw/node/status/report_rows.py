@@ -83,7 +83,9 @@ def _policy(facts: NodeFacts) -> PolicyReport | None:
     policy = facts.policy
     if policy is None:
         return None
-    return PolicyReport(policy.state, policy.hash or "", policy.source, policy.generation or 0)
+    return PolicyReport(
+        policy.state, policy.hash or "", policy.source, policy.generation or 0, shares=True
+    )
 
 
 def _routes(host: HostFacts) -> RouteReport | None:

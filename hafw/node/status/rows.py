@@ -109,6 +109,8 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
                 "node": facts.node, "state": policy.state, "hash": policy.hash,
                 "generation": policy.generation, "rules": policy.rules, "file": policy.file,
                 "loaded_at": policy.loaded_at, "error": policy.error,
+                "cluster_generation": policy.cluster_generation,
+                "confirm_left_s": policy.confirm_left_s, "live_entries": policy.live_entries,
             }
         )  # fmt: skip
     if facts.leased is not None:

@@ -391,7 +391,8 @@ def _policy_problems(tables: Tables) -> list[Problem]:
             case "in force" | "recorded":
                 continue
             case "kept":
-                text = f"the new policy failed, generation {row['generation']} is kept"
+                number = row.get("cluster_generation") or row["generation"]
+                text = f"the new policy failed, generation {number} is kept"
                 do = f"mend the file, then: hafwctl policy apply {row['file']}"
             case "gone":
                 text = "the policy's tables are gone from the kernel"

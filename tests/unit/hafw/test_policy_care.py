@@ -86,7 +86,7 @@ def gateway(tmp_path, monkeypatch):
     NodePaths("gw1").run.mkdir()
     gateway = Gateway(tmp_path)
     monkeypatch.setattr(keeping, "read_batch", lambda _: b"good")
-    monkeypatch.setattr(keeping, "send_batch", gateway.kernel.write_bytes)
+    monkeypatch.setattr(keeping, "send_ruleset", gateway.kernel.write_bytes)
     return gateway
 
 

@@ -369,7 +369,10 @@ def test_different_policies_are_a_problem():
         "policy: the nodes have different policies loaded: gw1 c0ffeec0ffee, gw2 badbadbadbad"
     ]
     # Either may be the wrong one.
-    assert "then on gw1 and gw2: hafwctl policy apply" in document(nodes)["problems"][0]["do"]
+    assert (
+        "gw2, where policy.yaml is right: hafwctl policy apply"
+        in document(nodes)["problems"][0]["do"]
+    )
 
 
 def test_replication_switched_off_is_a_problem():

@@ -1,0 +1,175 @@
+"""hafwctl set: address lists that change at run time, on all gateways."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+import click
+import msgspec
+
+from hafw.cli.policy.asking import Duration, a_gateway, ask, warn
+from hafw.cli.show.render import format_option, render
+from hafw.cli.where import Scope, find_scope, scope_options
+from hafw.config.text_file import read_text
+from hafw.errors import RefusedError
+from hafw.human import first_few
+from hafw.node.local import api
+from hafw.paths import NodePaths
+from hafw.policy.file.addresses import AddressList, read_lines, union_of
+from hafw.policy.stored.elements import BLOCKED, now_ms, read_lists, spared
+from hafw.policy.stored.spans import (
+    DELETED,
+    FOREVER,
+    Lists,
+    Span,
+    listed,
+    range_of,
+    spans_of,
+    within,
+)
+from hafw.policy.stored.store import Store
+
+FILE_BYTES_MAX = 64 << 20
+Sets = dict[int, str]
+"""The kernel's sets of a list, by family."""
+
+
+@click.group("set")
+def set_() -> None:
+    """Address lists that change at run time, on all gateways.
+
+    NAME is a list of policy.yaml with `live: true`, or `blocked` (also blocked4, blocked6): what
+    comes from there is dropped before all rules, in established flows too. An ENTRY is an address,
+    a network or a range.
+    """
+
+
+def _entries(command: Callable[..., Any]) -> Callable[..., Any]:
+    command = click.option(
+        "--from",
+        "file",
+        type=click.Path(dir_okay=False, allow_dash=True),
+        help="A file with an entry a line; - is the input.",
+    )(scope_options(command))
+    command = click.argument("entries", nargs=-1, metavar="[ENTRY]...")(command)
+    return click.argument("name")(command)
+
+
+@set_.command()
+@_entries
+@click.option("--timeout", type=Duration("1s", "365d"), help="For so long, e.g. 90s, 1h, 7d.")
+def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
+    """Add entries. What is listed for longer already stays so."""
+    until = now_ms() + 1000 * timeout if timeout else FOREVER
+    _change(find_scope(node, config_file), until, **what)
+
+
+@set_.command("del")
+@_entries
+def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
+    """Take entries out, also out of a network. All: 0.0.0.0/0 ::/0."""
+    _change(find_scope(node, config_file), DELETED, **what)
+
+
+@set_.command("list")
+@click.argument("name", required=False)
+@click.argument("entries", nargs=-1, metavar="[ENTRY]...")
+@scope_options
+@format_option
+def list_(
+    name: str | None, entries: Sequence[str], node: str | None, config_file: Path | None, fmt: str
+) -> None:
+    """The lists, what was added to one, or what it has of some entries."""
+    paths = a_gateway(find_scope(node, config_file))
+    now, stored = now_ms(), read_lists(Store(paths))
+    lists = {set_name: listed(spans, now) for set_name, spans in stored.items()}
+    in_use = _in_use(paths)
+    known = _named([*in_use, *(set_name for set_name in lists if lists[set_name])])
+    rows: list[dict[str, Any]] = []
+    if name is None:
+        for each, sets in known.items():
+            count = sum(len(lists.get(set_name, ())) for set_name in sets.values())
+            rows.append({"list": each, "entries": count, "in_use": min(sets.values()) in in_use})
+    else:
+        asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
+        for family, set_name in _sets_of(name, known).items():
+            spans = within(lists.get(set_name, []), spans_of(asked.of(family), family, (1, 1)))
+            for entry, (_, _, (_, until)) in zip(_texts(spans, family), spans, strict=True):
+                left_s = None if until == FOREVER else (until - now + 999) // 1000
+                rows.append({"entry": entry, "left_s": left_s})
+    click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
+
+
+def _change(scope: Scope, until: int, name: str, entries: Sequence[str], file: str | None) -> None:
+    if not entries and file is None:
+        raise click.UsageError("name an address, a network or a range, or a file with --from")
+    paths, given = a_gateway(scope), _read(entries, file)
+    before = read_lists(Store(paths)) if until == DELETED else {}
+    sets, now = _sets_of(name, _named([*_in_use(paths), *before])), now_ms()
+    wanted: Lists = {}
+    for family in (family for family in (4, 6) if given.of(family)):
+        if family not in sets:
+            raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
+        spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
+        if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
+            warn(f"the nodes' own addresses are not blocked: {first_few(_texts(own, family))}")
+    if until == DELETED and not any(
+        within(listed(before.get(set_name, []), now), spans) for set_name, spans in wanted.items()
+    ):
+        warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
+    with NamedTemporaryFile(dir=paths.run) as handed:
+        handed.write(msgspec.msgpack.encode(wanted))
+        handed.flush()
+        result = ask(paths, api.SetChange(handed.name), f"hafwctl set list {name}")
+    for away in result["away"]:
+        warn(f"{away} does not answer: it follows when it does")
+    if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
+        raise RefusedError("\n".join(errors))
+    count = sum(map(len, wanted.values()))
+    done = f"{count} {'entry' if count == 1 else 'entries'} {'added' if until else 'taken out'}"
+    click.echo(f"{name}: {done} on {', '.join(result['errors'])}", err=True)
+
+
+def _read(entries: Sequence[str], file: str | None) -> AddressList:
+    typed, wrong = read_lines("\n".join(entries).replace(",", "\n"))
+    problems = [f"{entry}: {why}" for _, entry, why in wrong]
+    if file is not None:
+        if file == "-":
+            text = sys.stdin.buffer.read().decode("utf-8-sig", errors="replace")
+        else:
+            text = read_text(Path(file), bytes_max=FILE_BYTES_MAX, fallback="latin-1")
+        read, wrong = read_lines(text)
+        typed = union_of([typed, read])
+        problems += [f"{file}:{line}: {entry[:80]}: {why}" for line, entry, why in wrong]
+    if problems:
+        raise RefusedError("\n".join(problems) + " (nothing was changed)")
+    return typed
+
+
+def _in_use(paths: NodePaths) -> list[str]:
+    return list(ask(paths, api.LiveSets(), "hafwctl status")["sets"])
+
+
+def _named(set_names: Sequence[str]) -> dict[str, Sets]:
+    names = {name[len("live_") : -len("_4")] for name in set_names if name not in BLOCKED.values()}
+    built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
+    return built_in | {name: {f: f"live_{name}_{f}" for f in (4, 6)} for name in sorted(names)}
+
+
+def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
+    known = {"blocked": BLOCKED} | known
+    if name not in known:
+        raise RefusedError(
+            f"there is no live list {name}, but {', '.join(known)}. A new one takes this in "
+            f"policy.yaml: addresses: {{{name}: {{live: true}}}}"
+        )
+    return known[name]
+
+
+def _texts(spans: list[Span], family: int) -> list[str]:
+    ranges = tuple(map(range_of, spans))
+    return (AddressList(ipv4=ranges) if family == 4 else AddressList(ipv6=ranges)).texts()

@@ -1,0 +1,208 @@
+"""Apply, confirm and roll back, on the gateway where it was typed. Pure, as `gateway` is.
+
+Until Raft has agreed nothing has changed; afterwards every gateway goes on by itself. So whoever
+leads a change may die at any step, and holds no lock that would have to be broken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from hafw.errors import RefusedError, StateError
+from hafw.node.generations.gateway import Gateway
+from hafw.policy.stored.terms import (
+    HISTORY_MAX,
+    Answer,
+    Decision,
+    Facts,
+    Generation,
+    Offer,
+    Try,
+)
+
+MEET_S = 6.0
+"""For a daemon that restarts, or an election."""
+AGREE_S = 10.0
+LOADED_S = 130.0
+POLL_S = 0.1
+UNCHANGED = "(nothing was changed)"
+
+
+class NotTogetherError(RefusedError):
+    """The cluster cannot decide now: these gateways are `silent`, or else Raft has no leader."""
+
+    def __init__(self, silent: Sequence[str]) -> None:
+        self.silent = silent
+        self.why, do = "Raft has no leader", "see hafwctl status"
+        if silent:
+            self.why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
+            do = (
+                "is it down, of an earlier release, or has it other keys? To let it follow "
+                f"later: --without {' --without '.join(silent)}"
+            )
+        super().__init__(
+            f"{self.why} {UNCHANGED}: {do}. Here alone: hafwctl policy apply --local FILE"
+        )
+
+
+@dataclass
+class Change:
+    """One command. `names`: the gateways that are to take part, this one too. `id` is random.
+    `two_node`: a gateway that does not hear the other decides alone (ADR 0014). All methods raise
+    HafwError, and return the facts of the gateways that have done it."""
+
+    gateway: Gateway
+    names: Sequence[str]
+    id: str
+    at_s: float
+    two_node: bool = False
+    _there: list[str] = field(default_factory=list)
+    _step: int = 0
+    _alone: bool = False
+
+    async def check(self, pack: str) -> dict[str, Facts]:
+        await self._meet(to_decide=False)
+        return await self._ask_all(Try(pack))
+
+    async def apply(self, wanted: Generation, own: Generation | None) -> dict[str, Facts]:
+        """`own` is in force here and is no generation: it becomes the way back."""
+        head = await self._meet()
+        if head.on_trial:
+            raise RefusedError(
+                f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
+                "hafwctl policy confirm, or hafwctl policy rollback"
+            )
+        back = own.pack if own else head.pack
+        if wanted.confirm_s and not back:
+            raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
+        tried = await self._ask_all(Try(wanted.pack))
+        history = head.history if head.step else ()
+        same = wanted.pack == head.last.pack and not (head.last.undone or wanted.confirm_s)
+        if not same:
+            number = head.last.number + 1 if head.step else 0
+            if own and back not in (head.pack, wanted.pack):
+                history += (replace(own, number=number, back=head.pack),)
+                number += 1
+            facts = next(iter(tried.values()))
+            made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
+            history += (replace(made, number=max(number, 1), at_s=self.at_s),)
+        decided = await self._decide(history)
+        loaded = await self._loaded(decided, may_undo=bool(back) and not same)
+        return {
+            name: replace(tried[name], generation=facts.generation)
+            for name, facts in loaded.items()
+        }
+
+    async def confirm(self) -> dict[str, Facts]:
+        head = await self._meet()
+        last = head.last
+        if last.undone:
+            raise RefusedError(
+                f"generation {last.number} was undone: {last.undone}. To have it again: "
+                f"hafwctl policy rollback {last.number}"
+            )
+        if not head.on_trial:
+            raise RefusedError("no generation waits for a confirmation")
+        history = (*head.history[:-1], replace(last, confirm_s=0.0))
+        return await self._loaded(await self._decide(history), may_undo=False)
+
+    async def undo(self, why: str) -> dict[str, Facts]:
+        """End the trial now. It takes no quorum."""
+        undone = self.gateway.head.undo(why)
+        await self.gateway.learn(undone)
+        self._there = list(await self.gateway.exchange(self.names))
+        return await self._loaded(undone, may_undo=False)
+
+    async def _meet(self, *, to_decide: bool = True) -> Decision:
+        """Find who is there, and the newest head. Who is away is left out; who may forward not."""
+        gateway, machine = self.gateway, self.gateway.machine
+        until = machine.now() + MEET_S
+        while True:
+            # Raft first: what it agrees on from now on makes this change fail.
+            if agreed := await machine.agreed():
+                await gateway.learn_agreed(*agreed)
+            self._there = list(await gateway.exchange(self.names))
+            heard = machine.heard()
+            silent = [name for name in self.names if name in heard and name not in self._there]
+            self._alone = self.two_node and not agreed and len(self._there) == 1
+            if not silent and (agreed or self._alone or not to_decide):
+                break
+            if machine.now() >= until:
+                raise NotTogetherError(silent)
+            await machine.sleep(POLL_S)
+        await gateway.end_trial_if_due()
+        # Of two that decided alone, the later one is to count.
+        self._step = 1 + max(gateway.head.step, agreed[0] if agreed else int(self.at_s))
+        return gateway.head
+
+    async def _ask_all(self, request: Try | Offer) -> dict[str, Facts]:
+        answers = await self.gateway.machine.ask(self._there, request)
+        lost = Answer("its hafwd stopped answering; try again")
+        if errors := _errors({name: answers.get(name, lost) for name in self._there}):
+            raise RefusedError(f"{errors} {UNCHANGED}")
+        return {name: answer.facts for name, answer in answers.items()}
+
+    async def _decide(self, history: tuple[Generation, ...]) -> Decision:
+        gateway, machine = self.gateway, self.gateway.machine
+        decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
+        await self._ask_all(Offer(decision))
+        if self._alone:
+            await gateway.learn(decision)
+        until = machine.now() + AGREE_S
+        while gateway.head.step < decision.step:
+            if machine.now() >= until:
+                raise StateError(
+                    "it is not known whether Raft has agreed: all gateways will load it, or none. "
+                    "See: hafwctl policy history"
+                )
+            await machine.propose(decision.step, decision.id)
+            if agreed := await machine.agreed():
+                await gateway.learn_agreed(*agreed)
+            await gateway.exchange(self._there)
+            await machine.sleep(POLL_S)
+        head = gateway.head
+        if head.id == decision.id:
+            return decision
+        if (head.pack, head.on_trial) == (decision.pack, decision.on_trial):
+            return head  # The same file, on several gateways at once.
+        raise _overtaken(head)
+
+    async def _loaded(self, decision: Decision, *, may_undo: bool) -> dict[str, Facts]:
+        """Wait for the gateways. If one fails in spite of its try, all go back."""
+        gateway, machine = self.gateway, self.gateway.machine
+        until = machine.now() + LOADED_S
+        while True:
+            answers = await gateway.exchange(self._there)
+            if gateway.head.pack != decision.pack:
+                raise _overtaken(gateway.head)
+            done = {name: answer.facts for name, answer in answers.items() if answer.followed}
+            errors = _errors(answers)
+            if errors and may_undo and gateway.head == decision:
+                await self.undo(errors[:300])
+                raise RefusedError(f"{errors} (the policy of before is in force again)")
+            if len(done) == len(answers):
+                return done
+            if errors or machine.now() >= until:
+                late = " and ".join(name for name in answers if name not in done)
+                raise StateError(
+                    f"agreed, but not in force on {errors or late}; see hafwctl status"
+                )
+            await machine.sleep(POLL_S)
+
+
+def _errors(answers: dict[str, Answer]) -> str:
+    """Each once, with who says it."""
+    names: dict[str, list[str]] = {}
+    for name, answer in answers.items():
+        if answer.error:
+            names.setdefault(answer.error, []).append(name)
+    return "\n".join(f"{', '.join(who)}: {error}" for error, who in names.items())
+
+
+def _overtaken(head: Decision) -> RefusedError:
+    last = head.last
+    what = f"was undone: {last.undone}" if last.undone else "has come in between"
+    return RefusedError(f"generation {last.number} of {last.by} {what}; see: hafwctl policy diff")

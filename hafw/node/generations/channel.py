@@ -1,0 +1,167 @@
+"""Requests from one gateway's hafwd to another's: TCP `raft.port` on the links. Shell.
+
+::
+
+    server   "hafP1", 32 random bytes
+    client   32 random bytes, the proof (32), the request
+    server   the answer
+
+Request and answer are a sealed length (4 + 16 bytes) and the sealed text: AES-256-GCM, with the
+nonces 0 to 3. Key and proof are derived from sync.key, which no witness has, raft.key, the
+cluster, the server's id and both random values. So a recording is worth nothing, and who lacks a
+key gets no more than 64 bytes read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, PeerError
+from hafw.keyring import read_key, read_keyring
+from hafw.paths import NodePaths
+
+GREETING = b"hafP1"
+MESSAGE_BYTES_MAX = 128 << 20
+CONNECTIONS_MAX = 64
+"""At a time; one more is closed."""
+CONNECT_S, GREET_S = 0.4, 3.0
+SERVE_S = 300.0
+_IP_FREEBIND = 15
+_DEAD_MS = 5000
+_BROKEN = (OSError, EOFError, InvalidTag, HafwError)
+
+
+class Channel:
+    """Of one gateway. Keys are read for each connection, so a rotation needs no word."""
+
+    def __init__(
+        self, config: ClusterConfig, paths: NodePaths, answer: Callable[[bytes], Awaitable[bytes]]
+    ) -> None:
+        self._config, self._paths, self._answer = config, paths, answer
+        self._links = config.nodes[paths.node].links
+        self._good_link: dict[str, str] = {}
+        self._servers: dict[str, asyncio.Server] = {}
+        self._open = self.refused = 0
+        self.error = ""
+        """Why it cannot listen."""
+
+    @property
+    def has_keys(self) -> bool:
+        return self._paths.sync_key.exists() and self._paths.raft_key.exists()
+
+    async def listen(self) -> None:
+        """On the links where it does not yet."""
+        self.error = ""
+        for name, link in self._links.items():
+            if name not in self._servers and self.has_keys:
+                address, port = str(link.address.ip), self._config.raft.port
+                try:
+                    bound = _bound(address, port)
+                    self._servers[name] = await asyncio.start_server(self._serve, sock=bound)
+                except OSError as error:
+                    self.error = f"cannot listen on TCP {address}:{port}: {error.strerror}"
+
+    def close(self) -> None:
+        for server in self._servers.values():
+            server.close()
+
+    async def ask(self, name: str, request: bytes, timeout_s: float) -> bytes | None:
+        """None without an answer. Over the next link if one breaks: it may arrive twice."""
+        theirs = self._config.nodes[name].links
+        links = [link for link in self._links if link in theirs] if self.has_keys else []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for link in sorted(links, key=lambda link: link != self._good_link.get(name)):
+                    with suppress(*_BROKEN):
+                        answer = await self._ask_over(link, name, request)
+                        self._good_link[name] = link
+                        return answer
+        return None
+
+    async def _ask_over(self, link: str, name: str, request: bytes) -> bytes:
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await asyncio.open_connection(
+                str(self._config.nodes[name].links[link].address.ip),
+                self._config.raft.port,
+                local_addr=(str(self._links[link].address.ip), 0),
+            )
+        with closing(writer):
+            _notice_death(writer)
+            async with asyncio.timeout(GREET_S):
+                greeting = await reader.readexactly(len(GREETING) + 32)
+            own = os.urandom(32)
+            key = read_keyring(self._paths.sync_key).sealing.key
+            proof, cipher = self._derive(key, name, greeting + own)
+            writer.write(own + proof + _seal(cipher, 0, request))
+            return await _read(reader, cipher, 2)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._open += 1
+        try:
+            if self._open > CONNECTIONS_MAX:
+                raise PeerError("busy")
+            _notice_death(writer)
+            async with asyncio.timeout(GREET_S):
+                cipher = await self._greet(reader, writer)
+            async with asyncio.timeout(SERVE_S):
+                writer.write(_seal(cipher, 2, await self._answer(await _read(reader, cipher, 0))))
+                await writer.drain()
+        except _BROKEN:
+            self.refused += 1
+        finally:
+            self._open -= 1
+            writer.close()
+
+    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+        greeting = GREETING + os.urandom(32)
+        writer.write(greeting)
+        said = await reader.readexactly(64)
+        for key in read_keyring(self._paths.sync_key).keys:
+            proof, cipher = self._derive(key.key, self._paths.node, greeting + said[:32])
+            if hmac.compare_digest(proof, said[32:]):
+                return cipher
+        raise PeerError("another key")
+
+    def _derive(self, sync_key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
+        label = f"hafw policy {self._config.cluster_id} {self._config.nodes[server].id}\0"
+        keys = sync_key + read_key(self._paths.raft_key)
+        both = hmac.digest(keys, label.encode() + randoms, "sha512")
+        return both[:32], AESGCM(both[32:])
+
+
+def _seal(cipher: AESGCM, nonce: int, text: bytes) -> bytes:
+    length = cipher.encrypt(nonce.to_bytes(12), len(text).to_bytes(4), None)
+    return length + cipher.encrypt((nonce + 1).to_bytes(12), text, None)
+
+
+async def _read(reader: asyncio.StreamReader, cipher: AESGCM, nonce: int) -> bytes:
+    length = int.from_bytes(cipher.decrypt(nonce.to_bytes(12), await reader.readexactly(20), None))
+    if length > MESSAGE_BYTES_MAX:
+        raise PeerError("too long")
+    return cipher.decrypt((nonce + 1).to_bytes(12), await reader.readexactly(length + 16), None)
+
+
+def _bound(address: str, port: int) -> socket.socket:
+    with socket.socket() as made:
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
+        made.bind((address, port))
+        return made.dup()
+
+
+def _notice_death(writer: asyncio.StreamWriter) -> None:
+    """An answer may take minutes, and a power cut sends no reset."""
+    opened = writer.get_extra_info("socket")
+    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)

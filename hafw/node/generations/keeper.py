@@ -1,0 +1,415 @@
+"""The cluster's policy and live lists in hafwd: the `Machine` of a `Gateway`, its two tasks, and
+what `status` says of it. Shell.
+
+A gateway that starts asks the others, and loads what they have before hafw-leased runs. One that
+runs and finds that it has missed a generation takes no group until it has loaded it. Neither waits
+for Raft, and neither holds back the only gateway that could forward.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from cluster.raft.state import SetPolicy, decode_state
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, RefusedError, StateError
+from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
+from hafw.node.generations.channel import Channel
+from hafw.node.generations.gateway import Gateway
+from hafw.node.generations.live_lists import LiveLists
+from hafw.node.keepers.policy import PolicyKeeper, hash_of_files
+from hafw.node.local.client import Unavailable
+from hafw.node.local.raft import RaftClient
+from hafw.paths import NodePaths
+from hafw.policy.apply import LOAD_S_MAX
+from hafw.policy.sources import Sources, unpack
+from hafw.policy.stored.store import LEDGER, Store, sealed
+from hafw.policy.stored.terms import (
+    Answer,
+    Facts,
+    GetPack,
+    Offer,
+    Request,
+    ShareLists,
+    Tell,
+    Try,
+    name_of,
+)
+
+LOOK_S = 1.0
+ROUND_S = 10.0
+"""Between two questions to a gateway that had the same as this one."""
+START_S = 3.0
+"""So long a start waits for any other gateway: links come up late."""
+TELL_S, SEND_S = 5.0, 30.0
+FAILING_S = 15.0
+"""A gateway that cannot load what another has loaded gives its groups away after this long."""
+BEHIND = "it lacks the cluster's policy: hafwctl policy show"
+
+
+class GenerationKeeper:
+    """`decide` is called when a policy may have come into force, `hold` with the groups that this
+    gateway is not to carry, and why."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        policy: PolicyKeeper,
+        decide: Callable[[], None],
+        hold: Callable[[dict[int, str]], None],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self.config, self.paths, self.policy = config, paths, policy
+        self._decide, self._hold, self._log = decide, hold, log
+        self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
+        self._peers = [name for name in self.names if name != paths.node]
+        self._raft = RaftClient(paths)
+        self.store = Store(paths)
+        self.channel = Channel(config, paths, self._serve)
+        self.lists = LiveLists(config, self.store, policy)
+        self.gateway = Gateway(self, self.store.ledger(), booted=policy.record is None)
+        own = self.has_own or self.gateway.ledger.own_file
+        if self.gateway.behind or (self.gateway.head.step and not own):
+            policy.begin_with(self.store.path(self.gateway.head.pack))
+        self._leased: LeasedStatus | None = None
+        self._raft_step = 0
+        self._answers: dict[str, Answer] = {}
+        """The last of each gateway that answers."""
+        self._offered = self._logged = ""
+        self._well_at = self._known_at = self.now()
+        self._keeping = asyncio.Lock()
+        self._to_follow, self._to_ask = asyncio.Event(), asyncio.Event()
+        self.devices_ready = asyncio.Event()
+        self._asked = self.started = False
+
+    # ---- the machine -------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+    def heard(self) -> list[str]:
+        peers = self._leased.peers if self._leased else []
+        return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def ask(self, names: Collection[str], request: Request) -> dict[str, Answer]:
+        answers = await asyncio.gather(*(self._ask(name, request) for name in names))
+        return {name: answer for name, answer in zip(names, answers, strict=True) if answer}
+
+    async def agreed(self) -> tuple[int, str] | None:
+        raft = await self._raft.status_async()
+        if isinstance(raft, Unavailable) or raft.read_only or not raft.quorum:
+            return None
+        state = decode_state(raft.state)
+        if state.policy_generation >> 62:
+            raise StateError("Raft's count of policies is at its end: a member has made it up")
+        return state.policy_generation, state.policy_hash
+
+    async def propose(self, step: int, id_: str) -> None:
+        await self._raft.propose_async(SetPolicy(step, id_))
+
+    async def keep(self) -> None:
+        head = self.gateway.head
+        if head.step and head.rank != self._logged:
+            self._logged, last = head.rank, head.last
+            self._log.info(
+                "generation_learnt",
+                number=last.number, by=last.by, on_trial=head.on_trial, undone=last.undone,
+            )  # fmt: skip
+        try:
+            async with self._keeping:
+                await asyncio.to_thread(self.store.write, LEDGER, sealed(self.gateway.ledger))
+        finally:
+            self._to_follow.set()
+            self._to_ask.set()
+
+    async def fetch(self, pack: str, *, durably: bool = False) -> None:
+        content = await asyncio.to_thread(self.store.pack, pack)
+        if content and (not durably or self.store.on_disk(pack)):
+            return
+        for name in sorted(self._peers, key=lambda name: name not in self.heard()):
+            if content is None and (answer := await self._ask(name, GetPack(pack))):
+                content = answer.content if name_of(answer.content) == pack else None
+        if content is None:
+            raise StateError("no gateway that answers has the files of this generation")
+        try:
+            to_disk = durably or pack in self._packs()
+            await asyncio.to_thread(self.store.write, pack, content, durably=to_disk)
+        except StateError:
+            if durably:
+                raise
+
+    async def try_pack(self, pack: str) -> Facts:
+        tried = await self.policy.prepare(self.store.path(pack))
+        return Facts(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
+
+    async def load(self, pack: str) -> None:
+        if await self.policy.ensure(self.store.path(pack)):
+            self._log.info("generation_loaded", number=self.facts().cluster_generation)
+        elif self.gateway.ledger.file_hash and not self.started:
+            return  # A boot: what was edited before it is edited still.
+        await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+
+    async def _ask(self, name: str, request: Request) -> Answer | None:
+        if name == self.paths.node:
+            return await self._answer(request)
+        within_s = {Tell: TELL_S, Try: LOAD_S_MAX + SEND_S}.get(type(request), SEND_S)
+        said = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
+        with suppress(ValueError):
+            return msgspec.msgpack.decode(said or b"", type=Answer)
+        return None
+
+    async def _serve(self, said: bytes) -> bytes:
+        try:
+            answer = await self._answer(msgspec.msgpack.decode(said, type=Request))
+        except msgspec.DecodeError as error:
+            answer = Answer(f"its release does not understand this: {error}")
+        return msgspec.msgpack.encode(answer)
+
+    async def _answer(self, request: Request) -> Answer:
+        match request:
+            case GetPack(pack):
+                content = await asyncio.to_thread(self.store.pack, pack)
+                return Answer(content=content or b"")
+            case ShareLists(lists, fetch):
+                await self.lists.merge(lists)
+                return Answer(self.lists.error, content=self.lists.encoded() if fetch else b"")
+            case Offer(decision):
+                self._offered = decision.id
+        try:
+            answer = await self.gateway.answer(request)
+        except HafwError as error:
+            return Answer(str(error))
+        if isinstance(request, Tell) and (record := self.policy.record):
+            facts = Facts(record.hash, record.generation, record.rules, record.seconds)
+            answer = msgspec.structs.replace(answer, facts=facts)
+        return msgspec.structs.replace(answer, lists=self.lists.hash)
+
+    # ---- from hafwd --------------------------------------------------------------------------
+
+    async def look(self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable) -> None:
+        """With what the daemons have answered just now."""
+        self._leased = leased
+        if not isinstance(raft, Unavailable):
+            state = decode_state(raft.state)
+            self._raft_step = state.policy_generation
+            await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
+
+    async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
+        """SIGHUP loads an edited file here alone, as ever. One that is merely old must not push
+        the cluster's generation aside."""
+        ledger, file = self.gateway.ledger, self.policy.configured
+        if ledger.head.step and not (ledger.own_file or self._edited()):
+            file = self.store.path(ledger.head.pack)
+        if await load(file):
+            await self.loaded_by_hand()
+
+    def _edited(self) -> bool:
+        return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
+
+    @property
+    def has_own(self) -> bool:
+        """What is in force here is no generation."""
+        record = self.policy.record
+        return record is not None and not self.store.holds(Path(record.file))
+
+    async def loaded_by_hand(self) -> None:
+        """It stays until the next generation."""
+        if self.gateway.head.step and self.has_own:
+            self.gateway.error = ""
+            own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
+            await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
+
+    # ---- the tasks ---------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        try:
+            if self.gateway.head.step:
+                await self.gateway.note()
+            await self.channel.listen()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._keep_asking())
+                await self._keep_following()
+        finally:
+            self.channel.close()
+
+    async def _keep_following(self) -> None:
+        gateway, said = self.gateway, ""
+        while True:
+            if self.policy.decided:
+                await gateway.follow()
+                if gateway.error not in ("", said):
+                    self._log.error("generation_not_loaded", error=gateway.error)
+                    await self._make_do()
+                said = gateway.error
+                await self.lists.look()
+                if not self.started and self._asked and (said or not gateway.behind):
+                    self.started = True
+                    self._decide()
+            left_s = gateway.trial_left_s or LOOK_S
+            await _woken(self._to_follow, min(left_s, LOOK_S if self.started else 0.02))
+
+    async def _make_do(self) -> None:
+        """A boot, and the generation is refused: cluster.yaml or the kernel is another one, or the
+        disk has lost it. Any policy of this cluster is better than no gateway."""
+        head = self.gateway.head
+        files = [self.store.path(head.last.back)] if head.last.back else []
+        files.insert(0 if self._edited() else len(files), self.policy.configured)
+        for file in files:
+            if not self.policy.in_force:
+                with suppress(RefusedError):
+                    await self.policy.ensure(file)
+
+    async def _keep_asking(self) -> None:
+        await self.devices_ready.wait()
+        until = self.now() + (START_S if self._in_use and self._peers else 0.0)
+        await self._exchange(self._peers)
+        while not self._answers and self.now() < until:
+            await asyncio.sleep(0.1)
+            await self._exchange(self._peers)
+        self._asked, round_at = True, 0.0
+        while True:
+            self._judge()
+            await _woken(self._to_ask, LOOK_S)
+            whole = self.now() >= round_at
+            if self._in_use:
+                await self._exchange([n for n in self._peers if whole or not self._alike(n)])
+            if whole:
+                round_at = self.now() + ROUND_S
+                await self.channel.listen()
+                await self._tidy()
+
+    @property
+    def _in_use(self) -> bool:
+        return bool(self._packs() or self._raft_step or self.lists.hash)
+
+    def _alike(self, name: str) -> bool:
+        """As far as is known. Who is not heard is asked until it is back."""
+        answer, head = self._answers.get(name), self.gateway.head
+        settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
+        same = answer and (answer.head.rank, answer.lists) == (head.rank, self.lists.hash)
+        return bool(settled and same)
+
+    async def _exchange(self, names: list[str]) -> None:
+        before = self._answers
+        answers = await self.gateway.exchange(names)
+        self._answers = {name: old for name, old in before.items() if name not in names} | answers
+        self._judge()
+        for name, answer in answers.items():
+            if answer.lists != self.lists.hash:
+                theirs = await self._ask(name, ShareLists(self.lists.encoded(), fetch=True))
+                if theirs and theirs.content:
+                    await self.lists.merge(theirs.content)
+
+    def _judge(self) -> None:
+        """Which groups this gateway leaves to one that has the generation."""
+        gateway, leased, now = self.gateway, self._leased, self.now()
+        if not gateway.error:
+            self._well_at = now
+        if self._raft_step <= gateway.head.step:
+            self._known_at = now
+        unable = {p.node_id for p in leased.peers if not (p.alive and p.able)} if leased else ()
+        better = {
+            name
+            for name, answer in self._answers.items()
+            if answer.followed and answer.head.rank == gateway.head.rank
+            if gateway.behind and self.config.nodes[name].id not in unable
+        }
+        held = {group.group for group in leased.groups if group.active} if leased else ()
+        was_away, failing = gateway.head.id != self._offered, now - self._well_at > FAILING_S
+        if gateway.head.step:
+            self._hold(
+                {
+                    group.index: BEHIND
+                    for group in self.config.groups.values()
+                    if self.paths.node in group.order and better.intersection(group.order)
+                    if failing or (was_away and group.index not in held)
+                }
+            )
+
+    def _packs(self) -> set[str]:
+        ledger = self.gateway.ledger
+        known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
+        return {pack for one in known for pack in (one.pack, one.back) if pack}
+
+    async def _tidy(self) -> None:
+        await asyncio.to_thread(self.store.tidy, self._packs())
+        if not self.gateway.head.step:
+            return
+        if not self.store.path(LEDGER).exists():
+            await self.gateway.note()
+        for pack in sorted(self._packs()):  # Any gateway may be the last one with the history.
+            if self._answers and not self.store.path(pack).exists():
+                with suppress(StateError):
+                    await self.fetch(pack)
+
+    # ---- for status --------------------------------------------------------------------------
+
+    def facts(self) -> PolicyFacts:
+        facts, left_s = self.policy.facts(), self.gateway.trial_left_s
+        if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
+            facts = replace(facts, file=loaded.file, cluster_generation=loaded.number)
+        if self.gateway.error and facts.state == "in force":
+            facts = replace(facts, state="kept", error=self.gateway.error)
+        return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
+
+    def alarms(self) -> list[str]:
+        gateway = self.gateway
+        alarms = [text for text in (self.channel.error, self.lists.error) if text]
+        if (left_s := gateway.trial_left_s) is not None:
+            number = gateway.head.last.number
+            alarms.append(
+                f"generation {number} of the policy is on trial: undone in {left_s:.0f} s"
+            )
+        if self._raft_step > gateway.head.step and self.now() - self._known_at > ROUND_S:
+            alarms.append(
+                "Raft knows of a newer policy than any gateway that answers: start the one that "
+                "has it, or: hafwctl policy apply FILE"
+            )
+        if self.store.error:
+            alarms.append(f"policy and live lists are not kept for a boot: {self.store.error}")
+        return alarms + [
+            f"{self.store.path(name)} is damaged, and no other gateway has told what it held"
+            for name in sorted(self.store.damaged)
+        ]
+
+    async def notes(self) -> list[str]:
+        head, file, notes = self.gateway.head, self.policy.configured, []
+        if head.last.undone:
+            notes.append(f"generation {head.last.number} was undone: {head.last.undone}")
+        if head.step and self.has_own:
+            notes.append("its policy was loaded here alone; for all: hafwctl policy apply FILE")
+        elif head.step and not await asyncio.to_thread(self._is_file, head.pack):
+            notes.append(f"{file} is not the policy in force: hafwctl policy diff")
+        return notes
+
+    def _is_file(self, pack: str) -> bool:
+        """Whether the configured file, and those that it names, say what the pack says."""
+        with suppress(HafwError):
+            (_, policy), *named = unpack(self.store.pack(pack) or b"").items()
+            own = Sources(self.policy.configured)
+            return own.text(own.policy) == policy and all(
+                own.text(name, fallback="latin-1") == text
+                for name, text in named
+                if not {*name} & {*"*?["}
+            )
+        return False
+
+
+async def _woken(event: asyncio.Event, within_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            await event.wait()
+    event.clear()

@@ -1,0 +1,132 @@
+"""The live lists of this gateway: in memory, on the disk, in the kernel. Shell; hafwd's.
+
+A load of the policy fills its sets from the disk, in its own transaction. So the disk is written
+first, and what changes during a load is written to the kernel once more after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import msgspec
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError, RefusedError, StateError
+from hafw.kernel.nft_batch import send_batch
+from hafw.node.keepers.policy import PolicyKeeper
+from hafw.policy.stored import elements
+from hafw.policy.stored.elements import StoredLists, now_ms
+from hafw.policy.stored.spans import DELETED, Lists, listed, merged, said
+from hafw.policy.stored.store import LISTS, Store, sealed
+
+SPANS_MAX = 1_000_000
+"""Of all lists, with what is remembered as gone. To add more is refused."""
+HEAVY_BYTES = 1 << 16
+"""A larger transaction is heavy work (`hafw.node.keepers.long_lease`)."""
+CLOCK_STEP_S = 5.0
+COUNT_S = 10.0
+
+
+class LiveLists:
+    """Long lists take a second, so the work is done in threads, one piece at a time."""
+
+    def __init__(self, config: ClusterConfig, store: Store, policy: PolicyKeeper) -> None:
+        self._config, self._store, self._policy = config, store, policy
+        self._lists = elements.read_lists(store)
+        self._turn = asyncio.Lock()
+        self._stale = policy.in_force and bool(self._lists)
+        """The kernel may have something else: the last hafwd may have died in between."""
+        self._clock = time.time() - time.monotonic()
+        self._count_at = 0.0
+        self.hash = _hash(self._lists, sealed(StoredLists(self._lists)))
+        self.error = ""
+        self.entries = 0
+
+    def encoded(self) -> bytes:
+        return msgspec.msgpack.encode(self._lists)
+
+    async def stamped(self, wanted: Lists) -> bytes:
+        """What every gateway is to `merge`. Raises RefusedError."""
+        adds = any(spans and spans[0][2][1] != DELETED for spans in wanted.values())
+        if adds and sum(map(len, (*self._lists.values(), *wanted.values()))) > SPANS_MAX:
+            raise RefusedError(
+                f"the live lists would have more than {SPANS_MAX:,} entries, with those that "
+                "are gone and still remembered. To empty one: hafwctl set del NAME 0.0.0.0/0 ::/0"
+            )
+        return msgspec.msgpack.encode(
+            {
+                name: await asyncio.to_thread(said, self._lists.get(name, []), spans)
+                for name, spans in wanted.items()
+            }
+        )
+
+    async def merge(self, encoded: bytes) -> None:
+        async with self._turn:
+            old = self._lists
+            self._lists, self.hash = await asyncio.to_thread(self._merged, encoded)
+            if self._lists != old:
+                await self._write(None if self._stale else old)
+
+    async def look(self) -> None:
+        """Each second."""
+        clock, self._clock = self._clock, time.time() - time.monotonic()
+        # The kernel counts timeouts from when it was given them, by the clock as it was then.
+        self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
+        due = time.monotonic() >= self._count_at
+        if self._stale and not self._policy.loading and (due or not self.error):
+            async with self._turn:
+                await self._write(None)
+        elif due:
+            self._count()
+
+    def _count(self) -> None:
+        self._count_at = time.monotonic() + COUNT_S
+        self.entries = sum(len(listed(spans, now_ms())) for spans in self._lists.values())
+
+    def _merged(self, encoded: bytes) -> tuple[Lists, str]:
+        others, now = msgspec.msgpack.decode(encoded, type=Lists), now_ms()
+        lists = {
+            name: spans
+            for name in sorted(self._lists.keys() | others.keys())
+            if (spans := merged(self._lists.get(name, []), others.get(name, []), now))
+        }
+        content = sealed(StoredLists(lists))
+        if lists != self._lists:
+            with suppress(StateError):  # An alarm; an attacker is to be blocked all the same.
+                self._store.write(LISTS, content)
+        return lists, _hash(lists, content)
+
+    async def _write(self, old: Lists | None) -> None:
+        """What differs from `old`; without that, everything."""
+        loading = self._policy.loading
+        try:
+            batch = await asyncio.to_thread(self._batch, old)
+            async with self._policy.own_change(heavy=len(batch) > HEAVY_BYTES):
+                await asyncio.to_thread(send_batch, batch)
+            self._stale, self.error = loading, ""
+        except KernelError as error:
+            self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
+            if old is not None:  # One ran out just now, or somebody has changed the set.
+                await self._write(None)
+        self._count()
+
+    def _batch(self, old: Lists | None) -> bytes:
+        parts, now = [], now_ms()
+        for name in elements.live_sets():
+            if old is None or old.get(name) != self._lists.get(name):
+                before, after = (
+                    elements.in_kernel(self._config, name, lists.get(name, []), now)
+                    for lists in (old or {}, self._lists)
+                )
+                parts.append(
+                    elements.difference(name, before, after, now)
+                    if before
+                    else elements.refill(name, after, now)
+                )
+        return b"".join(parts)
+
+
+def _hash(lists: Lists, content: bytes) -> str:
+    return content[:16].decode() if lists else ""

@@ -1,0 +1,117 @@
+"""What `hafwctl policy` and `hafwctl set` ask of the cluster, carried out by hafwd: so it comes to
+its end when hafwctl or its ssh does not. Shell. Everything raises HafwError to refuse.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+
+from hafw.errors import RefusedError
+from hafw.node.generations.changes import UNCHANGED, Change, NotTogetherError
+from hafw.node.generations.keeper import GenerationKeeper
+from hafw.node.local import api
+from hafw.policy.stored.elements import now_ms
+from hafw.policy.stored.spans import Lists
+from hafw.policy.stored.terms import Decision, Facts, Generation, ShareLists
+
+
+async def change_policy(
+    keeper: GenerationKeeper, request: api.PolicyChange, shares: Callable[[str], bool]
+) -> dict[str, Any]:
+    """`shares`: whether a gateway is known to be of a release with generations."""
+    others = [name for name in keeper.names if name != keeper.paths.node]
+    if strangers := sorted(set(request.without) - set(others)):
+        raise RefusedError(f"--without {strangers[0]}: the other gateways are {', '.join(others)}")
+    # What has never had a generation and cannot make one does as releases without them.
+    as_ever = request.verb == "apply" and not (request.confirm_s or keeper.gateway.head.step)
+    if as_ever and not keeper.channel.has_keys:
+        return {"alone": "sync.key or raft.key is missing"}
+    names = [name for name in keeper.names if name not in request.without]
+    two_node = keeper.config.quorum == "two-node"
+    change = Change(keeper.gateway, names, uuid4().hex, now_ms() / 1e3, two_node)
+    try:
+        done = await _carry_out(keeper, change, request)
+    except NotTogetherError as error:
+        if as_ever and not keeper.gateway.head.step and not any(map(shares, error.silent)):
+            return {"alone": error.why}
+        raise
+    except RefusedError as error:
+        if not request.file:
+            raise
+        # A pack does not know its folder.
+        inner = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
+        raise RefusedError(re.sub(inner, lambda _: request.file, str(error))) from None
+    return {
+        "done": msgspec.to_builtins(done),
+        "away": [name for name in keeper.names if name not in done],
+        "head": msgspec.to_builtins(keeper.gateway.head),
+        "confirm_left_s": keeper.gateway.trial_left_s,
+    }
+
+
+async def _carry_out(
+    keeper: GenerationKeeper, change: Change, request: api.PolicyChange
+) -> dict[str, Facts]:
+    head, by = keeper.gateway.head, f"{request.user}@{keeper.paths.node}"
+    if request.verb == "confirm":
+        return await change.confirm()
+    if request.verb == "rollback":
+        if head.on_trial and request.number is None:
+            return await change.undo(f"rolled back by {by}")
+        former = _former(head, request.number, has_own=keeper.has_own)
+        pack, file = former.pack, former.file
+    else:
+        try:
+            pack, file = await keeper.policy.pack(Path(request.file)), request.file
+        except RefusedError as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+    if request.verb == "check":
+        return await change.check(pack)
+    wanted = Generation(0, pack, file=file, by=by, confirm_s=request.confirm_s)
+    return await change.apply(wanted, await _own(keeper))
+
+
+def _former(head: Decision, number: int | None, *, has_own: bool) -> Generation:
+    if number is not None:
+        return head.numbered(number)
+    backs = [
+        one.back for one in head.history if one.back != one.pack == head.pack and not one.undone
+    ]
+    found = head.generation_of(head.pack if has_own else "".join(backs[-1:]))
+    if found is None or not found.pack:
+        raise RefusedError("there is no earlier generation: hafwctl policy history")
+    return found
+
+
+async def _own(keeper: GenerationKeeper) -> Generation | None:
+    """What is in force here if that is no generation, as it was when it was loaded."""
+    if keeper.has_own and (record := keeper.policy.record):
+        with suppress(OSError):
+            pack = await asyncio.to_thread(
+                keeper.store.stage, keeper.paths.loaded_pack.read_bytes()
+            )
+            at_s = datetime.fromisoformat(record.loaded_at).timestamp()
+            by = f"{keeper.paths.node} alone"
+            return Generation(0, pack, "", record.hash, record.rules, record.file, by, at_s)
+    return None
+
+
+async def change_lists(keeper: GenerationKeeper, request: api.SetChange) -> dict[str, Any]:
+    try:
+        wanted = msgspec.msgpack.decode(Path(request.file).read_bytes(), type=Lists)
+    except (OSError, ValueError) as error:
+        raise RefusedError(f"cannot read the entries: {error}") from None
+    answers = await keeper.ask(keeper.names, ShareLists(await keeper.lists.stamped(wanted)))
+    return {
+        "errors": {name: answer.error for name, answer in answers.items()},
+        "away": [name for name in keeper.names if name not in answers],
+    }

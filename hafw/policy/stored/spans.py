@@ -1,0 +1,110 @@
+"""Live lists as sorted spans of addresses, which any two gateways can merge. Pure.
+
+For each address the newest word counts, by its stamp. So merging gives the same in any order and
+however often, and takes no quorum. What was deleted or has run out is remembered for
+`REMEMBER_S`: else a gateway that was away would bring it back.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from operator import itemgetter
+
+Word = tuple[int, int]
+"""When it was said, and until when the addresses are listed: milliseconds since 1970."""
+Span = tuple[bytes, bytes, Word]
+"""The first address, and the one after the last, as on the wire."""
+Lists = dict[str, list[Span]]
+"""By the name of the kernel's set."""
+
+BEYOND = b"\xff" * 17
+"""After the last address of either family."""
+DELETED, FOREVER = 0, 1 << 62
+REMEMBER_S = 30 * 86400
+_NOTHING: Word = (0, DELETED)
+
+
+def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: Word) -> list[Span]:
+    """Of sorted ranges that do not overlap, each its first and last address."""
+    size = 4 if family == 4 else 16
+    top = (1 << 8 * size) - 1
+    return [
+        (first.to_bytes(size), BEYOND if last == top else (last + 1).to_bytes(size), word)
+        for first, last in ranges
+    ]
+
+
+def range_of(span: Span) -> tuple[int, int]:
+    start, end, _ = span
+    after = 1 << 8 * len(start) if end == BEYOND else int.from_bytes(end)
+    return int.from_bytes(start), after - 1
+
+
+def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
+    low, high = _window(spans, others)
+    whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
+    forgotten = now_ms - REMEMBER_S * 1000
+    return [span for span in whole if span[2][1] > forgotten or span[2][0] > forgotten]
+
+
+def said(spans: list[Span], wanted: list[Span]) -> list[Span]:
+    """What to merge so that `wanted` counts, even if this clock is behind. To add never shortens:
+    an address with a timeout would leave a hole in a network without one."""
+
+    def choose(old: Word, new: Word) -> Word:
+        if new == _NOTHING or old[1] > new[1] != DELETED:
+            return _NOTHING
+        return max(new[0], old[0] + 1), new[1]
+
+    return _combined(spans[slice(*_window(spans, wanted))], wanted, choose)
+
+
+def listed(spans: list[Span], now_ms: int) -> list[Span]:
+    return [span for span in spans if span[2][1] > now_ms]
+
+
+def within(spans: list[Span], others: list[Span]) -> list[Span]:
+    near = spans[slice(*_window(spans, others))]
+    return _combined(near, others, lambda own, other: _NOTHING if other == _NOTHING else own)
+
+
+def without(spans: list[Span], few: list[Span]) -> list[Span]:
+    spans = list(spans)
+    for hole in few:
+        near = slice(*_window(spans, [hole]))
+        spans[near] = _combined(
+            spans[near], [hole], lambda own, other: own if other == _NOTHING else _NOTHING
+        )
+    return spans
+
+
+def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
+    """Those that the others may touch: one address costs little in a long list."""
+    if not others:
+        return 0, 0
+    low = bisect_left(spans, others[0][0], key=itemgetter(1))
+    return low, bisect_right(spans, others[-1][1], key=itemgetter(0))
+
+
+def _combined(
+    one: list[Span], other: list[Span], choose: Callable[[Word, Word], Word]
+) -> list[Span]:
+    """Address by address. Neighbours with one word are one span, so equal lists look equal."""
+    edges = sorted(dict.fromkeys(edge for span in (*one, *other) for edge in span[:2]))
+    words = map(choose, _words(one, edges), _words(other, edges))
+    found: list[Span] = []
+    for start, end, word in zip(edges, edges[1:], words, strict=False):
+        if found and found[-1][1:] == (start, word):
+            found[-1] = found[-1][0], end, word
+        elif word != _NOTHING:
+            found.append((start, end, word))
+    return found
+
+
+def _words(spans: list[Span], edges: list[bytes]) -> Iterator[Word]:
+    changes = {end: _NOTHING for _, end, _ in spans} | {start: word for start, _, word in spans}
+    word = _NOTHING
+    for edge in edges:
+        word = changes.get(edge, word)
+        yield word

@@ -1,0 +1,53 @@
+"""Who is answered by a gateway's hafwd, in a namespace that has both gateways' addresses."""
+
+import asyncio
+import os
+import subprocess
+
+import pytest
+
+from hafw.config.load import load_cluster
+from hafw.instance import write_atomically
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.keyring import Keyring, RingKey, encode_keyring
+from hafw.node.generations.channel import Channel
+from hafw.paths import NodePaths
+from tests.integration.own_lab import FOLDER
+
+pytestmark = pytest.mark.integration
+SYNC, NEXT, RAFT = b"s" * 32, b"n" * 32, b"r" * 32
+ROTATING = encode_keyring(Keyring((RingKey(0, SYNC), RingKey(1, NEXT)), 0, bytes(32)))
+
+
+@pytest.mark.parametrize(
+    ("sync", "raft", "answered"),
+    [(SYNC, RAFT, True), (NEXT, RAFT, True), (RAFT, RAFT, False), (SYNC, SYNC, False)],
+    ids=["the same keys", "in a rotation", "a witness's keys", "the sync key alone"],
+)
+def test_megabytes_over_the_second_link(tmp_path, monkeypatch, sync, raft, answered):
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    config, request, heard = load_cluster(FOLDER / "cluster.yaml"), os.urandom(8 << 20), []
+
+    async def answer(said):
+        heard.append(said)
+        return said[::-1]
+
+    def channel(node, sync, raft):
+        paths = NodePaths(node)
+        paths.etc.mkdir()
+        write_atomically(paths.sync_key, sync, mode=0o600)
+        write_atomically(paths.raft_key, raft, mode=0o600)
+        address = config.nodes[node].links["sync1"].address.ip
+        subprocess.run(["ip", "address", "add", str(address), "dev", "lo"], check=True)
+        return Channel(config, paths, answer)
+
+    async def ask():
+        server = channel("gw1", ROTATING, RAFT)
+        await server.listen()
+        said = await channel("gw2", sync, raft).ask("gw1", request, 20)
+        server.close()
+        return said == request[::-1], len(heard), server.refused
+
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        assert asyncio.run(ask()) == ((True, 1, 0) if answered else (False, 0, 1))
