@@ -158,7 +158,7 @@ class Answers:
             gates=read_gates(node.config, node.name, node.paths, alarms),
             policy=node.generations.facts() if node.is_gateway else None,
             alarms=alarms,
-            notes=node.notes(),
+            notes=node.notes() + node.uplinks.notes(),
             counters={
                 **node.counters(),
                 "api_answered": node.api.answered,

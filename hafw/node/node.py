@@ -55,6 +55,7 @@ from hafw.node.machine.mended import Mended
 from hafw.node.machine.punctual import keep_punctual
 from hafw.node.machine.strict_routers import answer_questions, strict_ports
 from hafw.node.machine.tunnels import Tunnels
+from hafw.node.machine.uplinks import Uplinks
 from hafw.node.processes import Processes
 from hafw.node.reporter import Reporter
 from hafw.node.role_keeper import RoleKeeper
@@ -213,6 +214,7 @@ class Node:
         )
         self.policy_care.reload_by = self.generations.reload
         self.policy_care.repairs = config.repair_policy
+        self.uplinks = Uplinks(config.nodes[name], lambda: self.leased, self._mended, log)
         self.tunnels = Tunnels(config, name, paths, log)
         self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
         self.roles = RoleKeeper(config, paths, cpus, self._own_arguments, log)
@@ -244,7 +246,7 @@ class Node:
             OWN_TABLES,
             on_settings=self._settings_changed,
             on_devices=self._look_at_devices,
-            on_tables=self.policy_care.tables_changed,
+            on_tables=self._tables_changed,
             on_others=self.others_chains.changed,
         )
         try:
@@ -265,6 +267,7 @@ class Node:
                         tasks.append(group.create_task(answer_questions(strict)))
                     tasks.append(group.create_task(self.group_devices.run()))
                     tasks.append(group.create_task(self.tunnels.run()))
+                    tasks.append(group.create_task(self.uplinks.run()))
                     tasks.append(group.create_task(self.classifiers.run()))
                     tasks.append(group.create_task(self.roles.run()))
                 self.serving.set()
@@ -403,6 +406,11 @@ class Node:
     def _look_at_devices(self) -> None:
         self._devices_changed.set()
         self.group_devices.changed()
+        self.uplinks.changed()
+
+    def _tables_changed(self, who: str) -> None:
+        self.policy_care.tables_changed(who)
+        self.uplinks.changed()
 
     async def _keep_devices(self) -> None:
         while True:
@@ -438,7 +446,7 @@ class Node:
             alarms.append("UNSAFE: started with HAFW_UNSAFE_GATE_ALWAYS_PASS: no exclusivity")
         if self.devices.error:
             alarms.append(f"the node's devices cannot be set up: {self.devices.error}")
-        alarms += self.others_chains.alarms(self.leased)
+        alarms += self.others_chains.alarms(self.leased) + self.uplinks.alarms
         alarms += [*self.devices.others, *self.group_devices.alarms(), *self.relay.alarms()]
         alarms += self.generations.alarms()
         if self.policy.drift:
