@@ -74,6 +74,11 @@ class NodePaths:
         return self.lib / "raft"
 
     @property
+    def generations(self) -> Path:
+        """The cluster's policies and live lists."""
+        return self.lib / "policy"
+
+    @property
     def staged(self) -> Path:
         """Policies on their way into force (`hafw.policy.stored.store`)."""
         return self.run / "policy"

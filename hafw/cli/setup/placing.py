@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import shutil
 import signal
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -112,6 +113,8 @@ def place(files: NodeFiles) -> list[Path]:
                     beside = path.with_name(f".{path.name}.{os.getpid()}")
                     written.append((beside, path))
                     _write(beside, content, mode)
+                if any(path.parent == keys for _, path in written):
+                    _forget_generations(NodePaths(files.node))
                 for beside, path in written:
                     os.replace(beside, path)
                 for parent in {path.parent for _, path in written}:
@@ -123,6 +126,13 @@ def place(files: NodeFiles) -> list[Path]:
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
     return [path for path, _, _ in new]
+
+
+def _forget_generations(paths: NodePaths) -> None:
+    """Other keys, another cluster: the policy of the former one must not spread to it."""
+    for folder in (paths.generations, paths.staged):
+        shutil.rmtree(folder, ignore_errors=True)
+    (paths.run / "policy.json").unlink(missing_ok=True)
 
 
 def _write(path: Path, content: bytes, mode: int) -> None:

@@ -31,7 +31,7 @@ class Store:
     """Any thread may use it."""
 
     def __init__(self, paths: NodePaths) -> None:
-        self._disk, self._memory = paths.lib / "policy", paths.staged
+        self._disk, self._memory = paths.generations, paths.staged
         self._writing = threading.RLock()
         self.error = ""
         """Why something is not on the disk."""

@@ -16,7 +16,7 @@ PLAN = ("--node", "gw1", "--gateway", "gw2", "--witness", "wit",
 @pytest.fixture
 def setup(tmp_path, monkeypatch, capsys):
     """Runs it on a machine without a default route; returns its exit code and what it said."""
-    for root in ("RUN", "ETC"):
+    for root in ("RUN", "LIB", "ETC"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     found = tuple(Found(name, (ip_interface(at),)) for name, at in DEVICES.items())
     monkeypatch.setattr(here, "read_machine", lambda: Machine(found))

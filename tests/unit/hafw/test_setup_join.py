@@ -80,7 +80,8 @@ GW2, WIT = machine(2, 2, ["203.0.113.7"]), machine(None, 3)
 
 @pytest.fixture(autouse=True)
 def _etc(tmp_path, monkeypatch):
-    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path / "etc"))
+    for root in ("RUN", "LIB", "ETC"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     with socket.create_server(("127.99.0.1", 0)) as free:
         monkeypatch.setattr(handing, "PORT", free.getsockname()[1])
 

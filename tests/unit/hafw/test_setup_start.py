@@ -14,7 +14,7 @@ from tests.unit.hafw.node_facts import ROOT
 @pytest.fixture
 def systemctl(tmp_path, monkeypatch):
     """Stands in for the program: notes what it is asked, and refuses what `refuses` names."""
-    for root in ("RUN", "ETC"):
+    for root in ("RUN", "LIB", "ETC"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     program, asked = tmp_path / "systemctl", tmp_path / "asked"
     program.write_text(
