@@ -13,17 +13,18 @@ import argparse
 import os
 import select
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from hafw.config.load import load_cluster
-from hafw.errors import HafwError, StateError
+from hafw.errors import HafwError
 from hafw.instance import running_pid
 from hafw.kernel import sysctl
-from hafw.kernel.nft_tables import OWN_TABLES, inet_table_exists
+from hafw.kernel.nft_batch import send_batch, without
+from hafw.kernel.nft_dump import INET
+from hafw.kernel.nft_tables import OWN_TABLES, file_tables, inet_table_exists
 from hafw.node.machine.setup import teardown_node
 from hafw.node.machine.uplinks import keep_routes
 from hafw.paths import NodePaths
@@ -52,16 +53,13 @@ def stop_daemons(paths: NodePaths) -> Iterator[str]:
 
 def remove_rules() -> Iterator[str]:
     """Raises HafwError."""
-    tables = [table for table in OWN_TABLES if inet_table_exists(table)]
+    tables = [(INET, table) for table in OWN_TABLES if inet_table_exists(table)] + file_tables()
     if not tables:
         return
     sysctl.disable_forwarding()
     yield "forwarding is off"
-    for table in tables:
-        command = ["nft", "delete", "table", "inet", table]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise StateError(f"cannot delete table inet {table}: {done.stderr.strip()}")
+    send_batch(without(tables))
+    for _, table in tables:
         yield f"removed the nftables table {table}"
 
 
