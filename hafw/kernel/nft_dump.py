@@ -108,12 +108,13 @@ def read_tables(tables: Collection[str], family: int = INET) -> TableContents:
     tables = [name for name in tables if (family, name) in all_tables()]
     try:
         sets = list(_objects(_GETSET, tables, family))
+        chains = list(_objects(_GETCHAIN, tables, family))
         return TableContents(
             objects=[_chosen(made, _OBJECT) for made in _objects(_GETOBJ, tables, family)],
             sets=[_chosen(made, _SET) for made in sets],
-            chains=[_chosen(made, _CHAIN) for made in _objects(_GETCHAIN, tables, family)],
+            chains=[_chosen(made, _CHAIN) for made in chains],
             elements=[listed for made in sets for listed in _elements(made, family)],
-            rules=[_chosen(made, _RULE) for made in _objects(_GETRULE, tables, family)],
+            rules=[rule for made in chains for rule in _rules(made, family)],
         )
     except (LookupError, struct.error) as error:
         raise KernelError(
@@ -130,6 +131,13 @@ def _objects(kind: int, tables: Collection[str], family: int = INET) -> Iterator
             fields = attributes(content)
             if fields[1] == wanted:
                 yield fields
+
+
+def _rules(chain: dict[int, bytes], family: int) -> Iterator[bytes]:
+    """Chain by chain: a dump takes the square of its length."""
+    query = attribute(1, chain[1]) + attribute(2, chain[3])
+    for _, content in dump_nftables(_GETRULE, family, query):
+        yield _chosen(attributes(content), _RULE)
 
 
 def _elements(made: dict[int, bytes], family: int) -> Iterator[bytes]:
@@ -163,6 +171,8 @@ def _without_count(made: bytes) -> bytes:
 def _without_counters(made: bytes) -> bytes:
     """Of a rule or an element."""
     parts = _COUNTING.split(made)
+    if len(parts) == 1:
+        return made
     parts[2::2] = map(_behind_first, parts[2::2])
     return b"".join(parts)
 

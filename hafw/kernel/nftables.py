@@ -17,6 +17,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, Self
 
+import msgspec
+
 from hafw.errors import KernelError
 
 LIBRARY = "libnftables.so.1"
@@ -92,7 +94,7 @@ class Nftables:
         then nothing of it is in force."""
         assert self._context, "used after close"
         self._lib.nft_ctx_set_dry_run(self._context, dry_run)
-        result = self._lib.nft_run_cmd_from_buffer(self._context, json.dumps(document).encode())
+        result = self._lib.nft_run_cmd_from_buffer(self._context, msgspec.json.encode(document))
         output = self._lib.nft_ctx_get_output_buffer(self._context) or b""
         error = (self._lib.nft_ctx_get_error_buffer(self._context) or b"").decode(errors="replace")
         if result != 0:

@@ -26,7 +26,7 @@ from hafw.policy.apply import (
     ruleset_file,
     worker_command,
 )
-from hafw.policy.loaded import loaded_marker
+from hafw.policy.loaded import kernel_contents, loaded_marker
 from hafw.policy.tables.names import TABLES
 from tests.integration.policy_spaces import LAB, SERVER
 
@@ -438,7 +438,8 @@ def many_rules(folder, count, *, bad=None):
 def test_twenty_thousand_rules_are_loaded(site):
     result = site.apply(many_rules(site.run_root, 10_000))
     assert result.ok, result.error
-    assert result.rules > 20_000
+    with entered(site.gateway):
+        assert sum(each.count(b"rules.") for each in kernel_contents().elements) >= 20_000
     assert site.apply(verify=True).ok
 
 

@@ -155,11 +155,16 @@ def drawn_rule(draw):
         "from": draw.choice(["lan"] * 6 + ["any", "wan"]),
         "source": some("192.0.2.", "2001:db8:1::"),
         "destination": some("198.51.100.", "2001:db8:2::"),
-        "services": draw.choice(["s1", "s2", "s3", "s4", "s2-3", "ssh"]),
+        "services": draw.choice(["s1", "s2", "s3", "s4", "s2-3", "ssh"] * 3 + ["all"]),
     }
     if draw.random() < 0.15:
         del rule[draw.choice([*rule])]
-    return rule | ({"log": False} if draw.random() < 0.01 else {})
+    return (
+        rule
+        | draw.choice([{}] * 90 + [{"source_ports": "1-1023"}] * 9 + [{"limit": "9999/second"}])
+        if rule.get("services") != "all"
+        else rule
+    )
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -167,13 +172,18 @@ def test_rules_in_maps_decide_as_they_do_one_by_one(site, seed):
     draw, action, rules = random.Random(seed), "accept", []
     for _ in range(250):
         if draw.random() < (0.5 if seed % 2 else 0.05):
-            action = "drop" if action == "accept" else "accept"
+            action = draw.choice(["drop", "reject"]) if action == "accept" else "accept"
         rules.append(drawn_rule(draw) | {"action": action})
     services = {f"s{ports}": {"udp": ports} for ports in (1, 2, 3, 4, "2-3")}
+    services["all"] = {"protocols": "udp", "icmp": "any", "icmpv6": "echo-request"}
     text = f"services: {json.dumps(services)}\nrules: {json.dumps(rules)}"
     hosts = range(3, 9)
     packets = [
-        udp(f, port, a, b) for f in (4, 6) for port in range(1, 6) for a in hosts for b in hosts
+        udp(f, port, a, b, draw.choice([7, 7000]))
+        for f in (4, 6)
+        for port in range(1, 6)
+        for a in hosts
+        for b in hosts
     ]
     load(site, text, merged=False)
     wanted = passing(site, packets)
@@ -200,3 +210,14 @@ def test_host_rules_are_one_look_up_and_each_counts(site):
         if '"rules.101"' in each
     ]
     assert "packets 1 " in line
+
+
+def test_a_long_chain_keeps_its_order_in_pieces(site):
+    idle = "- {services: ssh, action: accept}\n" * 999
+    load(
+        site,
+        NAMES
+        + f"rules:\n{idle}- {{services: one, action: drop}}\n{idle}- {{except_services: two, action: accept}}",
+    )
+    assert "forward_piece_1" in site.nft("list chain inet hafw_policy forward")
+    assert arrived(site, [1, 2, 3]) == [3]

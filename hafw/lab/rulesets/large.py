@@ -8,8 +8,8 @@ from itertools import product
 
 Files = dict[str, str]
 _PORTS = range(2000, 3000)
-_Rule = tuple[list[str], list[str], int, int, str]
-"""Sources, destinations, source port or 0, destination port, action."""
+_Rule = tuple[list[str], list[str], str, int, str]
+"""Sources, destinations, a destination that is left out, port, action."""
 
 
 def _host(number: int) -> str:
@@ -26,18 +26,18 @@ def _action(number: int) -> str:
 
 def hosts(count: int) -> Files:
     """A host and a port each."""
-    return _files(([_host(n)], [], 0, _port(n), _action(n)) for n in range(count))
+    return _files(([_host(n)], [], "", _port(n), _action(n)) for n in range(count))
 
 
 def lists(count: int) -> Files:
     """Two sources and two destinations each. nft gets them written out, which it loads fastest."""
     pairs = [[_host(2 * n), _host(2 * n + 1)] for n in range(count + 1)]
-    return _files((pairs[n], pairs[n + 1], 0, _port(n), _action(n)) for n in range(count))
+    return _files((pairs[n], pairs[n + 1], "", _port(n), _action(n)) for n in range(count))
 
 
 def unmerged(count: int) -> Files:
-    """With a source port, so that hafw makes no map of them."""
-    return _files(([_host(n)], [], _port(n // 7), _port(n), _action(n)) for n in range(count))
+    """With an exception, so that hafw makes no map of them."""
+    return _files(([_host(n)], [], _host(n // 7), _port(n), _action(n)) for n in range(count))
 
 
 def addresses(count: int) -> Files:
@@ -60,15 +60,17 @@ def _files(rules: Iterable[_Rule]) -> Files:
     hafw = ["zones: {lan: [lan], wan: [wan]}", "services:"]
     hafw += [*(f"  p{port}: {{udp: {port}}}" for port in _PORTS), "rules:"]
     nft, iptables = [], ["*filter"]
-    for sources, destinations, sent_from, port, action in rules:
+    for sources, destinations, left_out, port, action in rules:
         keys = _said("destination: [{}], ", ", ".join(destinations))
-        keys += _said("source_ports: {}, ", sent_from) + f"services: p{port}, action: {action}"
+        keys += (
+            _said("except_destination: {}, ", left_out) + f"services: p{port}, action: {action}"
+        )
         hafw.append(f"- {{from: lan, to: wan, source: [{', '.join(sources)}], {keys}}}")
         for source, destination in product(sources, destinations or [""]):
-            more = _said("ip daddr {} ", destination) + _said("udp sport {} ", sent_from)
+            more = _said("ip daddr {} ", destination) + _said("ip daddr != {} ", left_out)
             ways = "iifname hv1-lan oifname wan0"
             nft.append(f"{ways} ip saddr {source} {more}udp dport {port} counter {action}")
-            more = _said("-d {} ", destination) + _said("--sport {} ", sent_from)
+            more = _said("-d {} ", destination) + _said("! -d {} ", left_out)
             ways = "-A FORWARD -i hv1-lan -o wan0 -p udp"
             iptables.append(f"{ways} -s {source} {more}--dport {port} -j {action.upper()}")
     return {

@@ -1,9 +1,9 @@
 """Like rules as one map, so that a first packet costs the same with 10,000 of them as with 10.
 Part of table hafw_policy. Pure.
 
-Theory of operation: a rule that only accepts or drops some addresses and ports is a few *entries*,
-one for each source, destination and port. An entry has a `Shape`: zones, family, prefix lengths,
-protocol. Entries of one shape are keys of one hash, of which the first counts.
+Theory of operation: a rule that only decides about some addresses and services is a few
+*entries*, one for each source, destination and port. An entry has a `Shape`: zones, family, prefix
+lengths, protocol. Entries of one shape are keys of one hash, of which the first counts.
 
 A row of such rules becomes a row of maps. An entry joins the last map of its shape, and so moves
 ahead of the maps behind that one. It may if none of these could say otherwise of one of its
@@ -21,22 +21,25 @@ from functools import cache
 from itertools import groupby, product
 from typing import Any, NamedTuple
 
+from msgspec.json import decode, encode
+
 from hafw.policy.file.addresses import Entry, address_text
 from hafw.policy.file.model import PLAIN_KEYS, Rule
-from hafw.policy.rules.rule import comment_of, write_rule
+from hafw.policy.rules.rule import comment_of, rejecting_chain, write_rule
 from hafw.policy.tables.expressions import (
-    ACCEPT,
     COMMENT_BYTES_MAX,
     DROP,
     Expression,
     TableWriter,
     count,
     cut_bytes,
+    goto,
     ports_in,
 )
-from hafw.policy.tables.matches import TRANSPORTS
+from hafw.policy.tables.matches import service_matches
 from hafw.policy.tables.site import Site
-from hafw.policy.tables.ways import rule_ways
+from hafw.policy.tables.sync_classes import accept_as
+from hafw.policy.tables.ways import ROUTED, rule_ways
 
 ROW_MIN = 16
 """Fewer rules stay as they are, and are read more easily."""
@@ -49,9 +52,9 @@ SHAPES_MAX = 256
 MAPS_MAX = 1024
 """The kernel finds a set by looking through all of them."""
 
-_VERDICTS = {"accept": ACCEPT, "drop": DROP}
+_KEYS = PLAIN_KEYS | {"sync", "source_ports", "log"}
+_REJECTED = "rules_reject"
 _ANYBODY = [(0, 0, "")]
-Ports = tuple[int, int] | None
 Key = tuple[str, str, int]
 """Source, destination and port; what the shape does not ask for is empty."""
 
@@ -63,8 +66,10 @@ class Shape(NamedTuple):
     source_length: int
     destination_length: int
     protocol: str
-    ports: Ports
-    """A range. A single port is a part of the key."""
+    by_port: bool
+    """A single destination port is a part of the key."""
+    rest: bytes
+    """Other conditions, as JSON."""
 
     def meets(self, other: Shape) -> bool:
         """Whether one packet may have both. What is for another gateway is in a zone, too."""
@@ -85,24 +90,28 @@ class _Map:
     entries: dict[Key, int] = field(default_factory=dict)
     """The number of each one's rule."""
     actions: set[str] = field(default_factory=set)
-    barred: set[str] = field(default_factory=set)
-    """Actions that a map behind it may contradict."""
+    behind: set[str] = field(default_factory=set)
+    """Actions of later maps that its packets may meet."""
 
 
 def write_rules(table: TableWriter, site: Site, *, merged: bool) -> None:
     rules, names = site.policy.rules, (f"rules_map_{n}" for n in range(MAPS_MAX))
     reader = _Entries(site)
     entries = [reader.of(rule) if merged and len(rules) >= ROW_MIN else [] for rule in rules]
+    if any(found and rule.action == "reject" for rule, found in zip(rules, entries, strict=True)):
+        rejecting_chain(table, _REJECTED)
+    before = table.rules
     for plain, found in groupby(range(len(rules)), key=lambda number: bool(entries[number])):
         row = list(found)
         if plain and len(row) >= ROW_MIN:
-            for made in _maps([(n, rules[n].action, entries[n]) for n in row]):
+            for made in _maps([(n, rules[n].action + rules[n].sync, entries[n]) for n in row]):
                 _write(
                     table, site, made, next(names, None) if len(made.entries) >= MAP_MIN else None
                 )
         else:
             for number in row:
                 write_rule(table, site, number, rules[number])
+    table.in_pieces(before, ("forward", "input", ROUTED, "output"))
 
 
 class _Entries:
@@ -113,38 +122,39 @@ class _Entries:
 
     def of(self, rule: Rule) -> list[tuple[Shape, Key]]:
         """None of a rule that stays by itself."""
-        if rule.action not in _VERDICTS or not rule.model_fields_set <= PLAIN_KEYS:
+        if rule.action == "continue" or rule.log or not rule.model_fields_set <= _KEYS:
             return []
         sources, destinations = _networks(rule.source), _networks(rule.destination)
-        ports = self._ports(*rule.services or ())
+        ports = self._ports(tuple(rule.services or ()), tuple(rule.source_ports or ()))
         if len(sources) * len(destinations) * len(ports) > ENTRIES_MAX or sources is destinations:
             return []
         zones = tuple(rule.from_), tuple(rule.to)
-        return [
-            (
-                self._shape(*zones, family or other, bits, other_bits, protocol, span),
-                (source, destination, port),
-            )
-            for (family, bits, source), (other, other_bits, destination), (
-                protocol,
-                span,
-                port,
-            ) in product(sources, destinations, ports)
-            if family == other or not (family and other)
-        ]
+        found = []
+        for (one, bits, source), (other, other_bits, destination) in product(
+            sources, destinations
+        ):
+            family = one or other
+            for only, protocol, port, rest in ports if other in (0, family) else ():
+                if only in (None, family):
+                    shape = self._shape(*zones, family, bits, other_bits, protocol, port > 0, rest)
+                    found.append((shape, (source, destination, port)))
+        return found
 
-    def _read_ports(self, *names: str) -> list[tuple[str, Ports, int]]:
-        if not names:
-            return [("", None, 0)]
-        services = [self._site.service(name) for name in names]
-        if any(kind not in TRANSPORTS for service in services for kind in service.given):
-            return []
-        return [
-            (protocol, None, first) if first == last else (protocol, (first, last), 0)
-            for service in services
-            for protocol in service.given
-            for first, last in getattr(service, protocol)
-        ]
+    def _read_ports(
+        self, names: Sequence[str], sent_from: Sequence[tuple[int, int]]
+    ) -> list[tuple[int | None, str, int, bytes]]:
+        """Family, protocol, single port and the rest."""
+        found = []
+        for family, matches in service_matches(self._site, names or None, [*sent_from] or None):
+            said = matches[-1]["match"]["left"].get("payload", {}) if matches else {}
+            protocol = said.get("protocol", "")
+            if said.get("field") != "dport":
+                found.append((family, protocol, 0, encode(matches)))
+                continue
+            for low, high in (p for n in names for p in getattr(self._site.service(n), protocol)):
+                span = [ports_in(protocol, "dport", [(low, high)])] if low < high else []
+                found.append((family, protocol, 0 if span else low, encode(matches[:-1] + span)))
+        return found
 
 
 def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:
@@ -168,13 +178,13 @@ def _maps(row: Sequence[tuple[int, str, list[tuple[Shape, Key]]]]) -> list[_Map]
     for number, action, entries in row:
         for shape, key in entries:
             made = last.pop(shape, None)
-            if made is None or action in made.barred:
+            if made is None or not made.behind <= {action}:
                 maps.append(made := _Map(shape, len(maps)))
             if action not in made.actions:
                 made.actions.add(action)
                 for ahead in last.values():
                     if ahead.place < made.place and meets(shape, ahead.shape):
-                        ahead.barred.add("drop" if action == "accept" else "accept")
+                        ahead.behind.add(action)
             made.entries.setdefault(key, number)
             last[shape] = made
             if len(last) > SHAPES_MAX:
@@ -186,7 +196,7 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
     """As rules, if it gets no name."""
     shape, rules = made.shape, site.policy.rules
     asked = list(_asked(shape))
-    ports = ports_in(shape.protocol, "dport", [shape.ports]) if shape.ports else None
+    rest = decode(shape.rest)
     first = next(iter(made.entries.values()))
     ways = [
         (c, way) for c, way, only in rule_ways(site, rules[first]) if only in (None, shape.family)
@@ -194,7 +204,7 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
     elements = []
     for key, number in made.entries.items():
         rule, values = rules[number], [value for value in key if value]
-        verdict, comment = _VERDICTS[rule.action], comment_of(number, rule)
+        verdict, comment = _verdict(rule), comment_of(number, rule)
         if name is None:
             matches = [
                 {"match": {"op": "==", "left": left, "right": value}}
@@ -205,7 +215,7 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
                     chain,
                     *way,
                     *matches,
-                    ports,
+                    *rest,
                     count() if rule.counter else None,
                     verdict,
                     comment=comment,
@@ -217,7 +227,13 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
         table.verdict_map(name, [of for _, of in asked], elements)
         look = {"vmap": {"key": _joined([left for left, _ in asked]), "data": f"@{name}"}}
         for chain, way in ways:
-            table.rule(chain, *way, ports, look, comment=f"rules.{first} and its like")
+            table.rule(chain, *way, *rest, look, comment=f"rules.{first} and its like")
+
+
+def _verdict(rule: Rule) -> Expression:
+    if rule.action == "accept":
+        return accept_as(rule.sync)
+    return DROP if rule.action == "drop" else goto(_REJECTED)
 
 
 def _joined(parts: list[Any]) -> Any:
@@ -235,5 +251,5 @@ def _asked(shape: Shape) -> Iterator[tuple[Expression, str]]:
             }
         if length:
             yield address, f"ipv{shape.family}_addr"
-    if shape.protocol and not shape.ports:
+    if shape.by_port:
         yield {"payload": {"protocol": shape.protocol, "field": "dport"}}, "inet_service"

@@ -120,6 +120,14 @@ def _own_chains(
     return jump(name)
 
 
+def rejecting_chain(table: TableWriter, name: str) -> None:
+    """For maps, which hold verdicts alone."""
+    rule = Rule.model_validate({"action": "reject"})
+    table.chain(name)
+    _no_reject_to_vips(table, name, None, [], rule, "")
+    _verdict(table, name, [], rule, "")
+
+
 def _acts(table: TableWriter, chain: str, rule: Rule, comment: str) -> None:
     """What comes before the verdict."""
     if rate := rule.limit_per_source:

@@ -26,6 +26,8 @@ Ip = IPv4Address | IPv6Address
 ACCEPT: Expression = {"accept": None}
 DROP: Expression = {"drop": None}
 RETURN: Expression = {"return": None}
+PIECE_RULES = 1000
+"""The kernel walks a chain from its head for each datagram of a dump (nf_tables_dump_rules)."""
 COMMENT_BYTES_MAX = 127
 """nft: NFTNL_UDATA_COMMENT_MAXLEN is 128 with the closing zero."""
 LOG_PREFIX_BYTES_MAX = 127
@@ -286,6 +288,7 @@ class TableWriter:
         self._objects: list[Expression] = []
         self._chains: list[Expression] = []
         self._rules: list[Expression] = []
+        self._maps: list[Expression] = []
         self._users: dict[str, None] = {}
 
     def _at(self, **fields: Any) -> Expression:
@@ -313,7 +316,7 @@ class TableWriter:
     def verdict_map(self, name: str, of: Sequence[str], elements: list[Any]) -> None:
         """Each element has a counter. With its size the kernel takes a hash that never grows."""
         made = self._at(name=name, type=of[0] if len(of) == 1 else of, map="verdict")
-        self._objects.append(
+        self._maps.append(
             {"map": {**made, "size": len(elements), "stmt": [count()], "elem": elements}}
         )
 
@@ -360,6 +363,19 @@ class TableWriter:
             made["comment"] = cut_bytes(comment, COMMENT_BYTES_MAX)
         self._rules.append({"rule": made})
 
+    def in_pieces(self, since: int, chains: Iterable[str]) -> None:
+        """Where these chains have got many rules `since` the table had so many, they jump to
+        pieces of them instead."""
+        for chain in chains:
+            rules = [
+                made["rule"] for made in self._rules[since:] if made["rule"]["chain"] == chain
+            ]
+            for at in range(0, len(rules), PIECE_RULES) if len(rules) > PIECE_RULES else ():
+                self.chain(name := f"{chain}_piece_{at // PIECE_RULES}")
+                self.rule(chain, jump(name))
+                for rule in rules[at : at + PIECE_RULES]:
+                    rule["chain"] = name
+
     def rules_with(self, chain: str, statement: str) -> Iterator[list[Expression]]:
         """Expressions of a chain's rules that end in this statement."""
         for made in self._rules:
@@ -375,7 +391,13 @@ class TableWriter:
         """Commands that put this table in the place of whatever has its name."""
         shared, rules = share_sets([made["rule"] for made in self._rules])
         sets = [{"set": self._at(name=name, **made)} for name, made in shared.items()]
-        body = [*self._objects, *sets, *self._chains, *({"rule": rule} for rule in rules)]
+        body = [
+            *self._objects,
+            *sets,
+            *self._chains,
+            *self._maps,
+            *({"rule": rule} for rule in rules),
+        ]
         table = {"table": {"family": "inet", "name": self.name}}
         return [*removed(self.name), {"add": table}, *({"add": c} for c in body)]
 

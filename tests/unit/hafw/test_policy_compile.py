@@ -410,7 +410,9 @@ def test_sets_that_many_rules_repeat_are_shared_and_say_the_same():
         for n in range(40)
     ]  # fmt: skip
     text = json.dumps({"zones": {"lan": ["lan"], "wan": ["wan"]}, "rules": each})
-    made = document(validate_policy(parse_document("p", text), LAB))
+    made = compile_policy(
+        validate_policy(parse_document("p", text), LAB), LAB, "gw1", merged=False
+    )
     forward = rules(made, "hafw_policy", "forward")
     named = {
         c["add"]["set"]["name"]: c["add"]["set"]
@@ -447,7 +449,9 @@ def test_a_large_ruleset_has_no_anonymous_sets():
         {"action": "drop", "nft": [odd]},
     ]
     text = json.dumps({"zones": {"lan": ["lan"]}, "rules": each})
-    made = document(validate_policy(parse_document("p", text), LAB))
+    made = compile_policy(
+        validate_policy(parse_document("p", text), LAB), LAB, "gw1", merged=False
+    )
     ours = [c for c in made["nftables"] if '"hafw_policy"' in json.dumps(c)]
     assert not [c for c in ours if '"right": {"set"' in json.dumps(c)]
     forward = [json.dumps(expr) for expr in rules(made, "hafw_policy", "forward")]
