@@ -10,7 +10,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
 
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-forward bench-dispatch churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -157,6 +157,9 @@ bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare l
 
 bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (5 minutes)
 	$(BIN)/hafwctl drill bench-policy --json bench-policy.json
+
+bench-conntrack: install ## to list and end some of 500,000 flows, beside conntrack
+	$(BIN)/hafwctl drill bench-conntrack
 
 bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (3 minutes)
 	$(BIN)/hafwctl drill bench-forward --json bench-forward.json

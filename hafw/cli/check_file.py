@@ -245,6 +245,7 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
     nat = policy.nat
     zones = ", ".join(f"{name} ({', '.join(s)})" for name, s in policy.zones.items())
     translations = f"{len(nat.snat)} snat, {len(nat.masquerade)} masquerade, {len(nat.dnat)} dnat"
+    translations += f", {len(nat.maps)} netmap" if nat.maps else ""
     return [
         ("zones", zones),
         ("rules", str(len(policy.rules))),

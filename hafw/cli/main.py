@@ -22,8 +22,16 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     # name: (module:object, the line in --help)
     "setup": ("hafw.cli.setup.command:setup", "Make a cluster of this machine and others."),
     "status": ("hafw.cli.status:status", "Is the cluster well, what is wrong, what to type."),
-    "flows": ("hafw.cli.flows:flows", "The cluster's flows, and which gateway forwards each."),
-    "explain": ("hafw.cli.flows:explain", "One flow: whose, why, since when, who has replicas."),
+    "flows": (
+        "hafw.cli.traffic.flows:flows",
+        "The cluster's flows, and which gateway forwards each.",
+    ),
+    "explain": (
+        "hafw.cli.traffic.flows:explain",
+        "One flow: whose, why, since when, who has replicas.",
+    ),
+    "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, count, watch and end flows."),
+    "trace": ("hafw.cli.traffic.trace:trace", "Would this packet pass, and why."),
     "timers": ("hafw.cli.timers:timers", "How long a fault lasts at worst, and why."),
     "group": ("hafw.cli.group:group", "Virtual gateways: move, force, order, preempt, weights."),
     "cluster": ("hafw.cli.cluster:cluster", "Members, history of moves, join tokens."),

@@ -35,6 +35,7 @@ _REQUEST, _CREATE_APPEND = 0x1, 0x400 | 0x800
 _NEWTABLE, _DELTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0, 2, 3, 6, 8
 _NEWSET, _NEWSETELEM, _NEWOBJ = 9, 12, 18
 _SET_ID = 10
+_DYNSET, _DYNSET_TIMEOUT = b"dynset\0", 6
 _EXTHDR = b"exthdr\0"
 _EXTHDR_DREG, _EXTHDR_OFFSET, _EXTHDR_LEN, _EXTHDR_FLAGS, _EXTHDR_SREG = 1, 3, 4, 5, 7
 _WORDS = {
@@ -91,24 +92,32 @@ def only_rule(table: str, chain: str, expression: bytes) -> bytes:
 
 
 def _settable(rule: bytes) -> bytes:
-    """Without what the kernel lists of an expression and does not take back. nft_exthdr.c,
-    nft_exthdr_tcp_set_init: what writes a TCP option (a clamped MSS) must not have flags; what
-    removes one, no place either."""
-    if _EXTHDR not in rule:
+    """Without what the kernel lists of an expression and does not take back."""
+    if _EXTHDR not in rule and _DYNSET not in rule:
         return rule
     fields = attributes(rule)
     expressions = b""
-    for kind, expression in each_attribute(fields[4]):
+    for kind, expression in each_attribute(fields.get(4, b"")):
         parts = attributes(expression)
-        if parts[1] == _EXTHDR and _EXTHDR_DREG not in (said := attributes(parts[2])):
-            said.pop(_EXTHDR_FLAGS, None)
-            if _EXTHDR_SREG not in said:
-                del said[_EXTHDR_OFFSET], said[_EXTHDR_LEN]
-            content = b"".join(attribute(*each) for each in said.items())
-            expression = attribute(1, _EXTHDR) + attribute(2, content)
+        said = attributes(parts.get(2, b""))
+        if unwanted := _unwanted(parts[1], said):
+            content = b"".join(
+                attribute(*each) for each in said.items() if each[0] not in unwanted
+            )
+            expression = attribute(1, parts[1]) + attribute(2, content)
         expressions += attribute(kind, expression)
     fields[4] = expressions
     return b"".join(attribute(*each) for each in fields.items())
+
+
+def _unwanted(name: bytes, said: dict[int, bytes]) -> tuple[int, ...]:
+    # nft_exthdr.c: what writes a TCP option has no flags; what removes one, no place either.
+    if name == _EXTHDR and _EXTHDR_DREG not in said:
+        return _EXTHDR_FLAGS, *(() if _EXTHDR_SREG in said else (_EXTHDR_OFFSET, _EXTHDR_LEN))
+    # nft_dynset.c, nft_dynset_init: a set without timeouts takes not even one of 0.
+    if name == _DYNSET and said.get(_DYNSET_TIMEOUT) == bytes(8):
+        return (_DYNSET_TIMEOUT,)
+    return ()
 
 
 def _make(kind: int, made: bytes, family: int = INET) -> bytes:

@@ -25,6 +25,7 @@ from hafw.policy.checks.coverage import disagreements
 from hafw.policy.file.model import Policy
 from hafw.policy.rules.filter import filter_part
 from hafw.policy.tables.expressions import TableWriter, removed
+from hafw.policy.tables.marks import marks_part
 from hafw.policy.tables.names import FORMER_TABLES, MARKER, POLICY_TABLE
 from hafw.policy.tables.names import TABLES as TABLES  # Of the first release.
 from hafw.policy.tables.nat import nat_part
@@ -47,6 +48,7 @@ def compile_policy(
     sources_part(table, site)
     filter_part(table, site, merged=merged)
     nat_part(table, site)
+    marks_part(table, site)
     vip_part(table, site)
     rest = [*state_table().kept(), *(c for name in FORMER_TABLES for c in removed(name))]
     commands = table.replaced()

@@ -6,6 +6,7 @@ import socket
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
+from hafw.policy.apply import read_batch
 from hafw.policy.loading import prepare, put
 from tests.integration.policy_spaces import VIRTUAL_MAC, datagram, ip_frame
 
@@ -19,7 +20,9 @@ def load(site, text, **options):
     file.write_text(ZONES + text)
     with entered(site.gateway):
         prepared = prepare(load_cluster(site.cluster), "gw1", file, **options)
-        return put(NodePaths("gw1"), prepared)
+        result = put(NodePaths("gw1"), prepared)
+    assert read_batch(NodePaths("gw1")), "the kernel took back what it told"
+    return result
 
 
 def passing(site, packets):

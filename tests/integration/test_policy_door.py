@@ -1,5 +1,6 @@
 """Files and conditions in nftables' own language."""
 
+import re
 import socket
 
 import pytest
@@ -10,7 +11,7 @@ from hafw.kernel.netns import entered
 from hafw.policy.load import load_policy
 from hafw.policy.pack import pack, unpack
 from tests.integration.policy_packets import ZONES, arrived, load
-from tests.integration.policy_spaces import SERVER, VIP_WAN, datagram, send_frame, silent
+from tests.integration.policy_spaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
 OPEN = "rules: [{to: [any, self], action: accept}]\nnft: own.nft\n"
@@ -174,3 +175,37 @@ def test_a_pack_needs_none_of_its_files_however_they_were_saved(site, tmp_path):
         unpack(packed[:-1])
     with pytest.raises(ConfigError, match="newer"):
         unpack(packed.replace(b"\1", b"\2", 1))
+
+
+def test_the_examples_of_the_page_are_loaded(site):
+    page = (LAB.parents[1] / "docs/reference/nft.md").read_text()
+    for name, text in re.findall(r"```nft\n# (\S+)(.*?)```", page, re.DOTALL):
+        (site.run_root / name).write_text(text)
+    assert [
+        load(site, text).warnings for text in re.findall("```yaml(.*?)```", page, re.DOTALL)
+    ] == [()] * 3
+
+
+def test_sets_that_packets_fill_and_objects_are_copied_and_no_drift(site):
+    with_file(site, """
+table inet mine {
+  set seen { type inet_service; flags dynamic; counter; }
+  map ports { type inet_service : verdict; flags interval; counter
+    elements = { 1-2 : continue, * : drop }; }
+  quota q { over 1 mbytes }
+  limit l { rate over 1000/second }
+  counter all {}
+  ct timeout short { protocol udp; l3proto ip; policy = { unreplied: 5 }; }
+  ct helper f { type "ftp" protocol tcp; }
+  chain c {
+    type filter hook forward priority 5
+    add @seen { udp dport } counter name all quota name q drop
+    limit name l drop
+    meter each { udp dport limit rate over 2/hour burst 2 packets } drop
+    tcp dport 21 ct helper set "f" reset tcp option sack-perm
+    udp dport vmap @ports
+  }
+}""")  # fmt: skip
+    before = site.digest()
+    assert (arrived(site, [1, 3]), arrived(site, [1, 2])) == ([1], [2])
+    assert site.digest() == before

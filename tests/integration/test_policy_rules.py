@@ -217,7 +217,8 @@ def test_a_long_chain_keeps_its_order_in_pieces(site):
     load(
         site,
         NAMES
-        + f"rules:\n{idle}- {{services: one, action: drop}}\n{idle}- {{except_services: two, action: accept}}",
+        + f"rules:\n{idle}- {{services: one, action: drop}}\n{idle}"
+        + "- {except_services: two, action: accept}",
     )
     assert "forward_piece_1" in site.nft("list chain inet hafw_policy forward")
     assert arrived(site, [1, 2, 3]) == [3]

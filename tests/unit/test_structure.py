@@ -9,6 +9,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FLOORS = """
 hafw.cli.policy hafw.cli.setup
+hafw.cli.traffic
 hafw.cli
 hafw.cli.bench
 hafw.lab.balance hafw.lab.rulesets
@@ -16,7 +17,7 @@ hafw.lab.bench
 hafw.lab.drills
 hafw.cli.show hafw.lab.judges hafw.node
 hafw.lab hafw.node.status
-hafw.node.keepers hafw.node.roles
+hafw.node.keepers hafw.node.roles hafw.policy.importing hafw.trace
 hafw.node.machine hafw.policy sync
 hafw.policy.door sync.handoff
 cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules sync.groups

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import product
 
 from hafw.config.model import ClusterConfig
-from hafw.policy.file.model import Dnat, Masquerade, Policy, Redirect, Snat
+from hafw.policy.file.model import Dnat, Policy, Redirect, Snat
 
 STEPS_MAX = 300_000
 """Pairs compared in all, half a second's work. What is beyond is not told."""
@@ -45,7 +45,7 @@ class _Said:
 
 def late_parts(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     """One line each, with its dotted path."""
-    for said in (_rules(policy), _new_sources(policy, cluster)):
+    for said in (_rules(policy), _new_sources(policy, cluster), _marks(policy)):
         for late, first in _late(said):
             yield f"{late.path} does nothing: {first.path} comes first and takes all that it says"
     for late, first in _late(_new_destinations(policy, cluster)):
@@ -99,39 +99,54 @@ def _new_sources(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]:
     vips = {
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
-    rules: list[tuple[str, Masquerade]] = [
-        *((f"nat.snat.{number}", rule) for number, rule in enumerate(policy.nat.snat)),
-        *((f"nat.masquerade.{number}", rule) for number, rule in enumerate(policy.nat.masquerade)),
-    ]
-    for path, rule in rules:
+    for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
         # A VIP is for flows of its own group: those of others go on.
-        one_group = len(cluster.groups) > 1 and not vips.isdisjoint(new)
+        one_group = len(cluster.groups) > 1 and not vips.isdisjoint(pool.first for pool in new)
         yield _Said(
             path,
             (
                 _zones(policy, rule.from_),
                 _zones(policy, rule.to),
                 frozenset({address.version for address in new} or {4, 6}),
+                _part(rule.services),
             ),
             _addresses(rule.source, rule.destination),
-            tuple(new),
-            has_more=one_group or rule.except_destination is not None,
+            (*new, rule.ports),
+            has_more=one_group or _has_more(rule),
         )
+
+
+def _marks(policy: Policy) -> Iterator[_Said]:
+    for number, item in enumerate(policy.marks):
+        yield _Said(
+            f"marks.{number}",
+            (_zones(policy, item.from_), _part(item.services)),
+            _addresses(item.source, item.destination),
+            (item.mark, str(item.uplink)),
+            has_more=_has_more(item),
+        )
+
+
+def _has_more(rule: object) -> bool:
+    keys = ("except_source", "except_destination", "source_ports")
+    return any(getattr(rule, key, None) for key in keys)
 
 
 def _new_destinations(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]:
     """Each port of each protocol for itself."""
     for path, rule in policy.nat.destinations:
-        for protocol, (first, last) in product(rule.protocol, rule.ports):
+        for protocol, (first, last) in product(rule.protocol, rule.ports or [(0, 0)]):
             ports = str(first) if first == last else f"{first}-{last}"
             yield _Said(
                 path,
                 (frozenset(rule.on), _asked(rule, cluster), _part(rule.source)),
-                ((type(rule), protocol, ports),),
+                tuple(
+                    (type(rule), *k) for k in ((protocol, ports), (protocol, "0"), ("any", "0"))
+                ),
                 tuple(rule.to),
-                has_more=isinstance(rule, Redirect) and rule.except_destination is not None,
-                ports=f"{protocol} port {ports}",
+                has_more=_has_more(rule),
+                ports=f"{protocol} port {ports}" if first else f"protocol {protocol}",
             )
 
 
@@ -140,5 +155,7 @@ def _asked(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part:
     families = {target.address.version for target in rule.to}
     if isinstance(rule, Redirect):
         return frozenset(families)
+    if rule.destination:
+        return frozenset(product(families, rule.destination))
     there = [v for g in cluster.groups.values() for on in rule.on for v in g.vips.get(on, [])]
     return frozenset(vip for vip in rule.vip or there if vip.version in families)

@@ -138,7 +138,7 @@ def _no_destination(places: _Places, rule: Rule | Masquerade, net: Net) -> str |
 
 
 def _by_udp(path: str, rule: Dnat | Redirect) -> Iterator[str]:
-    for first, last in rule.ports if "udp" not in rule.protocol else ():
+    for first, last in rule.ports if rule.ports and "udp" not in rule.protocol else ():
         if first == last and first in _BY_UDP:
             name, wanted = _BY_UDP[first], "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"
             yield f"{path}: {name} asks port {first} by UDP; write protocol: {wanted}"

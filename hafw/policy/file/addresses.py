@@ -109,7 +109,8 @@ def union_of(lists: Iterable[AddressList]) -> AddressList:
     found = list(lists)
     if len(found) == 1:
         return found[0]
-    return AddressList(*(_merged([r for one in found for r in one.of(f)]) for f in (4, 6)))
+    ipv4, ipv6 = (_merged([r for one in found for r in one.of(f)]) for f in (4, 6))
+    return AddressList(ipv4, ipv6)
 
 
 def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:

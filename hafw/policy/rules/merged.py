@@ -161,7 +161,7 @@ def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:
     """Family, prefix length and address; none if there is a named list."""
     if entries is None:
         return _ANYBODY
-    found = []
+    found: list[tuple[int, int, str]] = []
     for net in entries:
         if isinstance(net, str) or not net.prefixlen or len(found) > ENTRIES_MAX:
             return []

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from itertools import product
 
-from hafw.flow import USER_MARK_MASK
 from hafw.policy.file.fields import Rate
+from hafw.policy.file.marks import mark_mask
 from hafw.policy.file.model import Log, Rule, Synproxy
 from hafw.policy.tables.expressions import (
     ACCEPT,
@@ -60,7 +60,7 @@ def comment_of(number: int, rule: Rule) -> str:
 def write_rule(table: TableWriter, site: Site, number: int, rule: Rule) -> None:
     comment = comment_of(number, rule)
     shared = _own_chains(table, site, rule, f"rules_{number}", comment)
-    marked = [ct_mark_is(USER_MARK_MASK, rule.mark)] if rule.mark else []
+    marked = [ct_mark_is(mark_mask(site.policy), rule.mark)] if rule.mark else []
     conditions = list(rule_matches(site, rule))
     for chain, way, only in rule_ways(site, rule):
         for family, matches in conditions:
