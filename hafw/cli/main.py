@@ -36,7 +36,8 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "group": ("hafw.cli.group:group", "Virtual gateways: move, force, order, preempt, weights."),
     "cluster": ("hafw.cli.cluster:cluster", "Members, history of moves, join tokens."),
     "node": ("hafw.cli.node:node", "A node as a member: drain, maintenance, online, leave, join."),
-    "policy": ("hafw.cli.policy:policy", "Load a policy file, show the one in force."),
+    "policy": ("hafw.cli.policy:policy", "The policy: check, diff, apply, confirm, import."),
+    "set": ("hafw.cli.policy.sets:set_", "Address lists that change at run time."),
     "check": ("hafw.cli.check:check", "Check a cluster.yaml (and its policy) without loading."),
     "import": (
         "hafw.cli.importing:import_",

@@ -15,11 +15,10 @@ from dataclasses import dataclass
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attributes, dump_nftables, each_attribute, text
-from hafw.kernel.nft_tables import FILE_TABLE_PREFIX
+from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 
 _GETCHAIN, _GETRULE = 4, 7
 
-_FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
 _HOOKS = ("prerouting", "input", "forward", "output", "postrouting", "ingress")
 _ARP_HOOKS = ("input", "output", "forward")
 _NETDEV_HOOKS = ("ingress", "egress")
@@ -140,7 +139,7 @@ def _hook_name(family: str, number: int) -> str:
 def _dump(kind: int) -> Iterator[tuple[str, dict[int, bytes]]]:
     """Family and attributes of every object."""
     for number, content in dump_nftables(kind):
-        if (family := _FAMILIES.get(number)) is not None:
+        if (family := FAMILIES.get(number)) is not None:
             yield family, attributes(content)
 
 

@@ -194,12 +194,12 @@ table inet mine {
     elements = { 1-2 : continue, * : drop }; }
   quota q { over 1 mbytes }
   limit l { rate over 1000/second }
-  counter all {}
+  counter n {}
   ct timeout short { protocol udp; l3proto ip; policy = { unreplied: 5 }; }
   ct helper f { type "ftp" protocol tcp; }
   chain c {
     type filter hook forward priority 5
-    add @seen { udp dport } counter name all quota name q drop
+    add @seen { udp dport } counter name n quota name q drop
     limit name l drop
     meter each { udp dport limit rate over 2/hour burst 2 packets } drop
     tcp dport 21 ct helper set "f" reset tcp option sack-perm

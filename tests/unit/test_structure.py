@@ -17,10 +17,11 @@ hafw.lab.bench
 hafw.lab.drills
 hafw.cli.show hafw.lab.judges hafw.node
 hafw.lab hafw.node.status
+hafw.node.generations
 hafw.node.keepers hafw.node.roles hafw.policy.importing hafw.trace
 hafw.node.machine hafw.policy sync
 hafw.policy.door sync.handoff
-cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules sync.groups
+cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules hafw.policy.stored sync.groups
 cluster.gate cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
 hafw.classifier
 cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
