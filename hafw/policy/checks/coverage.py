@@ -77,28 +77,29 @@ class _Use(NamedTuple):
     path: str
     pool: Pool
     group: str | None
+    on: list[str]
 
 
 def _outside(site: Site) -> Iterator[_Use]:
     for path, rule in site.policy.nat.sources:
-        yield from (_Use(path, part.address, part.group) for part in source_parts(site, rule))
+        yield from (_Use(path, p.address, p.group, [p.segment]) for p in source_parts(site, rule))
     for path, netmap in site.policy.nat.maps:
         near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]
         inner = near or [place for place in site.zone_places("any") if place not in netmap.on]
         for group in site.groups:
             if any(netmap.inside.version in site.families_by(place, group) for place in inner):
-                yield _Use(path, Pool.of(netmap.outside), group)
+                yield _Use(path, Pool.of(netmap.outside), group, netmap.on)
     for number, dnat in enumerate(site.policy.nat.dnat):
         for entry in dnat.destination or ():
             if not isinstance(entry, str) and site.segment_of(entry[0]) in dnat.on:
-                yield _Use(f"nat.dnat.{number}", Pool.of(entry), None)
+                yield _Use(f"nat.dnat.{number}", Pool.of(entry), None, dnat.on)
 
 
 def _unresolved(site: Site, routed: list[_Use]) -> Iterator[str]:
     for segment in site.segments:
         networks = [Pool.of(network) for network in site.networks(segment)]
-        for path, pool, _ in routed:
-            if any(map(pool.overlaps, networks)):
+        for path, pool, _, on in routed:
+            if segment in on and any(map(pool.overlaps, networks)):
                 asked = "ARP" if pool.version == 4 else "neighbour solicitations"
                 yield (
                     f"{path}: nobody answers {asked} for {pool} on {segment}: add it to the "

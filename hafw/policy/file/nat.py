@@ -208,8 +208,12 @@ def nat_problems(policy: Policy) -> Iterator[str]:
     for path, dnat in policy.nat.destinations:
         yield from _ports(path, dnat)
         yield from _targets(path, dnat)
+    taken: dict[object, str] = {}
     for path, netmap in policy.nat.maps:
         yield from _networks(path, netmap)
+        for on in () if netmap.destination or netmap.except_destination else netmap.on:
+            if (first := taken.setdefault((on, netmap.outside), path)) != path:
+                yield f"{path}.outside: {first} has it on {on}; for many behind one, use snat"
 
 
 def _ports(path: str, dnat: Dnat | Redirect) -> Iterator[str]:

@@ -28,6 +28,7 @@ from itertools import product
 from typing import Any, TypeVar
 
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
+from hafw.policy.file.addresses import list_of, set_elements
 from hafw.policy.file.fields import TargetAddress
 from hafw.policy.file.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat
 from hafw.policy.tables.expressions import (
@@ -41,6 +42,7 @@ from hafw.policy.tables.expressions import (
     ct_status_has,
     family_is,
     iifname,
+    in_set,
     is_for_others,
     meta,
     negated,
@@ -198,8 +200,13 @@ def _netmaps(table: TableWriter, site: Site, family: int) -> None:
     calls it hairpinning); but not by those that only some far ends know."""
     maps = [(path, rule) for path, rule in site.policy.nat.maps if rule.inside.version == family]
     public = [rule for _, rule in maps if rule.destination is None]
-    mapped = address_in("saddr", [rule.inside for rule in public], family)
-    outsides = address_in("daddr", [rule.outside for rule in public], family)
+    for side in ("inside", "outside") if public else ():
+        ranges = list_of(getattr(rule, side) for rule in public).of(family)
+        elements = set_elements(ranges, family)
+        table.set(f"mapped_{side}{family}", f"ipv{family}_addr", elements, flags=["interval"])
+    mapped = payload(_protocol(family), "saddr", f"@mapped_inside{family}")
+    first = {"ct": {"key": f"{_protocol(family)} daddr", "dir": "original"}}
+    turned = in_set(first, f"mapped_outside{family}")
     for path, rule in maps:
         ways: list[tuple[str, list[Expression]]] = []
         for place in filter(site.has, rule.on):
@@ -207,9 +214,7 @@ def _netmaps(table: TableWriter, site: Site, family: int) -> None:
             if came is not None and goes is not None and (devices := site.ways_in([place])):
                 ways.append(("dnat", [iifname(one_of(devices)), *came]))
                 ways.append(("snat", [oifname(site.way_out(place)), *goes]))
-        if mapped and outsides and rule.destination is None:
-            first = {"ct": {"key": f"{_protocol(family)} daddr", "dir": "original"}}
-            turned = {"match": {**outsides["match"], "left": first}}
+        if rule.destination is None:
             ways += [("dnat", [mapped]), ("snat", [turned])]
         group = site.group_of_vip.get(rule.outside[0])
         index = site.cluster.groups[group].index if group else 0
