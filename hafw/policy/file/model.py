@@ -278,10 +278,14 @@ def service_families(policy: Policy, rule: Conditions) -> set[int]:
 
 
 def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
-    """The keys that these services have."""
+    """Those of these services, whole or in part."""
     found: set[str] = set()
     for name in services:
-        found.update(policy.services[name].given if name in policy.services else BUILT_IN[name])
+        own = policy.services.get(name)
+        found.update(own.given if own else BUILT_IN[name])
+        if "protocols" in found:
+            found.remove("protocols")
+            found.update(map(str, own.protocols if own else BUILT_IN[name]["protocols"]))
     return found
 
 
