@@ -16,6 +16,7 @@ from hafw.flow import AF_INET, FlowEntry, Tuple
 from hafw.kernel.netlink import attributes, text
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.kernel.nftables import Nftables
+from hafw.policy.file.marks import mark_mask
 from hafw.policy.load import read_policy
 from hafw.policy.loading import prepare
 from hafw.trace.dice import QUEUED, without_queues
@@ -39,7 +40,7 @@ DROPS = {
     "blocked": "its source is blocked on this gateway: nft list table inet hafw_state",
     "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
     "MAC is forwarded, unless the segment is in the group's own_next_hop",
-    "invalid": "it belongs to no known flow and begins none: TCP begins with a SYN alone",
+    "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
     "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
     "untracked": "it is kept from connection tracking, and no `notrack` lets it pass",
     "held_elsewhere": "its packet mark says that its device's group is not ACTIVE here",
@@ -67,6 +68,7 @@ class Journey:
     why: str = ""
     way_out: str | None = None
     entry: FlowEntry | None = None
+    mark: int = 0
     steps: list[Step] = field(default_factory=list)
 
     @property
@@ -96,9 +98,10 @@ def follow(
         _note(journey, said, places, twin, way)
     with RequestSocket() as table:
         journey.entry = next((entry for chunk in table.dump() for entry in chunk), None)
+    journey.mark = journey.entry.mark & mark_mask(read) if journey.entry else 0
     if not journey.why:
         journey.why = _why_passed(journey) if journey.passes else _why_lost(twin, journey, packet)
-        if refused:
+        if refused and way == SELF:
             journey.why = f"it cannot be sent: {os.strerror(refused).lower()}"
     return journey
 

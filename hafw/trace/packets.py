@@ -13,6 +13,7 @@ SYN = 0x02
 WITH_PORTS = (flow.IPPROTO_TCP, flow.IPPROTO_UDP, flow.IPPROTO_SCTP, flow.IPPROTO_UDPLITE)
 HEADERS_BYTES_MAX = 72
 """IPv6, and SCTP with an INIT."""
+_AH = 51
 _HEADER_BYTES = {flow.IPPROTO_TCP: 20, flow.IPPROTO_SCTP: 32}
 _SUM_AT = {flow.IPPROTO_TCP: 16, flow.IPPROTO_UDP: 6, flow.IPPROTO_UDPLITE: 6, 1: 2, 58: 2}
 
@@ -37,6 +38,8 @@ def build(
         head = struct.pack("!HH8xBxHIIHHI", of.sport, of.dport, 1, size - 12, 1, 65535, 1, 1, 1)
     elif of.proto in ICMP:
         head = struct.pack("!H2xHH", of.dport, of.sport, 1)
+    elif of.proto == _AH:  # IPv6 looks behind it, and finds a tunnel.
+        head = struct.pack("!B7x", 4 if of.family == AF_INET else 41)
     else:
         head = struct.pack("!HHH2x", of.sport, of.dport, size * (of.proto in WITH_PORTS))
     if at := _SUM_AT.get(of.proto):

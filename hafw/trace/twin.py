@@ -1,8 +1,8 @@
 """A gateway's twin: a network namespace with its devices, addresses, routes and their rules, that
 is ACTIVE for all groups and has no wire. Shell.
 
-Each device is a veth of the same name and index, so that rtnetlink's messages about the gateway
-are taken as they are. The other ends lie in a second namespace, where packets are put in. Nothing
+Each device is a veth of the same name, and rtnetlink's messages about the gateway are taken nearly
+as they are. The other ends lie in a second namespace, where packets are put in. Nothing
 else is connected, and both namespaces end with the process.
 """
 
@@ -14,6 +14,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_interface
+from itertools import pairwise
 from pathlib import Path
 
 from cluster.machine.route_lookup import matching_prefixes
@@ -96,13 +97,16 @@ class Twin:
             if sysctl.has_ipv6():
                 sysctl.write("net/ipv6/conf/default/disable_ipv6", "1")
             self._far_netlink = self._socket(socket.AF_NETLINK)
+            _make_room(self._far_netlink)
             self._wire = self._socket(socket.AF_PACKET)
         self._netlink = self._socket(socket.AF_NETLINK)
+        _make_room(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
         self.virtual = {device.name: device for device in virtual_devices(cluster, node)}
         self.devices: dict[str, DeviceState] = {}
         self.names: dict[int, str] = {}
         self._macs: dict[str, bytes] = {}
+        self._members: dict[int, socket.socket] = {}
         self._routed: dict[bytes, str | None] = {}
         sysctl.apply(sysctl.GATEWAY)
         sysctl.apply(sysctl.device_sysctls((*sysctl.VIRTUAL, *sysctl.WITH_IPV6), "default"))
@@ -112,11 +116,9 @@ class Twin:
         for device, body in sorted(links, key=lambda link: link[0].name in self.virtual):
             self._add(device, attributes(body[16:]))
         self.add_device(_FENCE_DEVICE)
-        self.own = {
-            ip_interface(address.text).packed: device.name
-            for device in self.devices.values()
-            for address in device.addresses
-        }
+        had = {ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses}
+        self.own = {address.packed: name for address, name in had.items()}
+        self._broadcasts = {a.network[-1].packed for a in had if a.network.prefixlen < 31}
         self.left_out = self._copy(said)
 
     def _socket(self, family: int, protocol: int = 0) -> socket.socket:
@@ -144,16 +146,17 @@ class Twin:
         name, mac = device.name, had.get(1, b"")
         if len(mac) != 6 or not any(mac):
             mac = b"\2\0" + device.ifindex.to_bytes(4)
-        self.devices[name], self.names[device.ifindex], self._macs[name] = device, name, mac
+        index = _index(device.ifindex)
+        self.devices[name], self.names[index], self._macs[name] = device, name, mac
         named = attribute(3, name.encode() + b"\0")
         mtu = min(max(_number(had.get(4, bytes(4))) or 1500, 68), 65535)
         alike = named + _word(4, mtu) + attribute(27, had.get(27, bytes(4)))
-        made = _link(device.ifindex, _NOARP | _UP * device.up) + alike + attribute(1, mac)
+        made = _link(index, _NOARP | _UP * device.up) + alike + attribute(1, mac)
         if name == "lo":
             code = ask(self._netlink, _LINK, _link(1, _UP))
         elif name in self.virtual:
             kind = attribute(18, attribute(1, b"macvlan"))
-            code = ask(self._netlink, _LINK, made + _word(5, device.parent_ifindex) + kind)
+            code = ask(self._netlink, _LINK, made + _word(5, _index(device.parent_ifindex)) + kind)
         else:
             peer = bytes(16) + named + _word(4, 65535) + _word(28, int(self._far.name))
             kind = attribute(18, attribute(1, b"veth") + attribute(2, attribute(1, peer)))
@@ -170,7 +173,8 @@ class Twin:
         for _, rule in list(dump(socket.NETLINK_ROUTE, _GET_RULE, bytes(12), "rules")):
             ask(self._netlink, _DELETE_RULE, rule, 0)
         # Of two attributes of one type the last counts: here IFA_FLAGS, and below FRA_PRIORITY.
-        wanted = [(_ADDRESS, body + _word(8, _NODAD_NOPREFIXROUTE)) for body in said[_ADDRESS]]
+        flags = _word(8, _NODAD_NOPREFIXROUTE)
+        wanted = [(_ADDRESS, a[:4] + _moved(a[4:8]) + a[8:] + flags) for a in said[_ADDRESS]]
         wanted += [(_RULE, body[:12] + _word(6, 0) + body[12:]) for body in said[_RULE]]
         wanted += [(_ROUTE, _settable(r)) for r in said[_ROUTE] if not _number(r[8:]) & _CLONED]
         for _ in range(2):  # A next hop is refused until the route to it is there.
@@ -235,7 +239,7 @@ class Twin:
         to = self.own.get(of.dst)
         if to is not None and self.carrier(to) == carrier:
             return [to]
-        to_many = of.dst[0] >= (224 if of.family == AF_INET else 255)
+        to_many = _is_to_many(of) or of.dst in self._broadcasts
         there = [
             v for v in self.virtual.values() if v.parent == carrier and v.name in self.devices
         ]
@@ -251,10 +255,25 @@ class Twin:
                     raw.sendto(packet, (socket.inet_ntop(of.family, of.dst), 0))
             else:
                 kind = 0x0800 if of.family == AF_INET else 0x86DD
+                if _is_to_many(of):
+                    self._join(way, of)
                 self._frame(way, mac, kind, packet)
         except OSError as error:
             return error.errno or errno.EIO
         return 0
+
+    def _join(self, way: str, of: Tuple) -> None:
+        """As the program would that listens to this multicast group."""
+        if of.family not in self._members:
+            self._members[of.family] = self._socket(of.family, socket.IPPROTO_RAW)
+        member, index = self._members[of.family], struct.pack("=I", socket.if_nametoindex(way))
+        with suppress(OSError):  # It is a broadcast, or joined already.
+            if of.family == AF_INET:
+                member.setsockopt(
+                    socket.SOL_IP, socket.IP_ADD_MEMBERSHIP, of.dst + bytes(4) + index
+                )
+            else:
+                member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, of.dst + index)
 
     def _frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
         frame = self._macs[way] + mac + kind.to_bytes(2) + content
@@ -293,16 +312,19 @@ def live_elements() -> list[bytes]:
             named = attribute(1, table) + attribute(2, name)
             parts = dump_nftables(_GET_ELEMENTS, family, named)
             elements = [e for _, part in parts for _, e in each_attribute(attributes(part)[3])]
-            elements.sort(key=_in_order)
-            made = (head + named + attribute(3, attribute(1, each)) for each in elements)
+            made = (head + named + attribute(3, each) for each in _members(elements))
             found.append(b"".join(message(NFTABLES | _ELEMENTS, 0x401, body) for body in made))
     return list(filter(None, found))
 
 
-def _in_order(element: bytes) -> tuple[bytes, bool]:
-    """By NFTA_SET_ELEM_KEY; the end of an interval before the next one's beginning."""
-    fields = attributes(element)
-    return fields.get(1, b""), not any(fields.get(3, b""))
+def _members(elements: list[bytes]) -> Iterator[bytes]:
+    """Each without its timeout, and with its end (NFTA_SET_ELEM_FLAGS) if it begins an interval.
+    Of an interval that has expired, the kernel still lists the end."""
+    keys = sorted((fields[1], not any(fields.get(3, b""))) for fields in map(attributes, elements))
+    for (key, begins), (after, other) in pairwise([*keys, (b"", True)]):
+        if begins:
+            end = attribute(1, attribute(1, after) + attribute(3, (1).to_bytes(4)))
+            yield attribute(1, attribute(1, key)) + (b"" if other else end)
 
 
 def _settable(route: bytes) -> bytes:
@@ -310,14 +332,37 @@ def _settable(route: bytes) -> bytes:
     next-hop object in the place of its number."""
     fields = attributes(route[12:])
     fields.pop(_RTA_NH_ID, None)
+    if _RTA_OIF in fields:
+        fields[_RTA_OIF] = _moved(fields[_RTA_OIF])
     if hops := bytearray(fields.get(_RTA_MULTIPATH, b"")):
         at = 0
         while at < len(hops):
             hops[at + 2] &= _ONLINK
+            hops[at + 4 : at + 8] = _moved(bytes(hops[at + 4 : at + 8]))
             at += max(8, struct.unpack_from("=H", hops, at)[0])
         fields[_RTA_MULTIPATH] = bytes(hops)
     flags = struct.pack("=I", _number(route[8:]) & _ONLINK)
     return route[:8] + flags + b"".join(attribute(*each) for each in fields.items())
+
+
+def _is_to_many(of: Tuple) -> bool:
+    return of.dst[0] >= (224 if of.family == AF_INET else 255)
+
+
+def _make_room(netlink: socket.socket) -> None:
+    """Where a tunnel's module is loaded, each namespace begins with its device (gre0, sit0), which
+    cannot be removed. It gets another name, and the copies get indices beyond it."""
+    for index, name in socket.if_nameindex():
+        if name != "lo":
+            ask(netlink, _LINK, _link(index, 0) + attribute(3, b"twin-%d\0" % index), 0)
+
+
+def _index(real: int) -> int:
+    return real + 100 if real > 1 else real
+
+
+def _moved(index: bytes) -> bytes:
+    return struct.pack("=I", _index(_number(index)))
 
 
 def _link(index: int, flags: int) -> bytes:

@@ -33,8 +33,8 @@ def state_of(entry: FlowEntry) -> str | None:
 
 @dataclass(frozen=True)
 class Filter:
-    """All that is given must match. `mark`: value and mask; `group`: an index; `forwarded`: not
-    the flows of a gateway itself."""
+    """All that is given must match. `mark`: value and mask; `group`: an index; `spared`: no
+    flows of these hosts, which are packed addresses."""
 
     proto: tuple[int, ...] | None = None
     src: Network | None = None
@@ -57,7 +57,7 @@ class Filter:
     dst_nat: bool = False
     any_nat: bool = False
     group: int | None = None
-    forwarded: bool = False
+    spared: frozenset[bytes] = frozenset()
 
     @cached_property
     def _networks(self) -> dict[int, Network]:
@@ -81,7 +81,7 @@ class Filter:
     @cached_property
     def families(self) -> list[int]:
         """That can match."""
-        named = {net.version for net in self._networks.values()}
+        named: set[int] = {net.version for net in self._networks.values()}
         named |= {int(self.family[-1])} if self.family else set()
         return [family for version, family in _FAMILIES.items() if named <= {version}]
 
@@ -109,11 +109,9 @@ class Filter:
             and (not self.any_nat or entry.status & _NAT)
             and self.zone in (None, entry.key.zone)
             and (self.group is None or self.group == flow.mark_group(entry.mark))
-            and (entry.mark & flow.MARK_MASK or self._means_own(entry.key))
+            and (entry.mark & flow.MARK_MASK or entry.key not in flow.SENTINELS.values())
+            and self.spared.isdisjoint((orig.src, reply.src))
         )
-
-    def _means_own(self, key: FlowKey) -> bool:
-        return not self.forwarded and key not in flow.SENTINELS.values()
 
     def needles(self) -> list[bytes]:
         """What the kernel's message of such a flow contains."""

@@ -2,6 +2,7 @@
 
 import json
 import socket
+from contextlib import contextmanager
 from ipaddress import ip_address
 
 import pytest
@@ -11,10 +12,10 @@ from hafw.cli.traffic.trace import trace
 from hafw.config.load import load_cluster
 from hafw.errors import HafwError
 from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
-from hafw.kernel.netns import entered
+from hafw.kernel.netns import empty_namespace, entered
 from hafw.trace.changed import changed_flows
 from sync.conntrack.table import Table
-from tests.integration.policy_spaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, silent
+from tests.integration.policy_spaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
 
 pytestmark = pytest.mark.integration
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
@@ -69,12 +70,15 @@ table netdev edge {
 @pytest.fixture(scope="module")
 def gateway(site):
     text = site.cluster.read_text() + 'devices:\n  vpn: {device: "tun*", group: main}\n'
+    text += "  dsl: {device: dsl0, group: main}\n"
     site.cluster = site.run_root / "cluster.yaml"
     site.cluster.write_text(text)
     (site.run_root / "more.nft").write_text(MORE)
     for command in (
         "tuntap add tun7 mode tun",
         "link set tun7 up",
+        "tuntap add dsl0 mode tun",
+        "link set dsl0 up",
         "route add 10.7.0.0/16 dev tun7",
         "route add fd07::/48 dev tun7",
         "route add 10.9.0.0/16 nexthop via 198.51.100.8 nexthop via 198.51.100.9",
@@ -130,6 +134,7 @@ def test_it_says_why(gateway, family):
     client, own = CLIENT[family], OWN_LAN[family]
     names = {"c": client, "s": SERVER[family], "own": own, "vip": VIP_WAN[family]}
     names |= {"far": {4: "198.18.0.1", 6: "2001:db8:f::1"}[family], "ruled": client[:-2] + "77"}
+    names |= {"many": {4: "224.0.0.5", 6: "ff02::5"}[family]}
     for packet, words in {
         "tcp {c} {s} 25": "rejected: by rules.1 (policy.yaml:6)",
         "tcp {c} {s} 81": "dropped: no rule accepts it",
@@ -142,6 +147,8 @@ def test_it_says_why(gateway, family):
         "tcp {ruled} {far} 80": "forwarded",
         "tcp {c} {own} 22": "delivered: accepted by rules.4 (policy.yaml:12)",
         "tcp {c} {own} 23": "dropped: no rule with `to: self`",
+        "89 {c} {many} --ttl 1": "dropped: no rule with `to: self`",
+        "ah {c} {s}": "dropped: no rule accepts it",
         "tcp {s} {vip} 23": "dropped: it is for a VIP",
         "tcp {own} {s} 25": "dropped: by rules.5 (policy.yaml:13)",
         "tcp {own} {s} 26": "sent: what a gateway sends passes",
@@ -163,7 +170,7 @@ def test_rules_of_nft_files_have_their_lines(gateway):
 @FAMILIES
 def test_what_was_added_at_run_time_counts(gateway, family):
     net = CLIENT[family][:-2]
-    spans = f"{net}30-{net}31 timeout 1h, {net}32, {net}35"
+    spans = f"{net}30-{net}31 timeout 1h, {net}32, {net}33 timeout 10ms, {net}35"
     gateway.nft(f"add element inet hafw_policy live_banned_{family} {{ {spans} }}")
     gateway.nft(f"add element inet hafw_state blocked{family} {{ {net}40 timeout 1h }}")
     for host, words in ((32, "by rules.0"), (33, "forwarded"), (40, "is blocked")):
@@ -194,6 +201,18 @@ def test_an_unknown_way_in_is_asked_for(gateway):
     with pytest.raises(HafwError, match="no segment or device dmz"):
         typed(gateway, f"ping 198.18.0.1 {SERVER[4]} --in dmz")
     assert traced(gateway, "ping 198.18.0.1 10.9.0.1 --in vpn", "in", "out") == ("tun7", "wan0")
+
+
+def test_devices_that_each_namespace_begins_with_are_not_in_the_way(gateway, monkeypatch):
+    @contextmanager
+    def inhabited():
+        with empty_namespace() as path:
+            with entered(path):
+                run("ip", "link", "add", "tun7", "type", "veth", "peer", "name", "gre0")
+            yield path
+
+    monkeypatch.setattr("hafw.trace.twin.empty_namespace", inhabited)
+    assert traced(gateway, "ping 10.7.0.1 10.9.0.1", "in", "out") == ("tun7", "wan0")
 
 
 # ---- which flows another policy would not have made ---------------------------------------------
@@ -312,6 +331,37 @@ def test_new_translations_and_the_maps_of_nft_files_count(gateway):
         stay=[led[21], made(CLIENT[4], SERVER[4], 23, by=VIP_WAN[4], by_port=1025)],
         go=[led[22], made(CLIENT[4], SERVER[4], 22)],
     )  # fmt: skip
+
+
+def test_uplinks_and_prefixes_of_a_policy_that_is_not_applied(gateway):
+    def policy(shares, outside):
+        return f"""{OPEN}uplinks: {{a: {{segment: wan, via: 198.51.100.9}}, b: {{segment: dsl}}}}
+marks: [{{from: lan, uplink: {shares}}}]
+nat:
+  masquerade: [{{from: lan, to: wan}}]
+  nptv6: [{{on: wan, inside: "2001:db8:1::/64", outside: "{outside}::/64"}}]
+""".replace("[wan, self]", "any")
+
+    def flows(by):
+        return [made(CLIENT[4], "198.18.0.1", len(by), by=by, sport=n) for n in range(1, 20)]
+
+    both = policy("{a: 1, b: 1}", "2001:db8:8")
+    (file := gateway.run_root / "next.yaml").write_text(ZONES + both)
+    [by] = traced(gateway, f"tcp {CLIENT[6]} {SERVER[6]} 80 --policy {file}", "nat_src")
+    assert by.startswith("2001:db8:8:")
+    by_a, others = flows(VIP_WAN[4]), [*flows(CLIENT[4]), made(CLIENT[6], SERVER[6], 80, by=by)]
+    compare(gateway, both, policy("{a: 1, b: 99}", "2001:db8:8"), stay=by_a + others)
+    compare(gateway, both, policy("a", "2001:db8:9"), stay=by_a, go=others)
+
+
+def test_a_classifier_is_taken_to_accept(gateway):
+    (gateway.run_root / "judge.py").write_text("def classify(packet): ...")
+    asking = """classifiers: {judge: {file: judge.py, function: classify, fail: drop}}
+rules: [{from: lan, action: accept, ask: judge}]
+"""
+    compare(gateway, OPEN, asking, stay=[made(CLIENT[4], SERVER[4], 80)])
+    said = traced(gateway, f"ping {CLIENT[4]} {SERVER[4]} --policy {gateway.run_root}/new.yaml")
+    assert said.endswith("by rules.0 (new.yaml:3), if the program that is asked agrees")
 
 
 @pytest.mark.long

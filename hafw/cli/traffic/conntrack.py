@@ -139,7 +139,8 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
 
     The gateways' own connections, such as your ssh, go on. Unlike `conntrack -F` it is not undone.
     """
-    _end(*_begin(**given, forwarded=True), yes, fmt)
+    cluster, wanted = _begin(**given)
+    _end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
 
 
 def _end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:

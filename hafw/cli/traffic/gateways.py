@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
-from itertools import islice
+from itertools import islice, takewhile
 
 import click
 
@@ -20,6 +20,7 @@ from hafw.cli.traffic.typed_flow import Wanted
 from hafw.cli.where import Scope
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
+from hafw.kernel import netlink
 from hafw.keyring import read_keyring
 from hafw.node.status.gather import inside
 from hafw.node.status.verdict import newest_reports
@@ -37,6 +38,7 @@ ENDED_AT_ONCE = 10_000
 """Then their replicas are waited for: hafw-syncd's socket holds the events of so many."""
 REPLICAS_S_MAX = 15.0
 MOVES_MAX = 3
+_NEWADDR = 20
 
 
 class Cluster:
@@ -135,6 +137,15 @@ class Cluster:
         for entry in find(self.table(node), wanted, ungrouped=ungrouped):
             if self.speaks_for(node, entry.mark):
                 yield entry
+
+    def addresses(self) -> Iterator[bytes]:
+        """That the gateways have now, packed."""
+        for node in self.reached:
+            said = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
+            for kind, body in takewhile(lambda each: each[0] <= _NEWADDR, said):
+                if kind == _NEWADDR:  # IFA_LOCAL, else IFA_ADDRESS.
+                    found = netlink.attributes(body[8:])
+                    yield found.get(2) or found[1]
 
     def require_holders(self, only: int | None = None) -> None:
         """Of all groups, or of the one with this index. Raises StateError."""

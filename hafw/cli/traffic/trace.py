@@ -149,7 +149,7 @@ def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tup
 def _in_force(paths: NodePaths) -> Path:
     if (ruleset := read_ruleset(paths)) is None:
         raise StateError(f"{paths.node} has no policy in force: name a file with --policy")
-    return Path(ruleset.file)
+    return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
 def _beside_the_policy(cluster: Cluster, node: str, of: Tuple) -> list[str]:
@@ -198,7 +198,7 @@ def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> 
     return {
         "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
         "out": journey.way_out, **row, **_whose(cluster, node, entry),
-        "mark": entry and entry.mark & flow.USER_MARK_MASK, "helper": entry and entry.helper,
+        "mark": entry and journey.mark, "helper": entry and entry.helper,
         "steps": steps,
     }  # fmt: skip
 
