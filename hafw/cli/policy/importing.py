@@ -1,0 +1,155 @@
+"""hafwctl policy import: a router's ruleset as a policy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from hafw.cli.show.render import format_option, render
+from hafw.cli.where import DEFAULT_CONFIG
+from hafw.errors import ConfigError, RefusedError, StateError
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+    from hafw.policy.importing.report import Note
+
+SHOWN_MAX = 10
+"""Rules for one reason; `--json` has them all."""
+
+
+def _pairs(
+    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
+) -> dict[str, str]:
+    pairs = dict(text.partition("=")[::2] for text in given)
+    if len(pairs) < len(set(given)) or not all(old and new for old, new in pairs.items()):
+        raise click.BadParameter("write OLD=NEW, and each OLD once")
+    return pairs
+
+
+@click.command("import")
+@click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
+@click.option(
+    "--config",
+    "config_file",
+    envvar="HAFW_CONFIG",
+    default=DEFAULT_CONFIG,
+    show_default=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="cluster.yaml.",
+)
+@click.option(
+    "--output",
+    default="policy.yaml",
+    show_default=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The policy to write; its other files go beside it.",
+)
+@click.option(
+    "--device",
+    "devices",
+    multiple=True,
+    metavar="OLD=NEW",
+    callback=_pairs,
+    help="What an old device is now: a segment, one of `devices`, or none (eth0=wan).",
+)
+@click.option(
+    "--address",
+    "addresses",
+    multiple=True,
+    metavar="OLD=NEW",
+    callback=_pairs,
+    help="What an address of the old router is now: a VIP, or a segment for its VIP.",
+)
+@click.option("--nft", "only_nft", is_flag=True, help="Keep all chains as they are, in nft.")
+@click.option("--force", is_flag=True, help="Replace files that exist.")
+@format_option
+def import_(
+    files: tuple[Path, ...],
+    config_file: Path,
+    output: Path,
+    devices: dict[str, str],
+    addresses: dict[str, str],
+    only_nft: bool,
+    force: bool,
+    fmt: str,
+) -> None:
+    """Turn a router's iptables, nft or shorewall rules into a policy.
+
+    FILES are what iptables-save, ip6tables-save and `ipset save` print, files for `nft -f`, or
+    shorewall's folder. What policy.yaml cannot say goes to an nft file. The report tells what
+    became of each rule. Nothing is loaded. If the policy may let more pass than the original, it
+    is written all the same, and the exit code is 1.
+    """
+    from hafw.config.load import load_cluster
+    from hafw.policy.importing.translate import import_policy
+
+    if output.suffix == ".nft":
+        raise click.BadParameter("name the YAML file, such as policy.yaml", param_hint="--output")
+    cluster = load_cluster(config_file)
+    made = import_policy(
+        files, cluster, devices=devices, addresses=addresses, name=output.name, only_nft=only_nft
+    )
+    _write({output.with_name(name): text for name, text in made.files.items()}, files, force=force)
+    if fmt == "pretty":
+        click.echo("\n".join(_lines(made.notes)))
+    else:
+        rows = [
+            {"outcome": n.outcome, "file": n.origin.file, "line": n.origin.line}
+            | {"rule": n.origin.text, "why": n.why}
+            for n in made.notes
+        ]
+        click.echo(render(rows, fmt), nl=False)
+    click.echo(f"wrote {', '.join(str(output.with_name(n)) for n in made.files)}", err=True)
+    _check(output, cluster)
+    if any(note.outcome == "more open" for note in made.notes):
+        raise RefusedError(f"{output} may let more pass than the original: its head says where")
+    click.echo(f"read it, then: hafwctl policy apply {output} --confirm 60s", err=True)
+
+
+def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) -> None:
+    try:
+        for file in filter(Path.exists, texts):
+            if any(map(file.samefile, originals)):
+                raise RefusedError(f"{file} is the original: name another --output")
+            if not force:
+                raise RefusedError(f"{file} exists, and nothing was written: --force replaces it")
+        for file, text in reversed(texts.items()):  # No policy without its files.
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise StateError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _check(file: Path, cluster: ClusterConfig) -> None:
+    from hafw.policy.load import read_policy
+    from hafw.policy.trial import try_words
+
+    try:
+        if not try_words(*read_policy(file, cluster), cluster):
+            click.echo("nft could not try it here: run `hafwctl check` on a gateway", err=True)
+    except ConfigError as error:
+        raise RefusedError(f"this must be put right by hand:\n{error}") from None
+
+
+def _lines(notes: list[Note]) -> Iterator[str]:
+    """The gravest last, where it is seen."""
+    from hafw.keepalived.names import visible
+    from hafw.policy.importing.report import Origin
+
+    alike: dict[tuple[str, str], list[Origin]] = {}
+    for note in notes:
+        alike.setdefault((note.outcome, note.why), []).extend(
+            [note.origin] * bool(note.origin.text)
+        )
+    for (outcome, why), origins in reversed(alike.items()):
+        count = f"{len(origins)} rule{'s' * (len(origins) > 1)}" if origins else ""
+        yield visible(": ".join(filter(None, (outcome, count, why))))
+        if outcome not in ("yaml", "not needed"):
+            for origin in origins[:SHOWN_MAX]:
+                line = f":{origin.line}" if origin.line else ""
+                yield visible(f"    {origin.file}{line}: {origin.text.strip()[:200]}")
+            if len(origins) > SHOWN_MAX:
+                yield f"    and {len(origins) - SHOWN_MAX} more (--json has all)"

@@ -1,0 +1,177 @@
+"""Take the chains that judge first packets out of the tables, as steps for `rules`. Pure.
+
+Of each hook and family that is one chain; others stay, and their drops win as they did. hafw lets
+the later packets of an accepted flow pass. Where the original does not, the rules that say so
+stay in nft for those packets.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from hafw.policy.importing.mapping import Places
+from hafw.policy.importing.packets import (
+    PORTS,
+    Packets,
+    joined,
+    ports_of,
+    protocols_of,
+    remainder,
+    service,
+)
+from hafw.policy.importing.report import WHOLE, Report
+from hafw.policy.importing.ruleset import Chain, Match, Rule, Table, base_chains
+from hafw.policy.importing.steps import ICMP, PORTED, Step, TangledError, Walk, everything
+
+HOOKS = ("input", "forward", "output")
+COMPARED_MAX = 300_000
+"""Pairs of steps. With more, every rule that may touch later packets is kept for them."""
+PIECES_MAX = 64
+
+_CLAMP = re.compile(
+    r"(meta l4proto tcp )?tcp flags (& \(syn\|rst\) == syn|syn|syn / syn,rst) (counter )?"
+    r"tcp option maxseg size set rt mtu"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Judged:
+    """The steps of one hook and family. Without a chain all is accepted."""
+
+    steps: list[Step]
+    table: Table
+    chain: Chain | None = None
+
+
+def take_clamp(tables: list[Table], report: Report) -> bool:
+    """Whether a rule says what `clamp_mss` does."""
+    chains = [c for table in tables for c in table.chains.values() if c.hook == "forward"]
+    found = [c for c in chains if c.rules and _CLAMP.fullmatch(str(c.rules[0]))]
+    for chain in found:
+        report.add(chain.rules.pop(0).origin, "yaml", "clamp_mss")
+    return bool(found)
+
+
+def take_filters(
+    tables: list[Table], places: Places, families: tuple[int, ...], report: Report
+) -> dict[tuple[str, int], Judged]:
+    judged = {
+        (hook, family): Judged(
+            [Step(everything(places, family), (), "accept", Rule(WHOLE, ()))], Table("", "")
+        )
+        for hook in HOOKS
+        for family in families
+    }
+    later: dict[tuple[str, int], list[tuple[Rule, Step]]] = {}
+    for hook, table, chain in _candidates(tables, families):
+        keys = [(hook, family) for family in table.families if family in families]
+        if all(judged[key].chain is None for key in keys):
+            with suppress(TangledError):
+                first = {k: Walk(table, chain, places, k[1], "new").steps() for k in keys}
+                later |= {
+                    k: [*Walk(table, chain, places, k[1], "established").by_rule()] for k in keys
+                }
+                judged |= {key: Judged(steps, table, chain) for key, steps in first.items()}
+    kept: dict[Chain, set[Rule]] = {j.chain: set() for j in judged.values() if j.chain}
+    for (hook, family), steps in later.items():
+        answered = judged[HOOKS[2 - HOOKS.index(hook)], family].steps
+        last = _last_touching(
+            [s for _, s in steps], judged[hook, family].steps, answered, family, places
+        )
+        taken = judged[hook, family].chain
+        assert taken is not None
+        kept[taken] |= {rule for rule, _ in steps[: last + 1]}
+    for chain, rules in kept.items():
+        met = {r for key, steps in later.items() if judged[key].chain is chain for r, _ in steps}
+        _keep_for_later(chain, rules, met, report)
+    return judged
+
+
+def _candidates(
+    tables: list[Table], families: tuple[int, ...]
+) -> Iterator[tuple[str, Table, Chain]]:
+    """The longest first. hafw's rules have priority 0: no other chain may lie on the way there."""
+    if any(re.search(r"\b(notrack|synproxy)\b", str(r)) for t in tables for r in t.rules()):
+        return  # `rules` cannot tell untracked packets from first ones.
+    for hook in HOOKS:
+        chains = dict.fromkeys(p for family in families for p in base_chains(tables, hook, family))
+        busy = [(t, c) for t, c in chains if c.rules or c.policy == "drop"]
+        for table, chain in sorted(busy, key=lambda pair: -len(pair[0].under([pair[1]]))):
+            low, high = sorted((0, chain.priority))
+            others = [
+                c for t, c in busy if c is not chain and set(t.families) & set(table.families)
+            ]
+            if (
+                chain.type == "filter"
+                and low > -100
+                and not any(low <= c.priority <= high != low for c in others)
+            ):
+                yield hook, table, chain
+
+
+def _answers(packets: Packets, family: int, every: Packets) -> Packets:
+    protocols = protocols_of(packets.services)
+    icmp, _, types = ICMP[family]
+    services = service((p for p in protocols if p != icmp), packets.source_ports)
+    services += service({icmp} & set(protocols), ((types["echo-reply"],) * 2,))
+    ports = PORTS
+    if set(protocols) <= set(PORTED):
+        ports = joined(span for p in protocols for span in ports_of(packets.services, p))
+    back = Packets(
+        packets.goes, packets.came, packets.destination, packets.source, joined(services), ports
+    )
+    return back.cut("came", every.came).cut("goes", every.goes)
+
+
+def _accepted(steps: list[Step]) -> Iterator[Packets]:
+    """Or more."""
+    refused: list[Packets] = []
+    for step in steps:
+        if step.verb in ("accept", "jump") or "queue" in str(step.rule):
+            pieces = remainder(step.packets, refused[:PIECES_MAX], PIECES_MAX)
+            yield from [step.packets] if pieces is None else pieces
+        elif step.decides:
+            refused.append(step.packets)
+
+
+def _last_touching(
+    later: list[Step], first: list[Step], answered: list[Step], family: int, places: Places
+) -> int:
+    """The last step that may refuse or change a later packet of an accepted flow; -1 for none."""
+    touching = [n for n, s in enumerate(later) if s.verb not in ("", "accept") or s.has("effect")]
+    if not touching or (len(first) + len(answered)) * len(later) > COMPARED_MAX:
+        return max(touching, default=-1)
+    named = ((0, len(places.names) - 1),)
+    every = everything(places, family).cut("came", named).cut("goes", named)
+    flows = [*_accepted(first), *(_answers(p, family, every) for p in _accepted(answered))]
+    for number in reversed(touching):
+        before = [step.packets for step in later[:number] if step.decides]
+        for packets in flows:
+            met = packets.both(later[number].packets)
+            if all(met) and remainder(met, before, PIECES_MAX) != []:
+                return number
+    return -1
+
+
+def _keep_for_later(chain: Chain, needed: set[Rule], met: set[Rule], report: Report) -> None:
+    last = max((n for n, rule in enumerate(chain.rules) if rule in needed), default=-1)
+    to_its_end = not needed <= set(chain.rules)
+    chain.rules = [rule for rule in chain.rules[: None if to_its_end else last + 1] if rule in met]
+    if not to_its_end and any(rule.verb in ("return", "goto") for rule in chain.rules):
+        chain.rules.append(Rule(WHOLE, (), "accept"))
+    elif not to_its_end:
+        chain.policy = "accept"
+    if needed:
+        others = Match("ct state", ("established",), negated=True)
+        chain.rules.insert(0, Rule(WHOLE, (others,), "accept", "policy.yaml judges these"))
+        if chain.hook != "forward":
+            way = Match("iifname" if chain.hook == "input" else "oifname", ("lo",))
+            chain.rules.insert(1, Rule(WHOLE, (way,), "accept"))
+        why = (
+            f"in {chain.hook} the original may also refuse or change later packets of a flow, and "
+            "answers: those rules stay in the nft file, too. Delete that chain to let all pass"
+        )
+        report.add(WHOLE, "nft", why)

@@ -1,0 +1,197 @@
+"""What iptables-save, ip6tables-save and `ipset save` print, as tables. Pure.
+
+Not by iptables-translate, which changes meanings without a word: in 1.8.9 `-p tcp -m tcp -j
+ACCEPT` accepts every protocol, and `! --ctstate DNAT` loses its `!`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from hafw.policy.importing.iptables_words import (
+    MATCHES,
+    SHORT,
+    Extension,
+    NoWordsError,
+    Option,
+    Speller,
+    nft_name,
+)
+from hafw.policy.importing.report import Origin, Report
+from hafw.policy.importing.ruleset import Chain, Named, Table, parse_rule, written_sets
+
+PRIORITIES = {"raw": -300, "mangle": -150, "nat": -100, "filter": 0, "security": 50}
+HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+
+_NO_VERDICT = ("LOG", "NFLOG", "ULOG", "AUDIT", "CHECKSUM", "TOS", "DSCP", "ECN", "TTL", "HL", "")
+_SAVE = "import what iptables-save prints"
+
+
+@dataclass(slots=True)
+class _Line:
+    origin: Origin
+    matches: list[Extension] = field(default_factory=lambda: [Extension("")])
+    target: Extension = field(default_factory=lambda: Extension(""))
+    verb: str = "jump"
+
+
+def lines_of(file: str, text: str) -> list[Origin]:
+    lines = (Origin(file, n, line.strip()) for n, line in enumerate(text.splitlines(), 1))
+    return [line for line in lines if line.text and not line.text.startswith("#")]
+
+
+def family_of(name: str, text: str) -> int:
+    """By what the rules speak of, else by the file's head or name."""
+    rules = re.sub(r'(?m)^\s*#.*|".*"', "", text)
+    if re.search(r" \d+\.\d+\.\d+\.\d+|--icmp-type|with icmp-", rules):
+        return 4
+    if re.search(r" -[sd] \S*:|--icmpv6-type|with icmp6", rules) or "by ip6tables" in text:
+        return 6
+    return 6 if "by iptables" not in text and re.search(r"v6|ip6|\D6$", name) else 4
+
+
+def read_ipsets(lines: Iterable[Origin]) -> dict[str, Named | None]:
+    """None for a set of more than addresses or ports."""
+    sets: dict[str, Named | None] = {}
+    for line in lines:
+        match line.text.split():
+            case ["create", name, kind, *options]:
+                of = "ipv6_addr" if "inet6" in options else "ipv4_addr"
+                of = "inet_service" if kind == "bitmap:port" else of
+                known = kind in ("hash:ip", "hash:net", "bitmap:ip", "bitmap:port")
+                made = Named("set", [f"type {of}", "flags interval", "auto-merge"])
+                sets[name] = made if known and "netmask" not in options else None
+            case ["add", name, element, *options] if name in sets:
+                if "nomatch" in options or not re.fullmatch(r"[\da-f.:/-]+", element):
+                    sets[name] = None
+                elif named := sets[name]:
+                    named.elements.append(element)
+            case _:
+                raise line.error("this is no line of `ipset save`")
+    return sets
+
+
+def read_iptables(
+    lines: Iterable[Origin], family: int, sets: dict[str, Named | None], report: Report
+) -> list[Table]:
+    """Raises ConfigError."""
+    return read_commands(((line, line.text) for line in lines), family, sets, report)
+
+
+def read_commands(
+    lines: Iterable[tuple[Origin, str]], family: int, sets: dict[str, Named | None], report: Report
+) -> list[Table]:
+    """One table with the chains of all of iptables' tables: they share their sets."""
+    table = Table("ip" if family == 4 else "ip6", "iptables")
+    names: dict[tuple[str, str], str] = {}
+    read: dict[str, list[_Line]] = {}
+    of, begun = "filter", None
+
+    def chain(name: str) -> str:
+        if (of, name) not in names:
+            wanted = nft_name(name if of == "filter" else f"{of}_{name}")
+            names[of, name] = table.add_chain(wanted, _chain(of, name))
+        return names[of, name]
+
+    for origin, text in lines:
+        match re.findall(r'"(?:\\.|[^"\\])*"|\S+', re.sub(r"^\[\d+:\d+\]", "", text)):
+            case [word] if word[0] == "*" and word[1:] in PRIORITIES:
+                if any(word[1:] == earlier for earlier, _ in names):
+                    raise origin.error("this table is there twice", "one file for each family")
+                of, begun = word[1:], origin
+            case ["COMMIT"]:
+                begun = None
+            case ["-F" | "-X" | "-Z", *_] if not any(
+                k[0] == of and names[k] in read for k in names
+            ):
+                pass
+            case ["-P" | "--policy", name, "ACCEPT" | "DROP" as policy]:
+                table.chains[chain(name)].policy = policy.lower()
+            case [name, "ACCEPT" | "DROP" | "-" as policy, *_] if name[0] == ":":
+                table.chains[chain(name[1:])].policy = "drop" if policy == "DROP" else "accept"
+            case ["-N" | "--new-chain", name]:
+                chain(name)
+            case ["-A" | "--append" | "-I" | "--insert" as verb, name, *words]:
+                if name not in HOOKS and (of, name) not in names:
+                    raise origin.error(f"there is no chain {name}")
+                rules = read.setdefault(chain(name), [])
+                at = int(words.pop(0)) - 1 if words and words[0].isdecimal() else 0
+                line = _line(origin, words)
+                if (of, line.target.name) in names:
+                    line.target.name = f"{line.verb} {names[of, line.target.name]}"
+                rules.insert(len(rules) if verb in ("-A", "--append") else at, line)
+            case _:
+                raise origin.error("this is no line of iptables-save", _SAVE)
+    if begun:
+        raise begun.error("this table has no COMMIT", "is the file cut off?")
+    every = [e for rules in read.values() for r in rules for e in (*r.matches, r.target)]
+    speller = Speller(table, sets, every, report)
+    for (of, _), name in names.items():
+        for line in read.get(name, []):
+            _add(table.chains[name], of, line, speller)
+    table.written = written_sets(map(str, table.rules()))
+    return [table]
+
+
+def _chain(table: str, name: str) -> Chain:
+    if name not in HOOKS:
+        return Chain()
+    kind = "route" if (table, name) == ("mangle", "OUTPUT") else "filter"
+    late = table == "nat" and name in ("INPUT", "POSTROUTING")
+    priority = 100 if late else PRIORITIES[table]
+    return Chain([], name.lower(), "nat" if table == "nat" else kind, priority)
+
+
+def _line(origin: Origin, words: list[str]) -> _Line:
+    line = _Line(origin)
+    for option in _options(origin, words):
+        if option.name == "m":
+            line.matches.append(Extension(option.value))
+        elif option.name in ("j", "g"):
+            line.target.name, line.verb = option.value, "jump" if option.name == "j" else "goto"
+        elif option.name not in ("c", "4", "6"):
+            owners = [m for m in line.matches if option.name in MATCHES.get(m.name, ())]
+            last = line.target if line.target.name else line.matches[-1]
+            owner = owners[-1] if owners else last
+            if option.name in owner.options:
+                line.matches.append(owner := Extension(owner.name))
+            owner.options[option.name] = option
+    return line
+
+
+def _options(origin: Origin, words: list[str]) -> list[Option]:
+    found: list[Option] = []
+    negated = False
+    for word in words:
+        is_text = found and found[-1].name.endswith(("comment", "prefix")) and not found[-1].value
+        if word == "!":
+            negated = True
+            continue
+        if re.match(r"--?\w", word) and not is_text:
+            name, _, value = word.lstrip("-").partition("=")
+            found.append(Option(SHORT.get(name, name), value, negated))
+        elif found:
+            word = re.sub(r"\\(.)", r"\1", word[1:-1]) if word[0] == '"' else word
+            found[-1].value += f" {word}" if found[-1].value else word
+            found[-1].negated |= negated  # Until 2009 it stood before the value.
+        else:
+            raise origin.error(f"{word} is no option", _SAVE)
+        negated = False
+    return found
+
+
+def _add(chain: Chain, table: str, line: _Line, speller: Speller) -> None:
+    said = [m.get("comment") for m in line.matches if m.name == "comment"]
+    try:
+        texts = speller.rules(line.origin, line.matches, line.target)
+    except NoWordsError as error:
+        target = line.target.name
+        harmless = target in _NO_VERDICT or (target, table) == ("ACCEPT", "filter")
+        remembers = any(match.name == "recent" for match in line.matches)
+        speller.report.leave_out(line.origin, str(error), harmless=harmless and not remembers)
+    except (ValueError, LookupError, ZeroDivisionError) as error:
+        raise line.origin.error(f"this rule cannot be read: {error}", _SAVE) from None
+    else:
+        chain.rules += [parse_rule(text, line.origin, " ".join(said)) for text in texts]

@@ -1,0 +1,249 @@
+"""Take the translations that policy.yaml can say out of the tables. Pure.
+
+`nat` has its own order, and is tried before what stays in nft. So a rule gets only the packets
+that no earlier one took; if that cannot be told, it stays.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+from hafw.policy.importing.packets import (
+    PORTS,
+    Packets,
+    Spans,
+    common,
+    just,
+    ports_of,
+    protocols_of,
+    remainder,
+    service,
+    without,
+)
+from hafw.policy.importing.report import Report
+from hafw.policy.importing.ruleset import TRANSLATIONS, Match, Rule, Table, base_chains
+from hafw.policy.importing.steps import PORTED, Step, TangledError, Walk, addresses, everything
+from hafw.policy.importing.wording import Keys, Wording, plain, port_texts
+
+PIECES_MAX = 2
+_TO = re.compile(
+    r"\w+(?: ip6?)?(?: to (?:\[(.+)\]|([\d.]+|[\da-f]*:[\da-f]*:[\da-f:]*))?(?::(\d+))?)?"
+)
+
+Entry = tuple[str, Keys]
+"""A key of `nat`, and an item of its list."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Translation:
+    family: int
+    step: Step
+    pieces: list[Packets] | None
+    """Its packets that come as far as it; None if that is not known."""
+    address: str
+    port: int | None
+
+
+class Nat:
+    def __init__(
+        self, wording: Wording, is_right: Callable[[Entry], bool], report: Report
+    ) -> None:
+        """`is_right`: whether this cluster takes a policy with that entry."""
+        self.entries: dict[str, list[Keys]] = {}
+        self.published: dict[tuple[str, int], list[Packets]] = {}
+        """What the entries accept by themselves, by hook and family."""
+        self._wording, self._places = wording, wording.places
+        self._is_right, self._report = is_right, report
+
+    def take(self, tables: list[Table]) -> None:
+        sources, destinations = (
+            self._found(tables, hook) for hook in ("postrouting", "prerouting")
+        )
+        # hafw gives a server's neighbours the VIP as their source. Where the original does not,
+        # their part of a rule stays in nft.
+        bare = {(t.family, s) for t in destinations if (s := self._bare_hairpin(t, sources))}
+        by_rule: dict[Rule, list[_Translation]] = {}
+        for each in (*sources, *destinations):
+            by_rule.setdefault(each.step.rule, []).append(each)
+        left: dict[Rule, list[Rule]] = {}
+        for rule, found in by_rule.items():
+            near = {s for t in found for s in self._neighbours(t) if (t.family, s) in bare}
+            if all(t.pieces is not None for t in found) and self._said(rule, found, near):
+                self._report.add(rule.origin, "yaml")
+                parts = Match("iifname", tuple(sorted(near))), *rule.parts
+                left[rule] = [replace(rule, parts=parts)] if near else []
+        for table in tables:
+            table.rewrite(lambda rule: left.get(rule, [rule]))
+
+    def _found(self, tables: list[Table], hook: str) -> list[_Translation]:
+        found: list[_Translation] = []
+        for family in self._wording.families:
+            before: list[Step] = []
+            chains = [pair for pair in base_chains(tables, hook, family) if pair[1].type == "nat"]
+            for table, chain in (
+                chains if self._places.nodes(family, *self._places.segments) else ()
+            ):
+                try:
+                    steps = Walk(table, chain, self._places, family, "new").steps()
+                except TangledError:
+                    return []
+                shared = set(
+                    table.under(c for c in table.chains.values() if c.hook and c is not chain)
+                )
+                jumps = [Rule(s.rule.origin, (), s.verdict) for s in steps if s.verb == "jump"]
+                shared |= {
+                    r
+                    for n in table.reached(jumps) & set(table.chains)
+                    for r in table.chains[n].rules
+                }
+                # `nat` is for no packet of the node's own.
+                for step in (s for s in steps if [*map(str, s.rest)] != ["fib saddr type local"]):
+                    if step.verb in TRANSLATIONS:
+                        found.append(
+                            _translation(family, step, before, free=step.rule not in shared)
+                        )
+                    before.append(step)
+                before = [step for step in before if step.verb != "accept" or step.rest]
+        return found
+
+    def _spans(self, *places: str) -> Spans:
+        return just(map(self._places.names.index, places))
+
+    def _neighbours(self, found: _Translation) -> list[str]:
+        """Segments on which hafw would look for a hairpin."""
+        if found.step.verb not in ("dnat", "redirect"):
+            return []
+        came = self._wording.zones(found.step.packets.came, spelled=True)
+        return [place for place in came if self._places.segment_of(found.address) in (place, None)]
+
+    def _bare_hairpin(self, found: _Translation, sources: list[_Translation]) -> str | None:
+        segment, family = self._places.segment_of(found.address), found.family
+        vips = [str(vip) for vip in self._places.vips(family, segment or "")]
+        if segment is None or found.address in vips:
+            return None
+        networks = [str(own.network) for own, s in self._places.own.items() if s == segment]
+        packets = self._after(found, found.step.packets).cut("came", self._spans(segment))
+        packets = packets.cut("source", addresses(networks, family) or ())
+        met = (t for t in sources if t.family == family and t.pieces is not None)
+        hidden = [p for t in met if t.address in ("", *vips[:1]) for p in t.pieces or ()]
+        return segment if all(packets) and remainder(packets, hidden, PIECES_MAX) != [] else None
+
+    def _after(self, found: _Translation, packets: Packets) -> Packets:
+        """As the filter sees them."""
+        if found.port:
+            ports = just([found.port])
+            packets = packets._replace(services=service(protocols_of(packets.services), ports))
+        targets = [found.address] if found.address else self._vips(found.family)
+        segment = self._places.segment_of(found.address)
+        packets = packets.cut("goes", self._spans(segment)) if segment else packets
+        return packets._replace(destination=addresses(targets, found.family) or ())
+
+    def _vips(self, family: int) -> list[str]:
+        return [str(vip) for vip in self._places.vips(family, *self._places.segments)]
+
+    def _said(self, rule: Rule, found: list[_Translation], near: set[str]) -> bool:
+        pieces = [
+            (t, p.cut("came", self._spans(*near), negated=True))
+            for t in found
+            for p in t.pieces or ()
+        ]
+        pieces = [(t, p) for t, p in pieces if all(map(self._wording.zones, p[:2]))]
+        if not pieces or any(
+            common(p.came, self._spans(*self._places.ungrouped)) for _, p in pieces
+        ):
+            return False
+        is_source = rule.verb in ("snat", "masquerade")
+        entries = [
+            e for t, p in pieces for e in (self._source if is_source else self._destination)(t, p)
+        ]
+        if not all(map(self._is_right, entries)):
+            return False
+        for key, keys in entries:
+            _append(
+                self.entries.setdefault(key, []),
+                keys | ({"comment": plain(rule.comment)} if rule.comment else {}),
+            )
+        for each, packets in () if is_source else pieces:
+            hook = "input" if each.address in ("", *self._vips(each.family)) else "forward"
+            # The nodes accept by the target, whatever was asked for.
+            self.published.setdefault((hook, each.family), []).append(self._after(each, packets))
+        return True
+
+    def _source(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+        keys: Keys = {
+            "from": self._wording.zones(packets.came),
+            "to": self._wording.zones(packets.goes, spelled=True),
+        }
+        keys |= self._wording.conditions({found.family: packets}, of_families=not found.address)
+        keys |= {"ports": found.port} if found.port else {}
+        yield (
+            ("snat", keys | {"address": found.address}) if found.address else ("masquerade", keys)
+        )
+
+    def _destination(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+        family, on = found.family, self._wording.zones(packets.came, spelled=True)
+        if not found.address:  # `redirect` leads to the address of the device that was asked.
+            for place in on:
+                vips = (
+                    self._places.vips(family, place)
+                    if len(self._places.cluster.groups) == 1
+                    else []
+                )
+                to_vip = replace(found, address=str(vips[0]) if vips else "no VIP")
+                yield from self._destination(to_vip, packets.cut("came", self._spans(place)))
+            return
+        every = everything(self._places, family)
+        keys: Keys = {"on": on} | self._wording.conditions(
+            {family: packets._replace(services=every.services)}, of_families=False
+        )
+        if not without(packets.destination, addresses(self._vips(family), family) or ()):
+            del keys["destination"]
+            asked = [
+                v
+                for v in self._vips(family)
+                if common(packets.destination, addresses([v], family) or ())
+            ]
+            keys |= {"vip": asked} if asked != [*map(str, self._places.vips(family, *on))] else {}
+        else:
+            keys.setdefault("destination", ["0.0.0.0/0" if family == 4 else "::/0"])
+        to = found.address
+        if found.port and packets.services != self._after(found, packets).services:
+            to = f"[{to}]:{found.port}" if family == 6 else f"{to}:{found.port}"
+        if packets.services == every.services:
+            yield "dnat", keys | {"protocol": ["any"], "to": to}
+            return
+        for protocol in protocols_of(packets.services):
+            name = (PORTED | {1: "icmp", 47: "gre", 50: "esp", 58: "icmp"}).get(protocol, protocol)
+            ports = ports_of(packets.services, protocol)
+            some = {} if ports == PORTS else {"ports": port_texts(ports)}
+            yield "dnat", keys | {"protocol": [name]} | some | {"to": to}
+
+
+def _translation(family: int, step: Step, before: list[Step], *, free: bool) -> _Translation:
+    to = _TO.fullmatch(step.verdict)
+    met = [s for s in before if s.verdict != step.verdict and s.packets.meets(step.packets)]
+    pieces = None
+    if free and to and not step.rest and all(earlier.decides for earlier in met):
+        pieces = remainder(step.packets, (earlier.packets for earlier in met), PIECES_MAX)
+    to = to or _TO.match(step.verdict)
+    assert to is not None
+    return _Translation(family, step, pieces, to[1] or to[2] or "", int(to[3]) if to[3] else None)
+
+
+def _append(entries: list[Keys], keys: Keys) -> None:
+    """Or make an entry wider that is the same but for one list."""
+    for earlier in (e for e in entries[-8:] if e.keys() == keys.keys()):
+        match [key for key in keys if keys[key] != earlier[key]]:
+            case []:
+                return
+            case ["protocol" | "source" | "from" as key] if ["any"] not in (
+                keys[key],
+                earlier[key],
+            ):
+                earlier[key] = list(dict.fromkeys(earlier[key] + keys[key]))
+                if earlier[key] == ["0.0.0.0/0", "::/0"]:
+                    del earlier[key]
+                return
+    entries.append(keys)

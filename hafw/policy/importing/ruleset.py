@@ -1,0 +1,248 @@
+"""Tables, chains and rules in nft's words, understood as far as an import needs it. Pure.
+
+A rule is read as `nft list` spells it. Conditions on devices, addresses, protocols, ports and the
+state become a `Match`; all other words are kept as they are.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Literal
+
+from hafw.policy.importing.report import Origin
+
+DEVICE_KEYS = ("iifname", "oifname")
+KEY = (
+    r"(?:[io]ifname|ip6? [sd]addr|ip protocol|ip6 nexthdr|meta (?:l4proto|nfproto|protocol)"
+    r"|(?:tcp|udp|sctp|th) [sd]port|icmp(?:v6)? type|ct state)"
+)
+QUOTED = r'"[^"]*"'
+BRACES = rf'\{{(?:{QUOTED}|[^{{}}"]|\{{[^{{}}]*\}})*\}}'
+TRANSLATIONS = ("dnat", "redirect", "snat", "masquerade")
+
+_WORD = re.compile(rf"{QUOTED}|{BRACES}|\S+")
+_MATCH = re.compile(
+    rf"({KEY}) (?:(!=|!|==|[<>]=?) )?(?!v?map |set )({QUOTED}|{BRACES}|[\w@:][^\s]*)"
+    r"(?=$| (?![.|/&] ))"
+)
+_LOG = re.compile(rf"log\b(?: prefix {QUOTED}| flags (?:tcp |ip )?\S+"
+                  r"| (?:level|group|snaplen|queue-threshold) \w+)*")  # fmt: skip
+_LIMIT = re.compile(r"limit rate (?:over )?\d+(?: \w+)?/\w+(?: burst \d+ \w+)?")
+_COUNTER = re.compile(r"counter(?=$| (?!name))")
+_VERDICT = re.compile(rf"(accept|drop|reject|return|continue|jump|goto|{'|'.join(TRANSLATIONS)})")
+_GOES_ON = re.compile(
+    r"[.:&|^/!(]|[!=]=|set|to|original|reply|jhash|in|out|[sd]addr|[io]if|mark|status|type"
+)
+"""After such a word nothing new begins, but for `_WHOLE`."""
+_WHOLE = re.compile(r"(?:meta|ct) mark$|(?:set|to) ip6? [sd]addr$")
+_EFFECT = re.compile(
+    r"(?<!\S)(set|add|update|delete|meter|dup|fwd|queue|notrack|tproxy|synproxy|vmap|name|reset)\b"
+)
+_COUNTS = re.compile(r"\b(quota|numgen|random|count)\b")
+_NAMED = re.compile(r'(\b(?:jump|goto) |@|\bmeter |\b(?:name|helper set|timeout set) ")([\w./-]+)')
+
+Kind = Literal["condition", "limit", "effect", "log", "counter"]
+"""A `limit` is a condition that counts how often it is asked."""
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """Of devices the values are names; once mapped, of segments and of cluster.yaml's devices."""
+
+    key: str
+    values: tuple[str, ...]
+    negated: bool = False
+
+    def __str__(self) -> str:
+        values = self.values
+        if self.key in DEVICE_KEYS:
+            way = "in" if self.key == "iifname" else "out"
+            values = tuple('"lo"' if v == "lo" else variable(v, way) for v in values)
+        return f"{self.key} {'!= ' if self.negated else ''}{one_of(values)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Words:
+    kind: Kind
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+Part = Match | Words
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Rule:
+    origin: Origin
+    parts: tuple[Part, ...]
+    verdict: str = ""
+    """With its arguments; a translation is one, too."""
+    comment: str = ""
+
+    @property
+    def verb(self) -> str:
+        return self.verdict.partition(" ")[0]
+
+    def matches(self, *keys: str) -> list[Match]:
+        return [p for p in self.parts if isinstance(p, Match) and p.key.endswith(keys)]
+
+    def __str__(self) -> str:
+        return " ".join([*map(str, self.parts), self.verdict]).strip()
+
+
+@dataclass(slots=True, eq=False)
+class Chain:
+    """Without a `hook` it is one that others jump to."""
+
+    rules: list[Rule] = field(default_factory=list)
+    hook: str = ""
+    type: str = "filter"
+    priority: int = 0
+    policy: str = "accept"
+
+
+@dataclass(slots=True)
+class Named:
+    """A set, map, counter, helper and the like."""
+
+    kind: str
+    lines: list[str]
+    elements: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True, eq=False)
+class Table:
+    family: str
+    name: str
+    chains: dict[str, Chain] = field(default_factory=dict)
+    named: dict[str, Named] = field(default_factory=dict)
+    written: set[str] = field(default_factory=set)
+    """Sets that rules change."""
+
+    @property
+    def families(self) -> tuple[int, ...]:
+        return {"ip": (4,), "ip6": (6,), "inet": (4, 6)}.get(self.family, ())
+
+    def rules(self) -> Iterator[Rule]:
+        for chain in self.chains.values():
+            yield from chain.rules
+
+    def rewrite(self, change: Callable[[Rule], Iterable[Rule]]) -> None:
+        for chain in list(self.chains.values()):
+            chain.rules = [new for rule in chain.rules for new in change(rule)]
+
+    def add_chain(self, name: str, chain: Chain) -> str:
+        """Under that name or a like one."""
+        name = unused(name, self.chains)
+        self.chains[name] = chain
+        return name
+
+    def reached(self, rules: Iterable[Rule]) -> set[str]:
+        """The chains and named things that some rules need."""
+        found: set[str] = set()
+        texts = [str(rule) for rule in rules]
+        while texts:
+            text = texts.pop()
+            names = {name for _, name in _NAMED.findall(text)}
+            names |= set(re.findall(r': "([^"]+)"', text))  # In a map to counters.
+            for name in names - found:
+                found.add(name)
+                if name in self.chains:
+                    texts += map(str, self.chains[name].rules)
+                if name in self.named and self.named[name].kind == "map":
+                    texts += self.named[name].elements
+        return found
+
+    def under(self, chains: Iterable[Chain]) -> list[Rule]:
+        """The rules of some chains, and of all that they jump to."""
+        rules = [rule for chain in chains for rule in chain.rules]
+        names = self.reached(rules)
+        return rules + [r for name, c in self.chains.items() if name in names for r in c.rules]
+
+
+def written_sets(rules: Iterable[str]) -> set[str]:
+    return {name for rule in rules for name in re.findall(r"(?:add|update|delete) @(\S+)", rule)}
+
+
+def renamed(text: str, new: Callable[[str], str]) -> str:
+    """With other names for chains and named things."""
+    return _NAMED.sub(lambda found: found[1] + new(found[2]), text)
+
+
+def base_chains(tables: list[Table], hook: str, family: int) -> list[tuple[Table, Chain]]:
+    """In the order in which packets meet them."""
+    found = [(t, c) for t in tables for c in t.chains.values() if c.hook == hook]
+    return sorted((p for p in found if family in p[0].families), key=lambda p: p[1].priority)
+
+
+def unused(name: str, taken: Iterable[str]) -> str:
+    names = set(taken)
+    numbered = (f"{name}-{number}" for number in range(2, len(names) + 3))
+    return next(n for n in numbered if n not in names) if name in names else name
+
+
+def variable(place: str, what: str) -> str:
+    return f"${place.replace('-', '_')}_{what}"
+
+
+def one_of(values: Iterable[str]) -> str:
+    found = list(dict.fromkeys(values))
+    return found[0] if len(found) == 1 else f"{{ {', '.join(found)} }}"
+
+
+def elements(text: str) -> list[str]:
+    """Of ``{ a, b }``, ``a,b`` or ``a``, without what is noted beside them."""
+    text = re.sub(rf" (comment {QUOTED}|counter\b|expires \w+)", "", text)
+    found = re.findall(rf'(?:{QUOTED}|[^,"])+', text.strip("{} "))
+    return [element.strip() for element in found]
+
+
+def kind_of(part: Part) -> Kind:
+    return part.kind if isinstance(part, Words) else "condition"
+
+
+def parse_rule(text: str, origin: Origin, comment: str = "") -> Rule:
+    parts: list[Part] = []
+    other: list[str] = []
+    verdict, done = "", 0
+    for word in _WORD.finditer(text):
+        if word.start() < done:
+            continue
+        if not other or not _GOES_ON.fullmatch(other[-1]) or _WHOLE.search(" ".join(other)):
+            if _VERDICT.fullmatch(word[0]):
+                verdict = text[word.start() :].strip().removeprefix("continue")
+                break
+            if known := _known(text, word.start()):
+                parts += [*_words(other), known[0]]
+                other, done = [], known[1]
+                continue
+        other.append(word[0])
+    return Rule(origin, (*parts, *_words(other)), verdict, comment)
+
+
+def _known(text: str, at: int) -> tuple[Part, int] | None:
+    if found := _MATCH.match(text, at):
+        key, relation, value = found.groups(default="")
+        if relation.startswith(("<", ">")):
+            if not key.endswith("port") or value in ("0", "65535"):
+                return None
+            port, step = int(value), 0 if relation.endswith("=") else 1
+            value = f"0-{port - step}" if relation[0] == "<" else f"{port + step}-65535"
+        values = tuple(element.strip('"') for element in elements(value))
+        return Match(key, values, relation.startswith("!")), found.end()
+    kinds: dict[Kind, re.Pattern[str]] = {"log": _LOG, "limit": _LIMIT, "counter": _COUNTER}
+    for kind, pattern in kinds.items():
+        if found := pattern.match(text, at):
+            return Words(kind, found[0]), found.end()
+    return None
+
+
+def _words(words: list[str]) -> list[Words]:
+    text = " ".join(words)
+    if _EFFECT.search(text):
+        return [Words("effect", text)]
+    return [Words("limit" if _COUNTS.search(text) else "condition", text)] if text else []

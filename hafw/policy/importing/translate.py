@@ -1,0 +1,199 @@
+"""An import from beginning to end: files in, texts and a report out. Reads the files it is given,
+and writes none."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+
+from hafw.config.document import parse_document
+from hafw.config.model import ClusterConfig
+from hafw.config.text_file import read_text
+from hafw.errors import ConfigError
+from hafw.policy.importing import iptables
+from hafw.policy.importing.filtering import take_clamp, take_filters
+from hafw.policy.importing.fitting import fit, fit_nat
+from hafw.policy.importing.mapping import Places, map_addresses, map_devices
+from hafw.policy.importing.nat import Entry, Nat
+from hafw.policy.importing.nft_file import read_nft
+from hafw.policy.importing.report import WHOLE, Note, Origin, Report
+from hafw.policy.importing.rules import Rules
+from hafw.policy.importing.ruleset import Table, kind_of, unused
+from hafw.policy.importing.shorewall import read_shorewall
+from hafw.policy.importing.wording import Keys, Wording
+from hafw.policy.importing.writing import nft_text, yaml_text
+from hafw.policy.load import validate_policy
+
+LISTED_MAX = 20
+"""Addresses of a list in policy.yaml; a longer one has a file."""
+ALWAYS = (
+    "as in any policy: loopback, neighbour discovery, IGMP, ICMP errors and related flows pass; "
+    "forged sources and invalid packets are not forwarded; a VIP rejects silently; the nodes' own "
+    "flows are not translated"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Imported:
+    files: dict[str, str]
+    """Texts by name; the first is the policy."""
+    notes: list[Note]
+
+
+def import_policy(
+    files: Sequence[Path],
+    cluster: ClusterConfig,
+    *,
+    devices: Mapping[str, str],
+    addresses: Mapping[str, str],
+    name: str = "policy.yaml",
+    only_nft: bool = False,
+) -> Imported:
+    """Raises ConfigError for a file that is none of the three kinds, RefusedError for devices and
+    addresses that cannot be told."""
+    report, places, stem = Report(), Places(cluster), re.sub(r"[^\w.-]", "-", Path(name).stem)
+    tables = _read(files, report)
+    origins = dict.fromkeys(rule.origin for table in tables for rule in table.rules())
+    families = tuple(sorted({family for table in tables for family in table.families}))
+    if not families or not any(chain.hook for t in tables for chain in t.chains.values()):
+        raise Origin(str(files[0])).error("has no chain for IPv4 or IPv6", "is it the right file?")
+    map_devices(tables, places, devices, report)
+    map_addresses(tables, places, addresses, report)
+    for table in tables:
+        fit(table, places, report)
+    policy, tables = _policy(tables, Wording(places, tables, families), report, only_nft=only_nft)
+    more = {f"{stem}.nft": nft_text(tables)} if tables else {}
+    policy["nft"] = list(more)
+    for key, value in policy["addresses"].items():
+        if isinstance(value, dict):
+            report.add(
+                WHOLE, "differs", f"list {key} is empty: fill it by `hafwctl set add {key}`"
+            )
+        elif len(value) > LISTED_MAX:
+            more[f"{stem}-{key}.txt"] = "\n".join(value) + "\n"
+            policy["addresses"][key] = {"file": f"{stem}-{key}.txt"}
+    for rule in (rule for table in tables for rule in table.rules()):
+        report.add(rule.origin, "nft")
+    told = {n.origin for n in report.notes() if n.outcome != "differs"}
+    for origin in (origin for origin in origins if origin not in told):
+        report.add(
+            origin, "not needed", "it only leads to others, hafw does it, or no packet meets it"
+        )
+    report.add(WHOLE, "differs", ALWAYS)
+    notes = [note for note in report.notes() if note.why or note.origin != WHOLE]
+    head = [f"Imported from {', '.join(file.name for file in files)}."]
+    head += [
+        f"MORE OPEN: {n.why}: {n.origin.text}".rstrip(": ")
+        for n in notes
+        if n.outcome == "more open"
+    ]
+    return Imported({name: yaml_text(policy, head)} | more, notes)
+
+
+def _read(files: Sequence[Path], report: Report) -> list[Table]:
+    texts = {file: read_text(file, fallback="latin-1") for file in files if not file.is_dir()}
+    lines = {file: iptables.lines_of(str(file), text) for file, text in texts.items()}
+    saved = [f for f in lines if lines[f] and re.match(r"create \S+ \w+:", lines[f][0].text)]
+    sets = iptables.read_ipsets(line for file in saved for line in lines[file])
+    tables: list[Table] = []
+    for file in (file for file in dict.fromkeys(files) if file not in saved):
+        if file not in texts:
+            found = read_shorewall(file, sets, report)
+        elif any(
+            re.match(r"\*(filter|nat|mangle|raw)|-[APN] ", line.text) for line in lines[file]
+        ):
+            family = iptables.family_of(file.name, texts[file])
+            found = iptables.read_iptables(lines[file], family, sets, report)
+        elif any(re.match(r"(add )?table\s|include\s", line.text) for line in lines[file]):
+            found = read_nft(file, texts[file], report)
+        elif not lines[file]:
+            continue  # What ip6tables-save prints where there are no rules.
+        else:
+            raise Origin(str(file)).error(
+                "is no ruleset",
+                "name what `iptables-save` or `nft list ruleset` prints, a file for `nft -f`, or "
+                "shorewall's folder. Of a script: run it on the old router, and save the result",
+            )
+        for table in found:
+            if table.name.startswith("hafw"):
+                report.add(WHOLE, "left out", f"table {table.name} is hafw's own")
+                continue
+            table.name = unused(table.name, (t.name for t in tables if t.family == table.family))
+            tables.append(table)
+    return tables
+
+
+def _policy(
+    tables: list[Table], wording: Wording, report: Report, *, only_nft: bool
+) -> tuple[Keys, list[Table]]:
+    """And the tables that are left."""
+    places, families = wording.places, wording.families
+    named: Keys = {
+        "zones": {place: [place] for place in places.names},
+        "services": wording.services,
+        "addresses": wording.lists,
+    }
+
+    def is_right(entry: Entry) -> bool:
+        lists: Keys = {name: [] for name in wording.lists}
+        text = json.dumps(named | {"addresses": lists, "nat": {entry[0]: [entry[1]]}})
+        try:
+            validate_policy(parse_document("", text), places.cluster)
+        except ConfigError:
+            return False
+        return True
+
+    nat = Nat(wording, is_right, report)
+    nat.take([] if only_nft else tables)
+    clamp = not only_nft and take_clamp(tables, report)
+    whole = only_nft or _would_split_a_set(tables, wording)
+    rules = Rules(wording, report)
+    said = [
+        *rules.of(take_filters([] if whole else tables, places, families, report), nat.published)
+    ]
+    for family in {4, 6} - set(families):
+        why = f"the original has no rules for IPv{family}"
+        everybody = "::/0" if family == 6 else "0.0.0.0/0"
+        said.insert(
+            0, {"to": ["any", "self"], "source": everybody, "action": "drop", "comment": why}
+        )
+        report.add(WHOLE, "differs", f"{why}: the first rule drops it")
+    tables = [table for table in tables if _prune(table)]
+    fit_nat(tables, places)
+    used = set(re.findall(r'"([\w-]+)"', json.dumps([said, nat.entries])))
+    named |= {
+        k: {n: v for n, v in named[k].items() if n in used} for k in ("services", "addresses")
+    }
+    policy = named | {"rules": said, "clamp_mss": clamp, "nat": nat.entries}
+    return policy, tables + [rules.table] * bool(rules.table.chains)
+
+
+def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
+    """Whether one that rules fill would be needed in hafw's table and in its own."""
+    if not any(table.written for table in tables):
+        return False
+    tried, rules = deepcopy(tables), Rules(deepcopy(wording), Report())
+    list(rules.of(take_filters(tried, wording.places, wording.families, Report()), {}))
+    filled = [(table, name) for table in tried for name in table.written]
+    return any(key in rules.moved and _prune(key[0]) and key[1] in key[0].named for key in filled)
+
+
+def _prune(table: Table) -> bool:
+    """Takes out what does nothing. Whether anything is left."""
+    bases = {
+        name: chain
+        for name, chain in table.chains.items()
+        if chain.hook and (chain.policy == "drop" or any(
+            rule.verb not in ("", "accept", "return", "jump", "goto")
+            or {"log", "effect"} & set(map(kind_of, rule.parts))
+            for rule in table.under([chain])
+        ))
+    }  # fmt: skip
+    needed = table.reached(rule for chain in bases.values() for rule in chain.rules) | set(bases)
+    table.chains = {name: chain for name, chain in table.chains.items() if name in needed}
+    table.named = {name: named for name, named in table.named.items() if name in needed}
+    return bool(bases)

@@ -1,0 +1,84 @@
+"""policy.yaml and the nft file as people would write them. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from textwrap import wrap
+from typing import Any
+
+from hafw.policy.importing.ruleset import Table
+from hafw.policy.importing.wording import Keys, plain
+
+COLUMNS = 110
+_BARE = re.compile(
+    r"(?!(null|true|false|yes|no|on|off)$)[a-z][\w.-]*|\d+\.\d+\.[\d./-]+|\d+-\d+|\d+/[a-z]+"
+)
+
+
+def _flow(value: Any) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key}: {_flow(each)}" for key, each in value.items()) + "}"
+    if isinstance(value, list):
+        return _flow(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow, value))}]"
+    return value if isinstance(value, str) and _BARE.fullmatch(value) else json.dumps(value)
+
+
+def _items(items: list[Keys | str], indent: str) -> Iterator[str]:
+    """A text among them is a comment."""
+    for item in items:
+        if isinstance(item, str):
+            yield f"{indent}# {item}"
+        elif len(line := f"{indent}- {_flow(item)}") <= COLUMNS:
+            yield line
+        else:
+            for number, (key, value) in enumerate(item.items()):
+                yield f"{indent}{' ' if number else '-'} {key}: {_flow(value)}"
+
+
+def yaml_text(policy: Keys, head: list[str]) -> str:
+    lines = [f"# {plain(line, 300)}" for line in head]
+    for key, value in policy.items():
+        if value and key == "rules":
+            lines += ["rules:", *_items(value, "  ")]
+        elif value and isinstance(value, dict):
+            lines.append(f"{key}:")
+            for name, each in value.items():
+                if key == "nat":
+                    lines += [f"  {name}:", *_items(each, "    ")]
+                elif isinstance(each, list):
+                    lines.append(f"  {_flow(name)}: [{', '.join(map(_flow, each))}]")
+                else:
+                    lines.append(f"  {_flow(name)}: {_flow(each)}")
+        elif value:
+            lines.append(f"{key}: {_flow(value)}")
+    return "\n".join(lines) + "\n"
+
+
+def nft_text(tables: list[Table]) -> str:
+    lines = []
+    for table in tables:
+        lines.append(f"table {table.family} {table.name} {{")
+        for name, named in table.named.items():
+            lines += [f"  {named.kind} {name} {{", *(f"    {line}" for line in named.lines)]
+            if named.elements:
+                whole = ", ".join(element.replace(" ", "\0") for element in named.elements)
+                rows = wrap(whole, COLUMNS, break_long_words=False, break_on_hyphens=False)
+                lines += [
+                    "    elements = {",
+                    *("      " + r.replace("\0", " ") for r in rows),
+                    "    }",
+                ]
+            lines.append("  }")
+        for name, chain in table.chains.items():
+            lines.append(f"  chain {name} {{")
+            if chain.hook:
+                hook = f"hook {chain.hook} priority {chain.priority}"
+                lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
+            for rule in chain.rules:
+                comment = f' comment "{plain(rule.comment, 120)}"' if rule.comment else ""
+                lines.append(f"    {str(rule) or 'continue'}{comment}")
+            lines.append("  }")
+        lines.append("}")
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,155 @@
+"""An original ruleset in a plain router and its import in a gateway: the same packets get the same
+verdict, reach the same host and port from the same source, and are answered alike."""
+
+import random
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from hafw.config.load import load_cluster
+from hafw.policy.importing.translate import import_policy
+from tests.integration import random_rulesets
+from tests.integration.same_packets import compare, drawn_packets
+from tests.integration.tap_routers import Packet, addresses_of, gateway, load, plain_router
+
+pytestmark = pytest.mark.integration
+RULESETS = Path(__file__).with_name("rulesets")
+CLUSTER = load_cluster(RULESETS / "cluster.yaml")
+OLD = {
+    "wan": "eth0",
+    "lan": "eth1",
+    "dmz": "eth2",
+    "isp": "eth3",
+    "vpn": "wg0",
+    "docker": "docker0",
+}
+TUNNELS = {
+    "vpn": ["10.8.0.1/24", "2001:db8:8::1/64"],
+    "docker": ["172.17.0.1/16", "2001:db8:9::1/64"],
+}
+ADDRESSES = addresses_of(CLUSTER, TUNNELS)
+LOADERS = {".v4": ["iptables-restore"], ".v6": ["ip6tables-restore"], ".nft": ["nft", "-f"]}
+HOST, FAR, PUBLIC = "192.0.2.10", "198.18.0.9", "198.51.100.254"
+
+KINDS = {
+    "home-server": {
+        ("wan", FAR, PUBLIC, 6, 2222): ("lan", FAR, "192.0.2.20", 22, True),
+        ("wan", FAR, PUBLIC, 6, 8080): ("dropped",),
+        ("wan", FAR, "192.0.2.20", 6, 22): ("dropped",),
+        ("vpn", "10.8.0.10", "10.8.0.1", 17, 53): ("dropped",),
+    },
+    "lan-behind-nat": {("lan", HOST, FAR, 6, 80): ("wan", PUBLIC, FAR, 80, True)},
+    "vlans": {
+        ("wan", FAR, PUBLIC, 6, 80): ("dmz", FAR, "10.3.0.20", 8080, True),
+        ("dmz", "2001:db8:3::a", "2001:db8:ff::9", 6, 25): ("rejected",),
+    },
+    "dmz": {("lan", HOST, FAR, 17, 53): ("dmz", HOST, "10.3.0.53", 53, True)},
+    "shorewall": {
+        ("wan", FAR, PUBLIC, 6, 2222): ("dmz", FAR, "10.3.0.20", 22, True),
+        ("wan", FAR, "10.3.0.20", 6, 22): ("dropped",),
+        ("lan", HOST, FAR, 6, 80): ("self", HOST, "", 3128),
+    },
+    "open-gateway": {("wan", FAR, HOST, 17, 53): ("rejected",)},
+    "hairpin": {
+        ("lan", HOST, PUBLIC, 6, 443): ("lan", "192.0.2.254", "192.0.2.20", 8443, True),
+        ("wan", FAR, PUBLIC, 6, 2222): ("self", FAR, "", 22),
+        ("wan", FAR, PUBLIC, 6, 22): ("dropped",),
+    },
+    "tunnels": {
+        ("vpn", "10.8.0.10", "10.99.0.7", 6, 22): ("lan", "10.8.0.10", "192.0.2.7", 22, True),
+        ("lan", HOST, "10.3.0.10", 6, 22): ("dmz", HOST, "10.3.0.10", 22, False),
+        ("lan", HOST, "10.2.0.9", 6, 22): ("wan", HOST),
+    },
+    "uplinks": {
+        ("lan", HOST, FAR, 6, 443): ("isp", "203.0.113.254", FAR, 443, True),
+        ("lan", HOST, FAR, 6, 80): ("wan", PUBLIC),
+        ("dmz", "10.77.0.1", FAR, 6, 80): ("dropped",),
+    },
+    "limits": {
+        ("wan", FAR, PUBLIC, 6, 22, 900 + n): ("self" if n < 3 else "dropped",) for n in range(5)
+    },
+    "docker": {
+        ("lan", HOST, "192.0.2.254", 6, 8080): ("docker", HOST, "172.17.0.2", 80, True),
+        ("wan", FAR, PUBLIC, 6, 8080): ("dropped",),
+        ("docker", "172.17.0.2", FAR, 6, 80): ("wan", PUBLIC),
+    },
+}
+"""Rulesets, and what each is about: packets and the beginning of their fate."""
+YAML_ALONE = {"home-server", "lan-behind-nat", "vlans", "dmz", "open-gateway", "hairpin"}
+
+
+def imported(files, folder, **options):
+    devices = {old: place for place, old in OLD.items()}
+    made = import_policy(files, CLUSTER, devices=devices, addresses={}, **options)
+    for name, text in made.files.items():
+        (folder / name).write_text(text)
+    return made
+
+
+@contextmanager
+def routers(originals, folder):
+    with plain_router(OLD, ADDRESSES) as old, gateway(CLUSTER, TUNNELS) as new:
+        for router, device in ((old, "eth3"), (new, "isp0")):
+            router.ip("rule add fwmark 2 table 2", f"route add default dev {device} table 2")
+        for file in originals:
+            old.run(*LOADERS[file.suffix], file)
+        load(new, CLUSTER, folder / "policy.yaml")
+        yield old, new
+
+
+def differences(old, new, originals, seed, count=500):
+    text = "".join(file.read_text() for file in originals)
+    families = [4, 6] if len(originals) > 1 or "table inet" in text else [4]
+    packets = drawn_packets(random.Random(seed), text, ADDRESSES, CLUSTER, families, count)
+    return [f"{p}\n  {was}\n  {now}" for p, was, now in compare(old, new, packets) if was != now]
+
+
+@pytest.mark.parametrize("only_nft", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_import_treats_packets_as_its_original(kind, only_nft, tmp_path):
+    originals = sorted(RULESETS.glob(f"{kind}.*"))
+    files = [RULESETS / kind] if kind == "shorewall" else originals
+    made = imported(files, tmp_path, only_nft=only_nft)
+    assert not [note for note in made.notes if note.outcome in ("left out", "more open")]
+    with routers(originals, tmp_path) as (old, new):
+        packets = [Packet(*(*fields, 800 + n)[:6]) for n, fields in enumerate(KINDS[kind])]
+        for (packet, was, now), meant in zip(
+            compare(old, new, packets), KINDS[kind].values(), strict=True
+        ):
+            assert (now, now[: len(meant)]) == (was, meant), packet
+        wrong = differences(old, new, originals, kind)
+    assert not wrong, "\n".join([*wrong[:5], *made.files.values()])
+    assert (len(made.files) == 1) == (kind in YAML_ALONE and not only_nft)
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 200))]
+)
+def test_so_does_that_of_a_drawn_ruleset(seed, tmp_path):
+    rng = random.Random(seed)
+    texts = {f"rules.v{family}": random_rulesets.iptables_text(rng, family) for family in (4, 6)}
+    texts = {"rules.nft": random_rulesets.nft_text(rng)} if seed % 2 else texts
+    originals = [tmp_path / name for name in texts]
+    for file in originals:
+        file.write_text(texts[file.name])
+    made = imported(originals, tmp_path)
+    with routers(originals, tmp_path) as (old, new):
+        wrong = differences(old, new, originals, seed)
+    assert not wrong, "\n".join([*wrong[:5], *texts.values(), *made.files.values()])
+
+
+@pytest.mark.parametrize(
+    ("kind", "file", "right", "wrong"),
+    [
+        ("home-server", "policy.yaml", "to: 192.0.2.21", 'to: "192.0.2.21:26"'),
+        ("home-server", "policy.yaml", "action: drop", "action: continue"),
+        ("tunnels", "policy.nft", "ct state != established accept", "accept"),
+    ],
+    ids=["port", "what-dnat-accepts", "answers"],
+)
+def test_a_wrong_import_is_found(kind, file, right, wrong, tmp_path):
+    originals = [RULESETS / f"{kind}.v4"]
+    (tmp_path / file).write_text(imported(originals, tmp_path).files[file].replace(right, wrong))
+    with routers(originals, tmp_path) as (old, new):
+        assert differences(old, new, originals, kind)
