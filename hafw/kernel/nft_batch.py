@@ -35,7 +35,8 @@ _REQUEST, _CREATE_APPEND = 0x1, 0x400 | 0x800
 _NEWTABLE, _DELTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0, 2, 3, 6, 8
 _NEWSET, _NEWSETELEM, _NEWOBJ = 9, 12, 18
 _SET_ID = 10
-_DYNSET, _DYNSET_TIMEOUT = b"dynset\0", 6
+_NEVER_ZERO = {b"dynset\0": 6, b"osf\0": 3}
+"""NFTA_DYNSET_TIMEOUT and NFTA_OSF_FLAGS are listed as 0 where they must be left out."""
 _EXTHDR = b"exthdr\0"
 _EXTHDR_DREG, _EXTHDR_OFFSET, _EXTHDR_LEN, _EXTHDR_FLAGS, _EXTHDR_SREG = 1, 3, 4, 5, 7
 _WORDS = {
@@ -93,7 +94,7 @@ def only_rule(table: str, chain: str, expression: bytes) -> bytes:
 
 def _settable(rule: bytes) -> bytes:
     """Without what the kernel lists of an expression and does not take back."""
-    if _EXTHDR not in rule and _DYNSET not in rule:
+    if not any(name in rule for name in (_EXTHDR, *_NEVER_ZERO)):
         return rule
     fields = attributes(rule)
     expressions = b""
@@ -114,9 +115,8 @@ def _unwanted(name: bytes, said: dict[int, bytes]) -> tuple[int, ...]:
     # nft_exthdr.c: what writes a TCP option has no flags; what removes one, no place either.
     if name == _EXTHDR and _EXTHDR_DREG not in said:
         return _EXTHDR_FLAGS, *(() if _EXTHDR_SREG in said else (_EXTHDR_OFFSET, _EXTHDR_LEN))
-    # nft_dynset.c, nft_dynset_init: a set without timeouts takes not even one of 0.
-    if name == _DYNSET and said.get(_DYNSET_TIMEOUT) == bytes(8):
-        return (_DYNSET_TIMEOUT,)
+    if name in _NEVER_ZERO and not any(said.get(_NEVER_ZERO[name], b"")):
+        return (_NEVER_ZERO[name],)
     return ()
 
 
