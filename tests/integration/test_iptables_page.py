@@ -166,7 +166,7 @@ TARGETS = {
     "TCPOPTSTRIP": lambda seen: seen[0].text[20:24] == b"\1\1\1\1",
     "TEE": lambda seen: {s.packet.place for s in seen} == {"lan", "wan"},
 }
-"""How one tells that a SYN was touched: by what comes of it, or by a condition in a later chain."""
+"""What tells that a SYN was touched: what comes of it, or a condition in a later chain."""
 FAMILIES = {
     **dict.fromkeys(("-f", "icmp", "ipv4options", "osf", "realm", "ttl", "TTL"), (4,)),
     **dict.fromkeys(

@@ -67,7 +67,17 @@ KINDS = {
         ("dmz", "10.77.0.1", FAR, 6, 80): ("dropped",),
     },
     "limits": {
-        ("wan", FAR, PUBLIC, 6, 22, 900 + n): ("self" if n < 3 else "dropped",) for n in range(5)
+        **{("wan", FAR, PUBLIC, 6, 22, 900 + n): ("self",) for n in range(3)},
+        ("wan", FAR, PUBLIC, 6, 22): ("dropped",),
+        ("wan", FAR, PUBLIC, 6, 26, 910): ("dropped",),
+        ("wan", FAR, PUBLIC, 6, 26, 911): ("self",),
+        ("wan", FAR, PUBLIC, 6, 26, 912): ("dropped",),
+    },
+    "rich": {
+        ("wan", "198.18.7.7", PUBLIC, 6, 443): ("dropped",),
+        ("wan", FAR, PUBLIC, 6, 22): ("dropped",),
+        ("wan", FAR, PUBLIC, 17, 7000): ("dropped",),
+        ("wan", FAR, PUBLIC, 6, 22, 999): ("self",),
     },
     "docker": {
         ("lan", HOST, "192.0.2.254", 6, 8080): ("docker", HOST, "172.17.0.2", 80, True),
@@ -142,14 +152,35 @@ def test_so_does_that_of_a_drawn_ruleset(seed, tmp_path):
 @pytest.mark.parametrize(
     ("kind", "file", "right", "wrong"),
     [
-        ("home-server", "policy.yaml", "to: 192.0.2.21", 'to: "192.0.2.21:26"'),
+        ("home-server", "policy.yaml", "to: 192.0.2.21", "to: 192.0.2.22"),
         ("home-server", "policy.yaml", "action: drop", "action: continue"),
         ("tunnels", "policy.nft", "ct state != established accept", "accept"),
     ],
-    ids=["port", "what-dnat-accepts", "answers"],
+    ids=["host", "what-dnat-accepts", "answers"],
 )
 def test_a_wrong_import_is_found(kind, file, right, wrong, tmp_path):
     originals = [RULESETS / f"{kind}.v4"]
     (tmp_path / file).write_text(imported(originals, tmp_path).files[file].replace(right, wrong))
     with routers(originals, tmp_path) as (old, new):
         assert differences(old, new, originals, kind)
+
+
+@pytest.mark.parametrize("only_nft", [False, True])
+def test_what_the_router_refused_does_not_reach_a_standby(only_nft, tmp_path):
+    """This router forwards everything, and the standby would see the packet come from the LAN."""
+    (tmp_path / "rules").write_text("-P INPUT DROP\n-A INPUT -i eth1 -j ACCEPT\n")
+    imported([tmp_path / "rules"], tmp_path, only_nft=only_nft)
+    with gateway(CLUSTER, TUNNELS) as new:
+        load(new, CLUSTER, tmp_path / "policy.yaml")
+        assert new.send(Packet("wan", FAR, HOST, 6, 22, 900))
+        assert not new.send(Packet("wan", FAR, "192.0.2.2", 6, 22, 901))
+
+
+@pytest.mark.parametrize("only_nft", [False, True])
+def test_a_node_s_own_flows_keep_their_source(only_nft, tmp_path):
+    """A standby would get no answer to the VIP."""
+    imported([RULESETS / "dmz.v4"], tmp_path, only_nft=only_nft)
+    with gateway(CLUSTER, TUNNELS) as new:
+        load(new, CLUSTER, tmp_path / "policy.yaml")
+        (seen,) = new.send(Packet("self", "198.51.100.1", FAR, 17, 53, 900))
+        assert seen.packet.source == "198.51.100.1"

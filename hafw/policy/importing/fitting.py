@@ -13,6 +13,7 @@ from hafw.policy.importing.report import WHOLE, Report
 from hafw.policy.importing.ruleset import (
     Chain,
     Match,
+    Named,
     Part,
     Rule,
     Table,
@@ -41,6 +42,9 @@ def fit(table: Table, places: Places, report: Report) -> None:
             replace(r, verdict=f"s{r.verdict[1:]}") if r.verb == "dnat" and r in late else r
         ]
     )
+    for rule in (rule for rule in table.rules() if "notrack" in str(rule).split()):
+        why = "the answers need notrack, too: else they are invalid, and not forwarded"
+        report.add(rule.origin, "differs", why)
     table.rewrite(partial(_reverse_path, places))
     table.rewrite(partial(_marks, table, report))
     table.rewrite(lambda rule: [replace(rule, parts=tuple(map(_by_itself, rule.parts)))])
@@ -132,8 +136,8 @@ def _masked(text: str) -> str | None:
     return made if count == text.count("ct mark set") and max(numbers) <= USER_MARK_MASK else None
 
 
-def fit_nat(tables: list[Table], places: Places) -> None:
-    """Of the translations that stay in nft. They are tried after those of policy.yaml."""
+def fit_verdicts(tables: list[Table], places: Places) -> None:
+    """Of what stays in nft. Its translations are tried after those of policy.yaml."""
     for hook, first in (("prerouting", -99), ("postrouting", 101)):
         found = [
             (t, c) for t in tables for c in t.chains.values() if (c.type, c.hook) == ("nat", hook)
@@ -146,15 +150,31 @@ def fit_nat(tables: list[Table], places: Places) -> None:
                 chain.rules[:0] = _nodes_as_they_are(table, places)
     for table in tables:
         table.rewrite(partial(_as_vip, table, places))
+        table.rewrite(partial(_reject, table, places))
 
 
 def _nodes_as_they_are(table: Table, places: Places) -> Iterator[Rule]:
     """The answer to a VIP goes to the ACTIVE node, whoever asked."""
     for family in table.families:
-        own = tuple(map(str, places.nodes(family, *places.segments)))
-        for field in ("saddr", "daddr") if own else ():
-            parts = Match("oifname", tuple(places.segments)), Match(f"{IP[family]} {field}", own)
-            yield Rule(WHOLE, parts, "accept", "the nodes' own flows")
+        for field in ("saddr", "daddr"):
+            ways = [Match("oifname", tuple(places.segments))] * bool(places.cluster.devices)
+            own = _nodes(table, places, family, field)
+            yield Rule(WHOLE, (*ways, own), "accept", "the nodes' own flows")
+
+
+def _nodes(table: Table, places: Places, family: int, field: str) -> Match:
+    own = [*map(str, places.nodes(family, *places.segments))]
+    table.named[f"cluster_nodes{family}"] = Named("set", [f"type ipv{family}_addr"], own)
+    return Match(f"{IP[family]} {field}", (f"@cluster_nodes{family}",))
+
+
+def shield_standbys(table: Table, places: Places, report: Report) -> None:
+    """For a table that judges first packets to the node. What the ACTIVE node forwards to a
+    standby comes there by the device of another segment than its own, and might pass."""
+    new = Match("ct state", ("new", "untracked"))
+    rules = [Rule(WHOLE, (new, _nodes(table, places, f, "daddr")), "drop") for f in table.families]
+    table.add_chain("to_standbys", Chain(rules, "forward"))
+    report.add(WHOLE, "differs", "a standby's address answers hosts of that segment alone")
 
 
 def _as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
@@ -185,7 +205,33 @@ def _as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
     if own or any(all((d in m.values) != m.negated for m in ways) for d in places.cluster.devices):
         ported = "meta l4proto { tcp, udp, sctp } " * more.startswith(":")
         rules.append(parse_rule(ported + rule.verdict, rule.origin, "where there is no VIP"))
+    yield _by_chain(table, rule, "as_vip", rules)
+
+
+def _reject(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
+    """A VIP must not refuse a flow whose entry is on its way. So hafw drops each "port
+    unreachable" that has one as its source, as those of IPv6 for forwarded packets do."""
+    if rule.verb != "reject" or not table.families:
+        yield rule
+        return
+    kind = (
+        rule.verdict.split()[2:] or [{"ip": "icmp", "ip6": "icmpv6"}.get(table.family, "icmpx")]
+    )[0]
+    only = "meta l4proto tcp " * (kind == "tcp")
+    texts = [
+        f"{only}{IP[family]} daddr $vips{family} drop"
+        for family in {"icmp": (4,), "icmpv6": (6,)}.get(kind, table.families)
+        if places.vips(family, *places.segments)
+    ]
+    is_lost = kind != "icmp" and rule.verdict.endswith(("reject", "port-unreachable"))
+    texts.append(f"reject with {kind} admin-prohibited" if is_lost else rule.verdict)
+    yield _by_chain(table, rule, "old_reject", [parse_rule(text, WHOLE) for text in texts])
+
+
+def _by_chain(table: Table, rule: Rule, name: str, rules: list[Rule]) -> Rule:
+    """With these in the place of its verdict."""
     texts = [str(each) for each in rules]
-    same = [n for n, c in table.chains.items() if "as_vip" in n and [*map(str, c.rules)] == texts]
-    name = same[0] if same else table.add_chain("as_vip", Chain(rules))
-    yield replace(rule, verdict=f"jump {name}")
+    same = [n for n, c in table.chains.items() if name in n and [*map(str, c.rules)] == texts]
+    return replace(
+        rule, verdict=f"jump {same[0] if same else table.add_chain(name, Chain(rules))}"
+    )

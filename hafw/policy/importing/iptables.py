@@ -155,7 +155,10 @@ def _line(origin: Origin, words: list[str]) -> _Line:
             owners = [m for m in line.matches if option.name in MATCHES.get(m.name, ())]
             last = line.target if line.target.name else line.matches[-1]
             owner = owners[-1] if owners else last
-            if option.name in owner.options:
+            # Ports are asked where they stand: a match before them may count.
+            is_late = owner is not line.matches[-1] and not owner.name and len(option.name) > 1
+            owner = line.matches[0] if len(option.name) == 1 else owner
+            if is_late or option.name in owner.options:
                 line.matches.append(owner := Extension(owner.name))
             owner.options[option.name] = option
     return line
@@ -172,7 +175,7 @@ def _options(origin: Origin, words: list[str]) -> list[Option]:
         if re.match(r"--?\w", word) and not is_text:
             name, _, value = word.lstrip("-").partition("=")
             found.append(Option(SHORT.get(name, name), value, negated))
-        elif found:
+        elif found and not (found[-1].value and len(found[-1].name) == 1):
             word = re.sub(r"\\(.)", r"\1", word[1:-1]) if word[0] == '"' else word
             found[-1].value += f" {word}" if found[-1].value else word
             found[-1].negated |= negated  # Until 2009 it stood before the value.

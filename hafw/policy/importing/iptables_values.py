@@ -101,6 +101,8 @@ def protocol(text: str) -> str:
 
 
 def addresses(text: str) -> str:
+    if text.startswith("&"):  # Shorewall's word for the address of a device.
+        return text
     if "-" in text:
         return "-".join(dict.fromkeys(str(ip_address(end)) for end in text.split("-", 1)))
     networks = [ip_network(each, strict=False) for each in text.split(",")]

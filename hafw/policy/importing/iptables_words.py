@@ -193,7 +193,7 @@ class Speller:
         self.report = report
         self._table, self._sets, self._ip = table, sets, table.family
         self._family = table.families[0]
-        self._asked = [e for e in every if e.name == "recent" and ("rcheck" in e or "update" in e)]
+        self._asked = [e for e in every if e.name == "recent" and "set" not in e]
         self._filled = {e.get("add-set").partition(" ")[0] for e in every if e.name == "SET"}
         self._origin, self._l4 = WHOLE, ""
         self._before: list[str] = []
@@ -271,6 +271,8 @@ class Speller:
     def _whole(self, match: Extension) -> str:
         """Of a match whose options say one thing together."""
         get = match.get
+        for name in {"rttl", "proto"} & match.options.keys() if "reqid" not in match else ():
+            self.report.add(self._origin, "differs", f"it matches whatever --{name} says")
         match match.name:
             case "limit":
                 return values.limit(get("limit", "3/hour"), get("limit-burst", "5"))
@@ -373,7 +375,8 @@ class Speller:
 
         asked = {answers(e): e for e in self._asked if e.get("name", "DEFAULT") == name}
         if "remove" in match:
-            return " ".join(f"delete @{yes} {{ {key} }}" for yes in asked)
+            gone = " ".join(f"delete @{yes} {{ {key} }}" for yes in asked)
+            return f"{key} @{answers(match)} {gone}"
         if "set" not in match:
             option = match.options.get("update") or match.options["rcheck"]
             again = f" update @{answers(match)} {{ {key} }}" * ("update" in match)

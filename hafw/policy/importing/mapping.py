@@ -97,7 +97,7 @@ def map_devices(
         report.add(WHOLE, "mapped", f"{name} is {now} ({whys.get(name, 'by its beginning')})")
     known["lo"] = ["lo"]
     for table in tables:
-        table.rewrite(lambda rule: _with_places(rule, known, report))
+        table.rewrite(lambda rule: _with_places(rule, known, places, report))
 
 
 def _named(old: str, text: str, places: Places) -> list[str]:
@@ -119,13 +119,22 @@ def _by_addresses(device: str, rules: list[Rule], places: Places) -> set[str]:
     return {segment for text in set(found) if (segment := places.segment_of(text))}
 
 
-def _with_places(rule: Rule, known: dict[str, list[str]], report: Report) -> Iterator[Rule]:
+def _with_places(
+    rule: Rule, known: dict[str, list[str]], places: Places, report: Report
+) -> Iterator[Rule]:
     parts: list[Part] = []
     for part in rule.parts:
-        if isinstance(part, Match) and part.key in DEVICE_KEYS:
-            now = tuple(dict.fromkeys(place for name in part.values for place in known[name]))
+        if isinstance(part, Match) and (part.key in DEVICE_KEYS or part.values[0][0] == "&"):
+            now = tuple(dict.fromkeys(p for v in part.values for p in known[v.lstrip("&")]))
+            if part.key not in DEVICE_KEYS:
+                now = tuple(map(str, places.vips(6 if "6" in part.key else 4, *now)))
             if not now and not part.negated:
-                report.add(rule.origin, "not needed", "its device is gone")
+                if part.key in DEVICE_KEYS:
+                    report.add(rule.origin, "not needed", "its device is gone")
+                else:
+                    report.leave_out(
+                        rule.origin, "no VIP is there", harmless=rule.verb == "accept"
+                    )
                 return
             parts += [replace(part, values=now)] if now else []
         elif re.search(r'^(?!log).*\b([io]ifname|[io]ifgroup|device ")', str(part)):

@@ -238,6 +238,9 @@ def _append(entries: list[Keys], keys: Keys) -> None:
         match [key for key in keys if keys[key] != earlier[key]]:
             case []:
                 return
+            case ["ports"] if "on" in keys and not re.search(r"(\]|\.\d+):", keys["to"]):
+                earlier["ports"] = earlier["ports"] + keys["ports"]
+                return
             case ["protocol" | "source" | "from" as key] if ["any"] not in (
                 keys[key],
                 earlier[key],

@@ -52,8 +52,8 @@ def read_nft(file: Path, text: str, report: Report) -> list[Table]:
 
 def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) -> Iterator[Origin]:
     for number, line in enumerate(text.splitlines(), 1):
-        origin = Origin(str(file), number, re.sub(rf"({QUOTED})|#.*", r"\1", line))
-        found = re.fullmatch(r'\s*include\s+"([^"]+)"[\s;]*', origin.text)
+        origin = Origin(str(file), number, re.sub(rf"({QUOTED})|(#).*", r"\1\2", line))
+        found = re.fullmatch(r'\s*include\s+"([^"]+)"[\s;#]*', origin.text)
         if not found:
             yield origin
             continue

@@ -99,7 +99,8 @@ class Rules:
             before = (s.packets for s in found[-LOOKED_BACK_MAX:] if s.decides)
             is_named = all(map(self._wording.zones, step.packets[:2]))
             if is_named and not any(map(step.packets.within, before)):
-                self._report.add(step.rule.origin, "yaml")
+                if step.verb != "jump" and not step.has("effect"):
+                    self._report.add(step.rule.origin, "yaml")
                 found.append(replace(step, verdict="reject") if step.verb == "reject" else step)
                 while len(found) > 1 and (both := _as_one(*found[-2:])):
                     found[-2:] = [both]
@@ -109,7 +110,8 @@ class Rules:
             if s.decides or (s.verb == "accept" and [*map(str, s.rest)] == ["ct status dnat"])
         ]  # fmt: skip
         if (
-            last.packets == everything(self._wording.places, family)
+            hook != "input"  # Or what is forwarded might reach a standby.
+            and last.packets == everything(self._wording.places, family)
             and (last.verdict, last.rest) == ("accept" if hook == "output" else "drop", ())
             and all(remainder(packets, judging, PIECES_MAX) == [] for packets in published)
         ):
@@ -193,6 +195,7 @@ class Rules:
             if named := table.named.get(name):
                 listed = [renamed(e, lambda n: self._move(table, n)) for e in named.elements]
                 self.table.named[new] = replace(named, elements=listed)
+                self.table.written |= {new} if name in table.written else set()
             if chain := table.chains.get(name):
                 self.table.chains[new] = Chain([self._moved(table, r) for r in chain.rules])
         return self.moved[table, name]

@@ -24,7 +24,7 @@ TRANSLATIONS = ("dnat", "redirect", "snat", "masquerade")
 
 _WORD = re.compile(rf"{QUOTED}|{BRACES}|\S+")
 _MATCH = re.compile(
-    rf"({KEY}) (?:(!=|!|==|[<>]=?) )?(?!v?map |set )({QUOTED}|{BRACES}|[\w@:][^\s]*)"
+    rf"({KEY}) (?:(!=|!|==|[<>]=?) )?(?!v?map |set )({QUOTED}|{BRACES}|&?[\w@:]\S*)"
     r"(?=$| (?![.|/&] ))"
 )
 _LOG = re.compile(rf"log\b(?: prefix {QUOTED}| flags (?:tcp |ip )?\S+"

@@ -72,6 +72,9 @@ class _Setup:
             self.family = 6 if kind == "ipv6" else self.family
             if kind == "firewall":
                 folder.variables["FW"] = name
+        for_all = (row for _, row in folder.rows("policy", 4) if {*row[:2]} <= {"all", "all+"})
+        self._last, self._last_level = next(for_all, ["", "", "REJECT", "info"])[2:]
+        """For what is between no two zones."""
 
     def commands(self) -> Iterator[tuple[Origin, str]]:
         folder = self._folder
@@ -114,7 +117,9 @@ class _Setup:
             self._add(f"-A INPUT -i {device} -p udp --dport {ports} -j ACCEPT")
             self._add(f"-A OUTPUT -o {device} -p udp --dport {ports} -j ACCEPT")
         if not {"routeback", "routeback=1", "bridge"} & set(options) and "+" not in device:
-            self._add(f"-A FORWARD -i {device} -o {device} -j DROP")
+            is_filtered = {"routefilter", "routefilter=1", "rpfilter"} & set(options)
+            verdict = self._last if is_filtered and self._last != "ACCEPT" else "DROP"
+            self._add(f"-A FORWARD -i {device} -o {device} -j {verdict}")
 
     def _named(self, text: str) -> list[str]:
         """Zones."""
@@ -148,7 +153,9 @@ class _Setup:
                 return f"-m mac {is_not} --mac-source {host[1:].replace('-', ':')}"
             if host in self._devices:
                 return f"{is_not} {'-i' if end == 'src' else '-o'} {self._devices[host]}"
-            if not re.fullmatch(r"[\da-fA-F.:/-]+", host):
+            if host[0] == "&" and host[1:] in self._devices:
+                host = f"&{self._devices[host[1:]]}"
+            elif not re.fullmatch(r"[\da-fA-F.:/-]+", host):
                 raise too_hard(self._at, host)
             return f"-m iprange {is_not} --{end}-range {host}"
 
@@ -260,8 +267,8 @@ class _Setup:
 
     def _policies(self) -> None:
         """Within a zone all is accepted, unless a policy speaks of just that."""
-        rows = list(self._folder.rows("policy", 4))
-        for self._at, (source, destination, verdict, level) in rows:
+        for origin, (source, destination, verdict, level) in self._folder.rows("policy", 4):
+            self._at = origin
             if verdict not in (*_VERDICTS, "NONE"):
                 raise too_hard(self._at, f"the policy {verdict}")
             for way in self._ways(source, destination):
@@ -270,11 +277,8 @@ class _Setup:
         for zone in self._zones:
             for way in self._ways(zone, zone):
                 self._judge(way, "ACCEPT", "")
-        # For devices of no zone.
-        for self._at, (source, destination, verdict, level) in rows:
-            if {source, destination} <= {"all", "all+"} and verdict in _VERDICTS:
-                for chain in ("INPUT", "FORWARD", "OUTPUT"):
-                    self._judge(f"-A {chain}", verdict, level)
+        for chain in ("INPUT", "FORWARD", "OUTPUT"):
+            self._judge(f"-A {chain}", self._last, self._last_level)
 
     def _snat(self, action: str, source: str, destination: str, protocol: str, ports: str) -> None:
         found = re.fullmatch(r"MASQUERADE|CONTINUE|SNAT\((NONAT|detect|[][\da-f.:-]+)\)", action)

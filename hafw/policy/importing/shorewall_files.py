@@ -74,7 +74,7 @@ class Folder:
             elif not any(skipping):
                 if section != "NEW":
                     raise too_hard(origin, f"section {section}")
-                hard = [w for w in words if re.search(r"^\?|[$`{;&%^]", w)] + words[columns:]
+                hard = [w for w in words if re.search(r"^\?|[$`{;%^]", w)] + words[columns:]
                 if set(hard) - {"-"}:
                     raise too_hard(origin, next(word for word in hard if word != "-"))
                 yield origin, [*("" if w == "-" else w for w in words), *[""] * columns][:columns]

@@ -16,7 +16,7 @@ from hafw.config.text_file import read_text
 from hafw.errors import ConfigError
 from hafw.policy.importing import iptables
 from hafw.policy.importing.filtering import take_clamp, take_filters
-from hafw.policy.importing.fitting import fit, fit_nat
+from hafw.policy.importing.fitting import fit, fit_verdicts, shield_standbys
 from hafw.policy.importing.mapping import Places, map_addresses, map_devices
 from hafw.policy.importing.nat import Entry, Nat
 from hafw.policy.importing.nft_file import read_nft
@@ -33,7 +33,7 @@ LISTED_MAX = 20
 ALWAYS = (
     "as in any policy: loopback, neighbour discovery, IGMP, ICMP errors and related flows pass; "
     "forged sources and invalid packets are not forwarded; a VIP rejects silently; the nodes' own "
-    "flows are not translated"
+    "flows are not translated; devices that cluster.yaml lacks meet only rules for `any`"
 )
 
 
@@ -152,9 +152,8 @@ def _policy(
     clamp = not only_nft and take_clamp(tables, report)
     whole = only_nft or _would_split_a_set(tables, wording)
     rules = Rules(wording, report)
-    said = [
-        *rules.of(take_filters([] if whole else tables, places, families, report), nat.published)
-    ]
+    judged = take_filters([] if whole else tables, places, families, report)
+    said = list(rules.of(judged, nat.published))
     for family in {4, 6} - set(families):
         why = f"the original has no rules for IPv{family}"
         everybody = "::/0" if family == 6 else "0.0.0.0/0"
@@ -163,7 +162,17 @@ def _policy(
         )
         report.add(WHOLE, "differs", f"{why}: the first rule drops it")
     tables = [table for table in tables if _prune(table)]
-    fit_nat(tables, places)
+    for table in (*tables, rules.table):
+        for name, kept in table.named.items():
+            if kept.kind in ("set", "map") and not (kept.elements or name in table.written):
+                why = f"{kept.kind} {name} of the nft file is empty: write its elements there"
+                report.add(WHOLE, "differs", why)
+        taken = [each.chain for each in judged.values()]
+        left = [c for c in table.chains.values() if c.hook == "input" and c not in taken]
+        verbs = {c.policy for c in left} | {rule.verb for rule in table.under(left)}
+        if table.families and verbs & {"drop", "reject"}:
+            shield_standbys(table, places, report)
+    fit_verdicts([*tables, rules.table], places)
     used = set(re.findall(r'"([\w-]+)"', json.dumps([said, nat.entries])))
     named |= {
         k: {n: v for n, v in named[k].items() if n in used} for k in ("services", "addresses")

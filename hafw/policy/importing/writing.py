@@ -78,7 +78,8 @@ def nft_text(tables: list[Table]) -> str:
                 lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
             for rule in chain.rules:
                 comment = f' comment "{plain(rule.comment, 120)}"' if rule.comment else ""
-                lines.append(f"    {str(rule) or 'continue'}{comment}")
+                text = re.sub(r"meta l4proto (tcp|udp) (?=\1 )", "", str(rule))
+                lines.append(f"    {text or 'continue'}{comment}")
             lines.append("  }")
         lines.append("}")
     return "\n".join(lines) + "\n"
