@@ -27,7 +27,8 @@ def fate(router, packet):
     came = router.send(packet)
     passed = [s for s in came if not s.is_refusal and s.packet.protocol == packet.protocol]
     if not passed:
-        return Fate("rejected" if came and packet.place != "self" else "dropped")
+        told = any(s.packet.destination == packet.source for s in came)
+        return Fate("rejected" if told else "dropped")
     there = passed[0].packet
     if there.place == "self":
         return Fate("self", there.source, "", there.port)

@@ -79,6 +79,15 @@ KINDS = {
         ("wan", FAR, PUBLIC, 17, 7000): ("dropped",),
         ("wan", FAR, PUBLIC, 6, 22, 999): ("self",),
     },
+    "untracked": {
+        ("lan", HOST, FAR, 17, 53): ("wan", HOST, FAR, 53, True),
+        ("dmz", "10.3.0.10", FAR, 17, 53): ("dropped",),
+    },
+    "scans": {
+        ("wan", FAR, HOST, 6, 80): ("lan",),
+        ("wan", FAR, PUBLIC, 6, 23): ("dropped",),
+        ("wan", FAR, HOST, 6, 80, 900): ("dropped",),
+    },
     "docker": {
         ("lan", HOST, "192.0.2.254", 6, 8080): ("docker", HOST, "172.17.0.2", 80, True),
         ("wan", FAR, PUBLIC, 6, 8080): ("dropped",),
@@ -134,7 +143,7 @@ def test_an_import_treats_packets_as_its_original(kind, only_nft, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 200))]
+    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 200))]
 )
 def test_so_does_that_of_a_drawn_ruleset(seed, tmp_path):
     rng = random.Random(seed)

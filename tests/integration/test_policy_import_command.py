@@ -97,14 +97,15 @@ def test_ipsets_become_lists():
 
 def test_includes_are_found_in_a_copy_of_etc_and_offload_goes():
     Path("old.d").mkdir()
-    Path("old.d/web.nft").write_text("iif eth1 tcp dport 80 accept\n")
+    Path("old.d/web.nft").write_text("iif eth1 tcp dport 80 oifgroup vmap { 2 : accept }\n")
     said, error = run(
         "table inet f {\nflowtable fast { hook ingress priority 0; devices = { eth0, eth1 }; }\n"
         "chain c {\ntype filter hook forward priority 0; policy drop;\n"
-        'ct state established flow add @fast accept\ninclude "/etc/old.d/*.nft"\n}\n}\n'
+        'ct state established flow add @fast accept\ninclude "/etc/old.d/*.nft"\n}\n}\n',
+        f"{DEVICES} --device group:2=wan",
     )
     assert (error, "no flow offload" in said) == ("", True)
-    assert "{from: lan, to: any, services: http, action: accept}" in written()
+    assert "{from: lan, to: wan, services: http, action: accept}" in written()
 
 
 def test_each_group_masquerades_as_its_own_vip():

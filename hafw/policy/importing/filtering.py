@@ -94,8 +94,6 @@ def _candidates(
     tables: list[Table], families: tuple[int, ...]
 ) -> Iterator[tuple[str, Table, Chain]]:
     """The longest first. hafw's rules have priority 0: no other chain may lie on the way there."""
-    if any(re.search(r"\b(notrack|synproxy)\b", str(r)) for t in tables for r in t.rules()):
-        return  # `rules` cannot tell untracked packets from first ones.
     for hook in HOOKS:
         chains = dict.fromkeys(p for family in families for p in base_chains(tables, hook, family))
         busy = [(t, c) for t, c in chains if c.rules or c.policy == "drop"]

@@ -12,7 +12,15 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError
 from hafw.policy.importing.report import WHOLE, Report
-from hafw.policy.importing.ruleset import DEVICE_KEYS, TRANSLATIONS, Match, Part, Rule, Table
+from hafw.policy.importing.ruleset import (
+    DEVICE_KEYS,
+    GROUP,
+    TRANSLATIONS,
+    Match,
+    Part,
+    Rule,
+    Table,
+)
 
 Ip = IPv4Address | IPv6Address
 GONE = "none"
@@ -65,15 +73,15 @@ def map_devices(
     known = {re.sub(r"\+$", "*", name): _named(name, to, places) for name, to in given.items()}
     whys = dict.fromkeys(known, "--device")
     for name in old:
-        taken = {place for n, found in known.items() if "*" not in n for place in found}
+        taken = {place for n, found in known.items() if _is_one(n) for place in found}
         same = {place for device, place in places.devices if device == name}
         for why, found in (
             ("as in cluster.yaml", same or {name} & set(places.names)),
-            ("by the addresses in its rules", _by_addresses(name, rules, places)),
+            ("by the addresses in its rules", _by_addresses(name, rules * _is_one(name), places)),
         ):
             if name not in known and len(found) == 1 and not found & taken:
                 known[name], whys[name] = list(found), why
-    single = [(name, p) for name, found in known.items() if "*" not in name for p in found]
+    single = [(name, p) for name, found in known.items() if _is_one(name) for p in found]
     for name, place in single:
         if others := [n for n, p in single if p == place and n != name]:
             why = f"{place} has the rules of {' and '.join(sorted([name, *others]))} together"
@@ -98,6 +106,10 @@ def map_devices(
     known["lo"] = ["lo"]
     for table in tables:
         table.rewrite(lambda rule: _with_places(rule, known, places, report))
+
+
+def _is_one(name: str) -> bool:
+    return "*" not in name and not name.startswith(GROUP)
 
 
 def _named(old: str, text: str, places: Places) -> list[str]:

@@ -14,8 +14,10 @@ from typing import Literal
 from hafw.policy.importing.report import Origin
 
 DEVICE_KEYS = ("iifname", "oifname")
+GROUP = "group:"
+"""Before the number of a group of devices, which stands for a name."""
 KEY = (
-    r"(?:[io]ifname|ip6? [sd]addr|ip protocol|ip6 nexthdr|meta (?:l4proto|nfproto|protocol)"
+    r"(?:[io]if(?:name|group)|ip6? [sd]addr|ip protocol|ip6 nexthdr|meta (?:l4proto|nfproto|protocol)"
     r"|(?:tcp|udp|sctp|th) [sd]port|icmp(?:v6)? type|ct state)"
 )
 QUOTED = r'"[^"]*"'
@@ -233,6 +235,8 @@ def _known(text: str, at: int) -> tuple[Part, int] | None:
             port, step = int(value), 0 if relation.endswith("=") else 1
             value = f"0-{port - step}" if relation[0] == "<" else f"{port + step}-65535"
         values = tuple(element.strip('"') for element in elements(value))
+        if key.endswith("group"):
+            key, values = f"{key[:3]}name", tuple(GROUP + value for value in values)
         return Match(key, values, relation.startswith("!")), found.end()
     kinds: dict[Kind, re.Pattern[str]] = {"log": _LOG, "limit": _LIMIT, "counter": _COUNTER}
     for kind, pattern in kinds.items():

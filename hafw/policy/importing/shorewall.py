@@ -85,8 +85,10 @@ class _Setup:
             self._add(f"-A {chain} -m state --state ESTABLISHED,RELATED -j ACCEPT")
         self._add("-A INPUT -i lo -j ACCEPT")
         self._add("-A OUTPUT -o lo -j ACCEPT")
-        for self._at, (zone, name, *options) in folder.rows("interfaces", 4):
-            self._interface(zone, name, ",".join(options).split(","))
+        interfaces = list(folder.rows("interfaces", 4))
+        for self._at, (zone, name, *options) in interfaces:
+            alone = sum(row[0] == zone for _, row in interfaces) == 1
+            self._interface(zone, name, ",".join(options).split(","), alone=alone)
         for self._at, columns in (*folder.rows("blrules", 8), *folder.rows("rules", 8)):
             self._rule(columns, 0)
         self._policies()
@@ -102,7 +104,7 @@ class _Setup:
     def _add(self, text: str, table: str = "filter") -> None:
         self._lines[table].append((self._at, text))
 
-    def _interface(self, zone: str, name: str, options: list[str]) -> None:
+    def _interface(self, zone: str, name: str, options: list[str], *, alone: bool) -> None:
         if (
             zone not in self._zones
             or ":" in name
@@ -119,7 +121,8 @@ class _Setup:
         if not {"routeback", "routeback=1", "bridge"} & set(options) and "+" not in device:
             is_filtered = {"routefilter", "routefilter=1", "rpfilter"} & set(options)
             verdict = self._last if is_filtered and self._last != "ACCEPT" else "DROP"
-            self._add(f"-A FORWARD -i {device} -o {device} -j {verdict}")
+            if alone or not is_filtered:  # Else it is traffic within its zone.
+                self._add(f"-A FORWARD -i {device} -o {device} -j {verdict}")
 
     def _named(self, text: str) -> list[str]:
         """Zones."""

@@ -150,7 +150,8 @@ def _policy(
     nat = Nat(wording, is_right, report)
     nat.take([] if only_nft else tables)
     clamp = not only_nft and take_clamp(tables, report)
-    whole = only_nft or _would_split_a_set(tables, wording)
+    if whole := "--nft" if only_nft else _why_whole(tables, wording):
+        report.add(WHOLE, "nft", f"the nft file filters, and policy.yaml accepts all: {whole}")
     rules = Rules(wording, report)
     judged = take_filters([] if whole else tables, places, families, report)
     said = list(rules.of(judged, nat.published))
@@ -179,6 +180,14 @@ def _policy(
     }
     policy = named | {"rules": said, "clamp_mss": clamp, "nat": nat.entries}
     return policy, tables + [rules.table] * bool(rules.table.chains)
+
+
+def _why_whole(tables: list[Table], wording: Wording) -> str:
+    """Why the filter chains must stay as they are, if so."""
+    texts = (str(rule) for table in tables for rule in table.rules())
+    if any(re.search(r"\b(notrack|synproxy)\b", t) and 'ifname "lo"' not in t for t in texts):
+        return "its rules cannot tell untracked packets from first ones"
+    return "a set that rules fill would be two" if _would_split_a_set(tables, wording) else ""
 
 
 def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
