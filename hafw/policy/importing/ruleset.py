@@ -7,8 +7,9 @@ state become a `Match`; all other words are kept as they are.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Literal
 
 from hafw.policy.importing.report import Origin
@@ -17,8 +18,8 @@ DEVICE_KEYS = ("iifname", "oifname")
 GROUP = "group:"
 """Before the number of a group of devices, which stands for a name."""
 KEY = (
-    r"(?:[io]if(?:name|group)|ip6? [sd]addr|ip protocol|ip6 nexthdr|meta (?:l4proto|nfproto|protocol)"
-    r"|(?:tcp|udp|sctp|th) [sd]port|icmp(?:v6)? type|ct state)"
+    r"(?:[io]if(?:name|group)|ip6? [sd]addr|ip protocol|ip6 nexthdr"
+    r"|meta (?:l4proto|nfproto|protocol)|(?:tcp|udp|sctp|th) [sd]port|icmp(?:v6)? type|ct state)"
 )
 QUOTED = r'"[^"]*"'
 BRACES = rf'\{{(?:{QUOTED}|[^{{}}"]|\{{[^{{}}]*\}})*\}}'
@@ -181,10 +182,9 @@ def base_chains(tables: list[Table], hook: str, family: int) -> list[tuple[Table
     return sorted((p for p in found if family in p[0].families), key=lambda p: p[1].priority)
 
 
-def unused(name: str, taken: Iterable[str]) -> str:
-    names = set(taken)
-    numbered = (f"{name}-{number}" for number in range(2, len(names) + 3))
-    return next(n for n in numbered if n not in names) if name in names else name
+def unused(name: str, *taken: Container[str]) -> str:
+    names = (f"{name}-{number}" if number > 1 else name for number in count(1))
+    return next(new for new in names if not any(new in some for some in taken))
 
 
 def variable(place: str, what: str) -> str:

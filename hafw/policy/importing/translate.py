@@ -122,7 +122,7 @@ def _read(files: Sequence[Path], report: Report) -> list[Table]:
             if table.name.startswith("hafw"):
                 report.add(WHOLE, "left out", f"table {table.name} is hafw's own")
                 continue
-            table.name = unused(table.name, (t.name for t in tables if t.family == table.family))
+            table.name = unused(table.name, [t.name for t in tables if t.family == table.family])
             tables.append(table)
     return tables
 

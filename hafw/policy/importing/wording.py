@@ -110,7 +110,7 @@ class Wording:
             name = re.sub(r"^[^a-z]*", "", re.sub(r"[^a-z0-9]+", "-", name.lower()))[:26].strip(
                 "-"
             )
-            self._list_names[key] = unused(name or "hosts", [*self.lists, *TAKEN])
+            self._list_names[key] = unused(name or "hosts", self.lists, TAKEN)
             self.lists[self._list_names[key]] = value
         return self._list_names[key]
 
@@ -180,7 +180,7 @@ class Wording:
                 values = [types[number] for number in each(ports)]
             is_whole = ports == PORTS and protocol not in _TYPED
             name = key if is_whole else f"{key}-{values[0]}"[:22] + "-etc" * (len(values) > 1)
-            name = self._service_names[spans] = unused(name, [*self.services, *BUILT_IN])
+            name = self._service_names[spans] = unused(name, self.services, BUILT_IN)
             whole = {"protocols": [PORTED.get(protocol, protocol)]}
             self.services[name] = whole if is_whole else {key: values}
         return self._service_names[spans]
