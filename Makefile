@@ -88,7 +88,7 @@ build/box/disk.qcow2: vagrant/box
 
 box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 
-vm-test: install box ## package, systemd, bond, VLANs, reboots on three virtual machines
+vm-test: install box ## package, systemd, bond, VLANs, reboots on three virtual machines (an hour)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
 	tests/world -m pytest -x tests/vm/test_debian_13.py
