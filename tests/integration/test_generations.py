@@ -204,12 +204,14 @@ class TestWithAWitness:
         cluster.type("gw1", f"policy apply {cluster.file('unconfirmed')} --confirm 1h")
         for node in cluster.lab.config.nodes:
             cluster.lab.power_off(node)
-        shutil.rmtree(cluster.lab.paths("wit").raft_folder)  # No Raft leader for half a minute.
+        deaf = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
+        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {deaf} }}") == (0, "")
         shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # As a new member has it.
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
         assert cluster.has(cluster.active()) == "cold"
         assert "Raft has no leader (nothing" in cluster.type("gw2", "policy apply", 1)
+        cluster.run("wit", "nft", "delete table ip no_raft")
         cluster.whole()
         assert cluster.all_have("cold")
         assert all(cluster.lists(node, "198.19.0.1") for node in cluster.gateways)
@@ -261,16 +263,19 @@ class TestWithAWitness:
 
     @long
     def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_the_file(self, cluster):
-        cluster.type("gw1", f"policy apply {cluster.file('former')}")
+        file = cluster.file("former")
+        snat = "nat:\n  snat:\n    - {from: lan, to: wan, address: 198.51.100.254}\n"
+        file.write_text(policy("former").replace("nat:\n", snat, 1))
+        cluster.type("gw1", f"policy apply {file}")
         node, config = cluster.backup(), cluster.lab.config_file
         text = config.read_text()
         cluster.lab.power_off(node)
-        config.write_text(text.replace("wan:", "out:"))
-        cluster.configured.write_text(policy("renamed").replace("wan", "out"))
+        config.write_text(text.replace("198.51.100.254", "198.51.100.253"))
+        cluster.configured.write_text(policy("mended"))
         try:
             cluster.lab.start(node)
             wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
-            assert cluster.has(node) == "renamed"
+            assert cluster.has(node) == "mended"
             wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
         finally:
             cluster.lab.power_off(node)

@@ -22,6 +22,7 @@ from hafw.paths import NodePaths
 from hafw.policy.stored.terms import Ledger, name_of
 
 LEDGER, LISTS = "ledger", "lists"
+_CHANGING = (LEDGER, LISTS)
 UNUSED_S = 600.0
 """A file that nothing names may belong to a change that is going on, for so long."""
 Stored = TypeVar("Stored")
@@ -38,19 +39,23 @@ class Store:
         self.damaged: set[str] = set()
 
     def path(self, name: str) -> Path:
-        return self._memory / name if (self._memory / name).exists() else self._disk / name
+        in_memory = not self.on_disk(name) and (self._memory / name).exists()
+        return (self._memory if in_memory else self._disk) / name
 
     def holds(self, file: Path) -> bool:
         return file.parent in (self._disk, self._memory)
 
     def on_disk(self, name: str) -> bool:
-        return (self._disk / name).exists() and not (self._memory / name).exists()
+        outdated = name in _CHANGING and (self._memory / name).exists()
+        return (self._disk / name).exists() and not outdated
 
     def pack(self, name: str) -> bytes | None:
-        """None if it is missing or damaged."""
+        """None if it is missing, or damaged: then it is removed, to be fetched again."""
         with self._writing, suppress(OSError):
             content = self.path(name).read_bytes()
-            return content if name_of(content) == name else None
+            if name_of(content) == name:
+                return content
+            self.path(name).unlink()
         return None
 
     def ledger(self) -> Ledger:
@@ -77,7 +82,7 @@ class Store:
                 _write(self._memory, name, content)
                 raise
             self.damaged.discard(name)
-            if durably:
+            if durably and name in _CHANGING:  # A worker may be about to read a pack there.
                 (self._memory / name).unlink(missing_ok=True)
 
     def stage(self, pack: bytes) -> str:
@@ -93,10 +98,11 @@ class Store:
         needed = {LEDGER, LISTS, *packs}
         with self._writing, suppress(OSError, StateError):
             for file in (*self._disk.glob("*"), *self._memory.glob("*")):
-                if file.name not in needed and time.time() - file.stat().st_mtime > UNUSED_S:
+                unused = file.name not in needed or file != self.path(file.name)
+                if unused and time.time() - file.stat().st_mtime > UNUSED_S:
                     file.unlink()
             for file in self._memory.glob("*"):
-                if file.name in needed:
+                if file.name in needed and not self.on_disk(file.name):
                     self.write(file.name, file.read_bytes())
             self.error = ""
 

@@ -39,6 +39,12 @@ def test_old_packs_go_unless_they_are_needed(store):
     assert [*map(store.on_disk, (needed, LEDGER, young))] == [True, True, False]
 
 
+def test_a_pack_that_goes_to_the_disk_stays_where_a_worker_was_sent(store):
+    file = store.path(name := store.stage(b"pack"))
+    store.tidy([name])
+    assert (store.on_disk(name), file.read_bytes()) == (True, b"pack")
+
+
 def test_a_machine_that_is_set_up_with_other_keys_forgets(store):
     for kept in (Ledger(), KEPT):
         place(NodeFiles("gw1", "cluster", "policy", {"sync.key": bytes(32)}))
