@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -113,12 +114,16 @@ class Filter:
             and self.spared.isdisjoint((orig.src, reply.src))
         )
 
-    def needles(self) -> list[bytes]:
-        """What the kernel's message of such a flow contains."""
-        return [
-            *(net[0].packed[: net.prefixlen // 8] for net in self._networks.values()),
-            *(ports[0].to_bytes(2) for ports in self._ports.values() if len(ports) == 1),
+    def patterns(self) -> list[bytes]:
+        """Regular expressions of attributes that the kernel's message of such a flow has."""
+        found = [
+            _pattern(nl.CTA_PROTO_SRC_PORT + at % 2, ports[0].to_bytes(2), ports[-1].to_bytes(2))
+            for at, ports in self._ports.items()
         ]
+        for at, first, last in self._spans:
+            source = nl.CTA_IP_V4_SRC if len(first) == 4 else nl.CTA_IP_V6_SRC
+            found.append(_pattern(source + at % 2, first, last))
+        return found
 
     def _exact(self, side: int) -> tuple[list[bytes], list[int]]:
         """Addresses and ports of the original (0) or reply (2) tuple that are no ranges."""
@@ -173,20 +178,27 @@ def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterato
         yield from filter(wanted.matches, table.get([key]))
         return
     for only in wanted.for_kernel(ungrouped=ungrouped):
-        yield from filter(wanted.matches, map(entry_of, having(table, only, wanted.needles())))
+        yield from filter(wanted.matches, map(entry_of, having(table, only, wanted.patterns())))
 
 
-def having(table: Readable, only: DumpFilter, needles: list[bytes]) -> Iterator[bytes]:
+def _pattern(kind: int, first: bytes, last: bytes) -> bytes:
+    """What both begin with, and the range of the next byte."""
+    at = next((at for at in range(len(first)) if first[at] != last[at]), len(first) - 1)
+    begun = re.escape(nl.attribute(kind, len(first)) + first[:at])
+    return begun + rb"[\x%02x-\x%02x]" % (first[at], last[at])
+
+
+def having(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator[bytes]:
     """Messages that contain all of these; parsing one costs more than all the rest."""
-    rarest = max(needles, key=len, default=b"")
+    *others, rarest = [re.compile(each).search for each in sorted(patterns or [b""], key=len)]
     for chunk in table.dump(only):
-        at = chunk.find(rarest)
+        hit = rarest(chunk)
         for kind, _, _, start, end in messages(chunk):
-            if at < 0:
+            if hit is None:
                 break
-            if at < end:
-                at, message = chunk.find(rarest, end), chunk[start - nl.HEADER_BYTES : end]
-                if kind == nl.CT_NEW and all(map(message.__contains__, needles)):
+            if hit.start() < end:
+                hit, message = rarest(chunk, end), chunk[start - nl.HEADER_BYTES : end]
+                if kind == nl.CT_NEW and all(search(message) for search in others):
                     yield message
 
 

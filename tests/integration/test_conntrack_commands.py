@@ -10,8 +10,11 @@ import time
 from contextlib import ExitStack
 from functools import partial
 
+import click
 import pytest
 
+from hafw.cli.traffic.changed import flush_changed
+from hafw.cli.where import Scope
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
@@ -73,19 +76,21 @@ def marks(node, port):
         return [e.mark for chunk in kernel.dump() for e in chunk if e.key.orig.dport == port]
 
 
-def listen(stack, node):
+def begun(stack, words, until):
     program = "from hafw.cli.main import main; main()"
-    words = f"conntrack -E -e NEW,DESTROY --dport 7001 --json --node {node}".split()
-    process = subprocess.Popen([sys.executable, "-c", program, *words], stdout=-1, stderr=-1)
+    process = subprocess.Popen(
+        [sys.executable, "-c", program, *words.split()], stdin=-1, stdout=-1, stderr=-1
+    )
     stack.enter_context(process)
     stack.callback(process.kill)
-    assert any(b"listening" in line for line in process.stderr)
+    assert any(until in line for line in process.stderr)
     return process
 
 
 def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
     with ExitStack() as stack:
-        listeners = [listen(stack, node) for node in ("gw1", "gw2")]
+        events = "conntrack -E -e NEW,DESTROY --dport 7001 --json --node "
+        listeners = [begun(stack, events + node, b"listening") for node in ("gw1", "gw2")]
         four, six, unreplicated = connect(4, 7001), connect(6, 7002), connect(4, 22)
         own = connect(4, 7003, "gw2")
         wait_for("handed off", lambda: passes(four) and marks("gw1", 7001) == [0x10820000])
@@ -116,11 +121,16 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
     assert well("conntrack", "count", "-p", "tcp", "--any-nat") == "0\n"
 
 
-def test_a_new_policy_ends_what_it_refuses(connect, tmp_path):
+@pytest.mark.long
+def test_a_new_policy_ends_what_it_refuses(lab, connect, tmp_path):
     refused, kept = [connect(4, 25), connect(6, 25)], connect(6, 7004)
     file = tmp_path / "policy.yaml"
     file.write_text(policy("{from: lan, services: [smtp], action: drop}"))
-    assert "2 flows ended" in told("policy", "apply", str(file), "--flush-changed", *ON_GW2)
+    with click.Context(click.Command("apply")):
+        on_gw2, old = Scope(["gw2"], lab.config_file), lab.paths("gw2").loaded_pack
+        assert flush_changed(on_gw2, old, file, dry_run=True) == 2
+    said = told("policy", "apply", str(file), "--flush-changed")
+    assert ("2 flows ended" in said, "left alone" in said) == (True, False), said
     assert marks("gw1", 25) == marks("gw2", 25) == []
     assert [passes(kept), *(passes(pair, 0.3) for pair in refused)] == [True, False, False]
     file.unlink()
@@ -132,7 +142,7 @@ def test_a_new_policy_ends_what_it_refuses(connect, tmp_path):
 
 @pytest.mark.long
 def test_150_000_flows_end_and_no_event_is_lost(lab):
-    for part in range(5):
+    for part in range(2, 7):  # The first ones have addresses of gateways.
         with entered("hafw-gw1"), RequestSocket() as kernel:
             flows = mixed(30_000, first=part * 30_000)
             assert not any(kernel.execute([build_create(entry) for entry in flows]))
@@ -158,3 +168,15 @@ def test_without_the_active_node_nothing_is_ended_and_replicas_are_listed(lab, c
         assert passes(pair)
     finally:
         Running(lab).run("gw1", "nft", "delete table inet deaf")
+
+
+@pytest.mark.long
+def test_the_group_may_move_while_the_question_stands(lab, connect):
+    pair = connect(6, 7006)
+    with ExitStack() as stack:
+        asking = begun(stack, "conntrack -D --dport 7006 --node gw1", b"dport=7006")
+        told("group", "move", "main", "gw2", "--wait", "20", "--yes")
+        assert b"1 flow ended" in asking.communicate(b"y\n")[0]
+    lab.wait_ready(30)
+    told("group", "move", "main", "gw1", "--wait", "20", "--yes")
+    assert (passes(pair, 0.3), marks("gw1", 7006), marks("gw2", 7006)) == (False, [], [])

@@ -9,7 +9,7 @@ import pytest
 from hafw.cli.traffic.conntrack import count
 from hafw.config.load import load_cluster
 from hafw.errors import PeerError
-from hafw.flow import SENTINELS, FlowKey, TcpState
+from hafw.flow import SENTINELS, FlowEntry, FlowKey, TcpState, inverse
 from hafw.kernel.netns import entered
 from hafw.keyring import read_keyring
 from sync.conntrack.replies import parse_dump
@@ -44,14 +44,34 @@ def everything(table, only=DumpFilter()):  # noqa: B008
     return [entry for chunk in table.dump(only) for entry in parse_dump(chunk).entries]
 
 
+def typed(words):
+    given = count.make_context("count", words.split()).params
+    return Filter(**{key: value for key, value in given.items() if hasattr(Filter, key)})
+
+
+def test_ranges_pings_and_the_lower_bits_of_marks(space, requests):
+    echo = replace(flow(0, v6=True).key.orig, proto=58, sport=7, dport=128 << 8)
+    ping = FlowEntry(FlowKey(0, echo), inverse(echo), 8, 60)
+    requests.execute([build_create(entry) for entry in (ping, *mixed(300))])
+    with entered(space), closing(Table()) as table:
+        for words, ports in {
+            "--sport 20222-20225": [20222, 20223, 20224, 20225],
+            "--mark 5": [20005, 20261],
+            "--sport 7": [],
+            "-u unreplied": [7],
+            "-p icmp --icmp-type 128": [7],
+            "-p icmp -s 2001:db8:1:: -d 2001:db8:2::10 --icmp-id 7": [7],
+        }.items():
+            assert sorted(e.key.orig.sport for e in find(table, typed(words))) == ports, words
+
+
 def test_filters_choose_what_conntrack_deletes(space, requests):
     odd = replace(flow(99), status=8, tcp=TcpState(7, 0, 0, 0, 0))
     flows = [*mixed(32), *mixed(8, first=6 << 14), replace(odd, key=FlowKey(7, odd.key.orig))]
     with entered(space), closing(Table()) as table, closing(Deaf()) as deaf:
         for words in BY_THE_KERNEL + BY_HAFW:
             requests.execute([build_create(entry) for entry in flows])
-            given = count.make_context("count", words.split()).params
-            wanted = Filter(**{k: v for k, v in given.items() if hasattr(Filter, k)})
+            wanted = typed(words)
             found = [entry.key for entry in find(table, wanted)]
             assert 0 < len(found) == len(set(found)) < len(flows), words
             assert {entry.key for entry in find(deaf, wanted)} == set(found), words

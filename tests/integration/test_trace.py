@@ -59,6 +59,8 @@ insert rule inet more early meta length 777 drop
 table inet hafw_policy {
   chain mine { udp sport 123 accept; }
 }
+"""
+EDGE = """\
 table netdev edge {
   chain lan { type filter hook ingress device "lan0" priority 0;
     tcp sport 1005 drop
@@ -158,10 +160,14 @@ def test_it_says_why(gateway, family):
 
 def test_rules_of_nft_files_have_their_lines(gateway):
     for more, line in {
-        "1002": 6, "1004": 8, "9 --mac 02:00:00:00:00:07": 10, "9 --length 777": 13, "1005": 19,
+        "1002": 6, "1004": 8, "9 --mac 02:00:00:00:00:07": 10, "9 --length 777": 13,
     }.items():  # fmt: skip
         said = traced(gateway, f"tcp {CLIENT[4]} {more} {SERVER[4]}:80")
         assert said == f"dropped: by more.nft:{line}"
+    (gateway.run_root / "edge.nft").write_text(EDGE)
+    (file := gateway.run_root / "next.yaml").write_text(f"{ZONES}nft: [edge.nft]")
+    said = traced(gateway, f"tcp {CLIENT[4]}:1005 {SERVER[4]}:80 --policy {file}")
+    assert said == "dropped: by edge.nft:3"
     shown = typed(gateway, f"udp {CLIENT[4]}:123 -> {SERVER[4]}:123").stdout
     assert "rules.6 {from: lan, to: wan, services: [ntp], jump: mine, action: drop}" in shown
     assert "more.nft:15" in shown.partition("forwarded: accepted by")[2]

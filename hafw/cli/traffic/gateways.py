@@ -7,6 +7,7 @@ deleted would only be repaired.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
@@ -196,7 +197,7 @@ def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[
 
 def scan(table: AnyTable, wanted: Wanted, only: DumpFilter | None = None) -> Iterator[bytes]:
     """The kernel's message of each such flow."""
-    found = having(table, only or DumpFilter(), wanted.needles())
+    found = having(table, only or DumpFilter(), [re.escape(part) for part in wanted.needles()])
     return found if wanted == Wanted() else (m for m in found if wanted.matches(entry_of(m)))
 
 
