@@ -263,23 +263,22 @@ class TestWithAWitness:
 
     @long
     def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_the_file(self, cluster):
-        file = cluster.file("former")
-        snat = "nat:\n  snat:\n    - {from: lan, to: wan, address: 198.51.100.254}\n"
-        file.write_text(policy("former").replace("nat:\n", snat, 1))
-        cluster.type("gw1", f"policy apply {file}")
         node, config = cluster.backup(), cluster.lab.config_file
         text = config.read_text()
-        cluster.lab.power_off(node)
-        config.write_text(text.replace("198.51.100.254", "198.51.100.253"))
-        cluster.configured.write_text(policy("mended"))
+        config.write_text(text + "devices: {spare: {device: spare0}}\n")
+        cluster.configured.write_text(policy("former").replace("[lan]", "[lan]\n  more: [spare]"))
         try:
-            cluster.lab.start(node)
-            wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
-            assert cluster.has(node) == "mended"
-            wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
+            cluster.type("gw1", "policy apply")
         finally:
-            cluster.lab.power_off(node)
             config.write_text(text)
+        cluster.configured.write_text(policy("mended"))
+        cluster.lab.power_off(node)
+        cluster.lab.start(node)
+        wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
+        assert cluster.has(node) == "mended"
+        wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
+        cluster.type(node, "policy apply")
+        assert cluster.all_have("mended")
 
     @long
     def test_two_operators_at_once(self, cluster):
