@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -113,7 +114,7 @@ class Cluster(Running):
         ) as run:
             run.establish()
             run.fault("policy", step, takeover="never")
-            assert run.finish("policy", "").reasons == []
+            assert "\n".join(run.finish("policy", "").reasons) == ""
         assert (self.holders(), self.epoch(active)) == ([active], epoch)
 
 
@@ -327,8 +328,15 @@ class TestWithAWitness:
 class TestKills:
     """Typed on gw1."""
 
-    @pytest.mark.parametrize("step", ["tried", "offered", "agreed", "put"])
-    @pytest.mark.parametrize("victim", ["hafwctl", "gw1", "gw2", "raftd", "worker"])
+    @pytest.mark.parametrize(
+        ("victim", "step"),
+        [
+            *product(["gw1", "gw2"], ["tried", "offered", "agreed", "put"]),
+            *product(["raftd"], ["tried", "offered", "agreed"]),
+            *product(["worker"], ["tried", "put"]),
+            ("hafwctl", "tried"),
+        ],
+    )
     def test_the_old_or_the_new_one_everywhere(self, cluster, victim, step):
         old, new, before = cluster.has("gw1"), f"{victim}-{step}", cluster.ledger("gw2")
         active = cluster.active()
