@@ -41,7 +41,7 @@ LABD_STOP_WAIT_S = labd.STOP_WAIT_S + 3.0
 
 def build(
     wanted: LabState, plan: Topology, config: ClusterConfig, document: str,
-    policy: str | None,
+    policy: dict[str, str] | None,
 ) -> None:  # fmt: skip
     """Raises HafwError; what was made until then is left for `remove_all`."""
     lab_folder().mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -52,8 +52,9 @@ def build(
     mount_bpffs()
     topology.build(plan)
     _write(lab_folder() / "cluster.yaml", document)
-    if policy is not None:
-        _write(lab_folder() / "policy.yaml", policy)
+    for name, text in (policy or {}).items():
+        (lab_folder() / name).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        _write(lab_folder() / name, text)
     make_keys(config)
     if not state.bare:
         make_clocks(list(config.nodes))

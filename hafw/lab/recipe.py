@@ -97,11 +97,27 @@ def _text(yaml: YAML, document: Any) -> str:
     return text.getvalue()
 
 
-def read_policy(source: Path, config: ClusterConfig) -> str:
-    """The policy beside a cluster file. Raises ConfigError."""
+def _named_files(policy: Path) -> dict[str, str]:
+    from hafw.policy.pack import pack
+    from hafw.policy.sources import unpack
+
+    try:
+        _, *named = unpack(pack(policy)).items()
+    except ConfigError:
+        return {}  # The nodes say what is wrong with it.
+    return {
+        name: text
+        for name, text in named
+        if {"/", "//", ".."}.isdisjoint(Path(name).parts) and (policy.parent / name).is_file()
+    }
+
+
+def read_policy(source: Path, config: ClusterConfig) -> dict[str, str]:
+    """The policy beside a cluster file, and the files that it names in and below its folder, by
+    their names in the lab. Raises ConfigError."""
     file = source.parent / config.policy
     try:
-        return file.read_text()
+        return _named_files(file) | {"policy.yaml": file.read_text()}
     except OSError as error:
         raise ConfigError(
             str(source),
