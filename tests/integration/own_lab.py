@@ -11,7 +11,7 @@ READY_S = 60.0
 
 
 @contextmanager
-def own_lab(folder, more, policy=None, cluster=None):
+def own_lab(folder, more, policy=None, cluster=None, without=frozenset()):
     """Ready, and gone afterwards. `more` comes after the last lines, which are those of `main`."""
     file = folder / "cluster.yaml"
     cluster = cluster or (FOLDER / "cluster.yaml").read_text()
@@ -19,7 +19,7 @@ def own_lab(folder, more, policy=None, cluster=None):
     rules = (FOLDER / "policy.yaml").read_text() if policy is None else policy
     file.with_name("policy.yaml").write_text(rules)
     lab = Lab(file)
-    lab.up()
+    lab.up(without=without)
     try:
         lab.wait_ready(READY_S)
         yield lab
