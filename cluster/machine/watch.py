@@ -37,7 +37,7 @@ from cluster.machine.rtnetlink import Seen, parse
 from hafw.errors import KernelError
 from hafw.kernel.nat_anchor import hold_translations
 from hafw.kernel.netlink import NETLINK_NETFILTER, NFTABLES, message
-from hafw.kernel.nft_tables import own_tables_exist
+from hafw.kernel.nft_tables import asking_socket, own_tables_exist
 from hafw.socket_filter import assemble, attach_filter
 
 WINDOW_NS = 20_000_000
@@ -96,6 +96,7 @@ class MachineWatch:
         routing = (_IPV4_ROUTE, _IPV6_ROUTE, _IPV4_RULE, _IPV6_RULE)
         self._routes = _listen(socket.NETLINK_ROUTE, routing, _FEW_ROUTES)
         self._tables = _listen(NETLINK_NETFILTER, (_NFTABLES,), _TRANSACTIONS)
+        self._asking = asking_socket()
         self._dump_due = self._routes_due = self._tables_due = True
         self._routes_ns = self._window_ns = 0
         self._looks = 0
@@ -125,7 +126,7 @@ class MachineWatch:
         return self.faults != before
 
     def close(self) -> None:
-        for at in (self._devices, self._routes, self._tables, self._anchor):
+        for at in (self._devices, self._routes, self._tables, self._asking, self._anchor):
             if at is not None:
                 at.close()
 
@@ -175,7 +176,7 @@ class MachineWatch:
             return
         self._looks += 1
         with suppress(KernelError):  # E.g. ENOMEM: not known now, asked again.
-            self.faults = replace(self.faults, unfiltered=not own_tables_exist())
+            self.faults = replace(self.faults, unfiltered=not own_tables_exist(self._asking))
             self._tables_due = False
 
     def _take_routes(self, now_ns: int) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from contextlib import nullcontext
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attributes, dump_nftables, text
@@ -29,9 +30,17 @@ _NFPROTO_INET = 1
 _NFTA_TABLE_NAME = 1
 
 
-def own_tables_exist() -> bool:
+def asking_socket() -> socket.socket:
+    """To be kept by whoever must not wait. nf_tables_api.c, nft_rcv_nl_event: to close one waits
+    for a transaction that is going on, and until what the last one removed is freed."""
+    netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+    netlink.settimeout(5)
+    return netlink
+
+
+def own_tables_exist(kept: socket.socket | None = None) -> bool:
     """In the network namespace of the calling thread. Raises KernelError."""
-    return all(inet_table_exists(name) for name in OWN_TABLES)
+    return all(inet_table_exists(name, kept) for name in OWN_TABLES)
 
 
 def all_tables() -> list[tuple[int, str]]:
@@ -44,7 +53,7 @@ def file_tables() -> list[tuple[int, str]]:
     return [table for table in all_tables() if table[1].startswith(FILE_TABLE_PREFIX)]
 
 
-def inet_table_exists(name: str) -> bool:
+def inet_table_exists(name: str, kept: socket.socket | None = None) -> bool:
     """In the network namespace of the calling thread. Raises KernelError."""
     text = name.encode() + b"\0"
     attribute = struct.pack("=HH", 4 + len(text), _NFTA_TABLE_NAME) + text
@@ -52,8 +61,7 @@ def inet_table_exists(name: str) -> bool:
     body = struct.pack("=BBH", _NFPROTO_INET, 0, 0) + attribute
     header = struct.pack("=IHHII", 16 + len(body), _GETTABLE, _NLM_F_REQUEST, 1, 0)
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as netlink:
-            netlink.settimeout(5)
+        with nullcontext(kept) if kept else asking_socket() as netlink:
             netlink.send(header + body)
             answer = netlink.recv(65536)
     except OSError as error:

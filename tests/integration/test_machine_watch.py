@@ -158,7 +158,7 @@ def test_others_routes_and_rules_wake_nobody(watch):
 def test_a_storm_of_transactions_is_looked_at_a_few_times(watch, monkeypatch):
     asked: list[int] = []
 
-    def exist():
+    def exist(_kept):
         asked.append(1)
         return True
 

@@ -55,7 +55,7 @@ def real_parts() -> Parts:
         policy=(sys.executable, "-m", "hafw.policy.worker"),
         missing_features=_missing_features,
         check_node=_check_node,
-        policy_in_kernel=policy_in_kernel,
+        policy_in_kernel=_policy_look(),
         set_forwarding=_set_forwarding,
         dead_ends=_dead_ends,
     )
@@ -92,6 +92,17 @@ def policy_in_kernel() -> bool:
     from hafw.kernel.nft_tables import own_tables_exist
 
     return own_tables_exist()
+
+
+def _policy_look() -> Callable[[], bool]:
+    """As `policy_in_kernel`, for a loop that must not wait for the end of a load."""
+    from hafw.kernel.nft_tables import asking_socket, own_tables_exist
+
+    try:
+        kept = asking_socket()
+    except OSError:
+        return policy_in_kernel  # It has the words for that.
+    return lambda: own_tables_exist(kept)
 
 
 def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
