@@ -140,7 +140,9 @@ def of_keepalived(statement: Statement, *, is_global: bool = False) -> LeftOut:
     found = _KEEPALIVED.get(keyword) or next(
         (words for start, words in _KEEPALIVED_BEGINNINGS if keyword.startswith(start)), None
     )
-    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and re.search("conntrackd|primary-backup", rest):
+    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and re.search(
+        "conntrackd|primary-backup", rest
+    ):
         found = _REPLICATION_SCRIPTS
     if not re.fullmatch(r"[A-Za-z][\w-]{0,40}", keyword):
         keyword = "a line without keyword"
