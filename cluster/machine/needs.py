@@ -59,6 +59,8 @@ class Needs(msgspec.Struct, frozen=True):
     segments: Mapping[str, str]
     ports: tuple[Port, ...]
     families: Mapping[int, frozenset[int]]
+    routed_by_role: frozenset[int] = frozenset()
+    """Families whose default route comes with a group (`routes`): no BACKUP lacks it."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> Needs:
@@ -87,7 +89,14 @@ class Needs(msgspec.Struct, frozen=True):
             )
             for device in virtual_devices(config, node_name)
         ]
-        return cls(segments, tuple(ports), {group.index: group.families for group in groups})
+        by_role = frozenset(
+            route.to.version
+            for group in config.groups.values()
+            for route in group.routes
+            if route.is_default
+        )
+        families = {group.index: group.families for group in groups}
+        return cls(segments, tuple(ports), families, by_role)
 
 
 def _addresses(texts: Iterable[str]) -> frozenset[Address]:

@@ -86,6 +86,7 @@ class MachineWatch:
 
     def __init__(self, needs: Needs) -> None:
         self._machine = Machine(needs)
+        self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
         self._networks = networks(needs.ports)
         self._lost: tuple[tuple[int, str], ...] = ()
         """(group, why) of each network without a route."""
@@ -184,7 +185,7 @@ class MachineWatch:
             return
         self._looks += 1
         self._routes_due, self._routes_ns = False, now_ns + ROUTES_NS
-        routeless = frozenset(family for family in FAMILIES if not has_default_route(family))
+        routeless = frozenset(family for family in self._routed if not has_default_route(family))
         self.faults = replace(self.faults, routeless=routeless)
         wanted = self._machine.attached(self._networks)
         lengths = matching_prefixes([network.host for network in wanted])

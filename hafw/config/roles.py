@@ -41,6 +41,11 @@ class ActiveRoute(Model):
     )
     table: int = Field(254, ge=1, le=0xFFFFFFFF, description="254 is the main one.")
 
+    @property
+    def is_default(self) -> bool:
+        """2000::/3 and the halves of all addresses serve as one, too."""
+        return self.to.prefixlen <= 3 and self.table == 254 and bool(self.via or self.device)
+
     @model_validator(mode="after")
     def _relations(self) -> Self:
         problems = [

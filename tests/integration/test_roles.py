@@ -26,6 +26,8 @@ KEYS = """\
       - {to: 10.88.0.0/16}
       - {to: "fd00:88::/32"}
       - {to: 10.89.0.0/24, device: late0}
+      - {to: 0.0.0.0/0, via: 198.51.100.10}
+      - {to: "::/0", via: "2001:db8:2::10"}
     on_role:
       - run: >-
           echo $HAFW_ROLE $HAFW_EPOCH $HAFW_GROUP $(ip route show table all proto 104 | grep -c 88)
@@ -137,6 +139,7 @@ def test_each_is_told_at_start_and_what_fails_is_said(site):
     script = "ip tuntap add late0 mode tun; ip link set late0 up; ip route flush proto 104"
     assert site.run(node, "sh", "-ec", script)[0] == 0
     wait_for("all is put back", lambda: site.has(node) == 8 and not site.says(node, "late0"))
+    assert site.leased(site.backup()).unfit == []  # Though it has no default route.
 
 
 def test_a_move_leaves_the_systems_own_routes(site):
