@@ -19,6 +19,7 @@ import pytest
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.machine_faults import MachineFaults
 from hafw.lab.probes.loop import now_ns
+from hafw.lab.probes.plan import lab_addresses
 from hafw.policy.stored.store import Store
 from tests.integration.earlier_release import TODAY, first_release_lab
 from tests.integration.own_lab import FOLDER, own_lab
@@ -280,6 +281,20 @@ class TestWithAWitness:
         wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
         cluster.type(node, "policy apply")
         assert cluster.all_have("mended")
+
+    @long
+    def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_told(self, cluster):
+        active, rule = cluster.active(), "  - {from: lan, to: wan, services: ping, action: drop}\n"
+        file, server = (
+            cluster.file("strict", rules=rule),
+            lab_addresses(cluster.lab.config)[0].server,
+        )
+        assert len(cluster.type(active, f"policy check {file} --json")) == 2
+        assert cluster.pings(server)
+        cluster.type(active, f"policy apply {file} --confirm 1m")
+        assert server in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
+        cluster.type(cluster.backup(), "policy confirm --flush-changed")
+        assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
 
     @long
     def test_two_operators_at_once(self, cluster):

@@ -74,6 +74,7 @@ def check(
         warn(f"{name} has not tried it")
     rows = [{"node": name, **facts} for name, facts in result["done"].items()]
     _show([{key: row[key] for key in row if key != "generation"} for row in rows], fmt)
+    click.echo(f"Fine on {', '.join(result['done'])}. Nothing was changed.", err=True)
 
 
 @policy.command()
@@ -108,7 +109,8 @@ def apply(
         )
     if flush and how["confirm_s"]:
         raise click.UsageError(
-            "flows that were ended do not come back; later: hafwctl policy confirm --flush-changed"
+            "--flush-changed does not go with --confirm, for it could not be undone. Leave it out "
+            "now, and later: hafwctl policy confirm --flush-changed"
         )
     result = {} if local else _change(scope, verb="apply", file=str(file), **how)
     if "done" in result:
@@ -280,6 +282,9 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
         | {"file": loaded.file, **facts, "cluster_generation": loaded.number}
         for name, facts in result["done"].items()
     ]
+    if fmt == "pretty":  # To people a node's count of its loads says nothing.
+        for row in rows:
+            row["generation"] = row.pop("cluster_generation")
     _show(rows, fmt)
     for name in result["away"]:
         warn(f"{name} is not known to have it: it loads it when it is back")
