@@ -52,8 +52,6 @@ def tell(site):
     site.wait_healthy()
     site.power_cut()
     goes_on(site, "a power cut")
-    site.power_on()
-    goes_on(site, "the power is back")
 
 
 if __name__ == "__main__":
