@@ -291,15 +291,13 @@ def _within(address, ends):
 
 
 def alive(connections, wait_s=WAIT_S):
-    """Names of those that carry a byte each way."""
+    """Names of those that carry a byte each way. None may be reset: its replica could be late."""
     waiting = {end: name for name, ends in connections.items() for end in ends}
-    reset = set()
     for end in waiting:
         end.send(b"x")
     deadline = time.monotonic() + wait_s
     while waiting and (left_s := deadline - time.monotonic()) > 0:
         for end in select.select([*waiting], [], [], left_s)[0]:
             name = waiting.pop(end)
-            if end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or not end.recv(16):
-                reset.add(name)
-    return connections.keys() - reset - set(waiting.values())
+            assert end.recv(16), name
+    return connections.keys() - set(waiting.values())

@@ -105,8 +105,10 @@ def test_without_replication_none_does(tmp_path):
         held = every_kind(flows)
         assert alive(held) == held.keys()
         cut_power(cluster)
-        assert alive(every_kind(flows)) == held.keys(), "the other gateway forwards"
         assert not alive(held)
+        del held["ports", 4], held["ports", 6]  # A new flow may draw the port of a dead one.
+        anew = {(name, family): flows.connect(TOUCHED[name], family) for name, family in held}
+        assert alive(anew) == held.keys(), "the other gateway forwards"
 
 
 @pytest.mark.long
