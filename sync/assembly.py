@@ -87,7 +87,7 @@ class Parts:
         self.publisher = Publisher(self.registry, random)
         self.groups = {number: ReplicaGroup() for number in numbers}
         self._receiver = native.make_receiver(self.registry, self.groups, hold_s=hold_s)
-        self._start_raw = partial(self._start_dump, raw=self._receiver is not None)
+        self._start_raw = partial(self._start_dump, gather=native.gather_slices())
         self._open_stream(config, node.id, ring)
         self.roles = Roles(node.id, numbers)
         self.timeouts_s: dict[str, int] = {}
@@ -322,22 +322,22 @@ class Parts:
             self._start_dump,
             lambda: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu),
             partial(self._start_dump, gather=native.gather()),
+            self._start_raw,
             self.bus.to_leased,
             self.clean_epochs.note,
             self.asker.ask,
             native.make_strict(self.registry),
+            native.adopters(self.registry),
         )
 
     def _position(self) -> int:
         self.outbox.flush()
         return self.outbox.position
 
-    def _start_dump(
-        self, number: int, *, raw: bool = False, gather: Gather | None = None
-    ) -> Dumper:
+    def _start_dump(self, number: int, *, gather: Gather | None = None) -> Dumper:
         return Dumper(
             number << GROUP_SHIFT, GROUP_MASK, self.waker,
-            avoid_cpu=self._lease_cpu, raw=raw, gather=gather,
+            avoid_cpu=self._lease_cpu, gather=gather,
         )  # fmt: skip
 
 

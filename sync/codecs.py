@@ -22,10 +22,12 @@ from sync.wire.datagram import Seals
 from sync.wire.flow_hash import FlowHash
 
 if TYPE_CHECKING:
-    from sync.native._codec import Arrivals, EventPump, Receiver, StrictMaker
+    from sync.native._codec import Adopter, Arrivals, EventPump, Receiver, StrictMaker
     from sync.peers.outbox import NativeOutbox
 
 
+SLICE_BYTES = 128 << 10
+"""Some four hundred entries."""
 CODEC_VARIABLE = "HAFW_CODEC"
 """``reference`` in the environment forces the reference."""
 
@@ -189,6 +191,26 @@ def gather() -> Gather | None:
     """What receives a dump in large pieces; None for the reference."""
     module = load()[0]
     return None if module is None else module.receive_dump
+
+
+def gather_slices() -> Gather | None:
+    """The same in pieces that the reference can read between two beacons, if it must."""
+    receive = gather()
+    return None if receive is None else lambda fd, _: receive(fd, SLICE_BYTES)
+
+
+def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
+    """What makes the native side of a pass; None for a registry of Python objects."""
+    if load()[0] is None:
+        return None
+    from sync.flows.native_registry import NativeRegistry
+    from sync.native._codec import Adopter
+
+    assert isinstance(registry, NativeRegistry)
+    slow = Flag.STALE | Flag.PASSED_BY | OF_HANDOFF
+    return partial(
+        Adopter, registry.table, slow_flags=slow, adopted=Flag.ADOPTED, liberal=Flag.LIBERAL
+    )
 
 
 def make_plain(

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import socket
 import struct
+import time
 from collections import deque
 from typing import TYPE_CHECKING
 
+from sync.conntrack.applier import Applier
 from sync.groups.follower import Follower
 from sync.groups.replica import Superseded
 from sync.peers.inbox import Arrived, Inbox, Incoming
@@ -43,6 +45,10 @@ class Reception:
         self._follower = follower
         self._arrivals = arrivals
         self._copies = 0
+        self.has_more = False
+        """`wait` may have left something to `deliver`."""
+        self.applied_at: float | None = None
+        """When the last deltas went into the kernel, if `wait` put them there."""
         self._way: Way | None = None
         """How that came which `Arrivals` has loaded."""
         self._waiting: deque[Incoming] = deque()
@@ -70,8 +76,10 @@ class Reception:
     def deliver(self, *, now: float) -> Superseded | None:
         """Hand all that was taken to the follower; then `Follower.flush`. At a newer epoch it
         stops: flush, tell the roles, and call it again."""
+        self.has_more = False
         while True:
             while self._waiting:
+                self.applied_at = None
                 stopped = self._follower.on_incoming(self._waiting.popleft(), now=now)
                 if stopped is not None:
                     self._waiting.appendleft(stopped.rest)
@@ -81,21 +89,12 @@ class Reception:
 
     def _run(self, arrivals: Arrivals, now: float) -> bool:
         """What is loaded, up to what is for the reference; False at the end."""
-        inbox, follower = self._inbox, self._follower
+        follower = self._follower
         follower.intake.apply_asked()
-        for sender_id, session, delivered, plain in inbox.stream.standings():
-            arrivals.stand(sender_id, session, delivered, plain)
+        self._stand(arrivals)
         why = arrivals.run()
-        # What was done natively, to the owners of the state.
-        moved, stamps = arrivals.moved()
-        for sender_id, seq in moved:
-            inbox.stream.taken_until(sender_id, seq, now=now)
-        for sender_id, sent_ns in stamps:
-            follower.delays.arrived(sender_id, inbox.comparable(sender_id, sent_ns))
-        if arrivals.copies != self._copies:
-            inbox.counters["datagrams_copies"] += arrivals.copies - self._copies
-            self._copies = arrivals.copies
-        follower.count_deltas()
+        if self._account(arrivals, now):
+            self.applied_at = None
         if why == arrivals.FULL:
             follower.intake.send()
         elif why == arrivals.REST:
@@ -107,6 +106,46 @@ class Reception:
             if why == arrivals.UNKEYED:
                 self._teach(arrivals, datagram)
         return why != arrivals.EMPTY
+
+    def _stand(self, arrivals: Arrivals) -> None:
+        for sender_id, session, delivered, plain in self._inbox.stream.standings():
+            arrivals.stand(sender_id, session, delivered, plain)
+
+    def _account(self, arrivals: Arrivals, now: float) -> bool:
+        """What was done natively, to the owners of the state. Whether anything was."""
+        inbox, follower = self._inbox, self._follower
+        moved, stamps = arrivals.moved()
+        for sender_id, seq in moved:
+            inbox.stream.taken_until(sender_id, seq, now=now)
+        for sender_id, sent_ns, applied_ns in stamps:
+            follower.delays.arrived(sender_id, inbox.comparable(sender_id, sent_ns), applied_ns)
+        if arrivals.copies != self._copies:
+            inbox.counters["datagrams_copies"] += arrivals.copies - self._copies
+            self._copies = arrivals.copies
+        follower.count_deltas()
+        return bool(moved)
+
+    def wait(self, others: list[int], applier: Applier, until: float) -> bool:
+        """Apply what comes, as it comes, until one of these descriptors is readable, it is
+        `until`, or something is for the reference. Then `deliver`. False if it cannot wait."""
+        arrivals, sockets = self._arrivals, self._transport.sockets()
+        if arrivals is None or not 0 < len(sockets) <= arrivals.DESCRIPTORS_MAX - len(others):
+            return False
+        self._follower.intake.apply_asked()
+        self._stand(arrivals)
+        ours = [sock.fileno() for sock in sockets]
+        try:
+            last, *done = arrivals.turns(ours, others, applier.fileno(), until, DATAGRAMS_NATIVELY)
+        except OSError as error:
+            self._transport.receive_failed(error)
+        else:
+            self._way = self._transport.way(sockets[last])
+            applier.note_done(*done)
+        self._follower.intake.send()
+        if self._account(arrivals, time.monotonic()):
+            self.applied_at = arrivals.applied_at
+        self.has_more = True
+        return True
 
     def forget_keys(self) -> None:
         """The cluster has other keys now."""

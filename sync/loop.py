@@ -13,6 +13,7 @@ counts, `sync.groups.synced` whether this node is synced.
 from __future__ import annotations
 
 import gc
+import math
 import socket
 import sys
 import time
@@ -109,6 +110,8 @@ class Syncd:
         self._told: SyncBeacon | None = None
         self._told_at = self._judged_at = 0.0
         self._second_at = 0.0
+        self._news_at = math.inf
+        """When leased is told what was too early to tell."""
         self._reasons: dict[int, str] = {}
 
     # -- life
@@ -140,6 +143,10 @@ class Syncd:
     def _turn(self) -> None:
         # Only what has something to say is asked: at many turns a second asking is what costs.
         ready = self._wait()
+        if self._reception.has_more:
+            self._deliver(time.monotonic())
+            self._flush(time.monotonic())
+            self._judged_at = 0.0
         if self._parts.waker.fileno() in ready:
             self._parts.waker.clear()
         if self._reloading:
@@ -198,7 +205,7 @@ class Syncd:
             return now
         times = [now + IDLE_S_MAX, self._beacon_at, *(b.next_at for b in self._balanced.values())]
         times += [t for t in (self._inbox.deadline(), self._holder.next_at()) if t is not None]
-        return min(times)
+        return min(*times, self._news_at)
 
     def _reload_keys(self) -> None:
         self._reloading = False
@@ -224,6 +231,7 @@ class Syncd:
                 self._outbox.flush()
                 position = Position(self._node_id, self._outbox.session, self._outbox.position)
                 self._bus.answer(PositionReply(group, epoch, position), sender)
+                self._beacon_at = 0.0  # Ends the native wait of who is to say that it has all.
             case StatusRequest():
                 self._bus.answer(self._status(), sender)
             case VerifyRequest():
@@ -310,9 +318,15 @@ class Syncd:
         if due is not None and (not found or now > due + BACKLOG_S_MAX):
             self._reception.tick(now=now)
             self._deliver(now)
-        self._follower.flush(now=now)
-        self._inbox.note_applied(self._parts.whole, now=time.monotonic())
+        self._flush(now)
         return found
+
+    def _flush(self, now: float) -> None:
+        """Before any beacon: what is delivered is applied."""
+        self._follower.flush(now=now)
+        self._inbox.note_applied(
+            self._parts.whole, now=self._reception.applied_at or time.monotonic()
+        )
 
     def _deliver(self, now: float) -> None:
         """What was read, to the follower; a newer epoch that it meets there, to the roles."""
@@ -380,6 +394,9 @@ class Syncd:
         if due or changed or (moved and now - self._told_at >= APPLIED_NEWS_S):
             self._told, self._told_at = news, now
             self._bus.to_leased(news)
+        self._news_at = (
+            self._told_at + APPLIED_NEWS_S if moved and self._told is not news else math.inf
+        )
         if changed:
             self._log_standing(news)
 

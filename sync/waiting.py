@@ -1,8 +1,9 @@
 """What the main loop waits for. Shell.
 
 Two waits in one. While nothing but events of plain flows comes, the native event reader waits,
-publishes and sends by itself, turn after turn, and no Python runs. Everything else that becomes
-readable ends that, and a poll over all sockets tells the loop what it is.
+publishes and sends by itself, turn after turn, and no Python runs. On a node that holds no group
+the reader of datagrams does the same with plain deltas. Everything else that becomes readable
+ends that, and a poll over all sockets tells the loop what it is.
 
 A ZeroMQ socket has messages or not by its own account; its descriptor only tells of news since
 one last asked. So it is asked first, each time, and only then its descriptor is waited for.
@@ -28,17 +29,24 @@ class Waiting:
         self._poller = zmq.Poller()
         self._polled: tuple[object, ...] = ()
         self._others: list[int] = []
-        """The descriptors of all but the event socket."""
+        """The descriptors of all but the event socket and `_peers`."""
+        self._peers: list[int] = []
+        self._queues: list[zmq.Socket[bytes]] = []
 
     def ready(self, until: float) -> set[object]:
         """What is readable, once something is or it is `until`: descriptors and ZeroMQ sockets.
         Raises Overrun and KernelError, as reading events does."""
         self._watch()
         left = until - time.monotonic()
-        if left > 0 and self._reader.waits:
-            ready = self._poller.poll(0)
-            if not any(one != self._parts.events.fileno() for one, _ in ready):
-                self._reader.wait(self._others, until)
+        if left > 0 and not any(int(one.get(zmq.EVENTS)) & zmq.POLLIN for one in self._queues):
+            parts = self._parts
+            if parts.holder.held or self._reader.pending:
+                if self._reader.waits:
+                    self._reader.wait([*self._others, *self._peers], until)
+                    left = 0.0
+            elif parts.reception.wait(
+                [*self._others, parts.events.fileno()], parts.applier, until
+            ):
                 left = 0.0
         # Rounded up: a millisecond late is harmless, a busy loop is not.
         return {one for one, _ in self._poller.poll(max(0, math.ceil(left * 1e3)))}
@@ -57,11 +65,13 @@ class Waiting:
             return
         self._poller = zmq.Poller()
         self._others = []
+        self._peers = [sock.fileno() for sock in parts.transport.sockets()]
+        self._queues = [one for one in wanted if isinstance(one, zmq.Socket)]
         for one in wanted:
             # What is no ZeroMQ socket is polled by its descriptor.
             by_itself = isinstance(one, zmq.Socket)
             number: int = one.FD if by_itself else one.fileno()  # type: ignore[attr-defined]
             self._poller.register(one if by_itself else number, zmq.POLLIN)
-            if one is not parts.events:
+            if one is not parts.events and number not in self._peers:
                 self._others.append(number)
         self._polled = wanted

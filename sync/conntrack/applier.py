@@ -127,11 +127,20 @@ class Applier:
                 ops = [_requested(batch, index)[0] for index in range(batch.messages)]
                 self._unanswered(ops, error)
             else:
-                self.counters["kernel_writes"] += batch.messages
+                self.note_done(batch.messages, batch.absent)
                 for index, code in failed:
                     op, deletes = _requested(batch, index)
                     self._failed(op, code, deletes=deletes)
         batch.clear()
+
+    def fileno(self) -> int:
+        """For the native codec to send batches by itself. Then `note_done`."""
+        return self._socket.fileno()
+
+    def note_done(self, requests: int, absent: int) -> None:
+        self.counters["kernel_writes"] += requests
+        if absent:
+            self.counters["delete_ENOENT"] += absent
 
     def _batch(self, ops: Sequence[KernelOp]) -> None:
         messages: list[bytes] = []
@@ -332,6 +341,8 @@ def _requested(batch: Batch, index: int) -> tuple[KernelOp, bool]:
     kind, is_second, data, header_epoch = batch.request(index)
     if kind == "sweep":
         return Remove(parse_dump(data).entries[0].key), False
+    if kind == "adopt":  # Never tried again.
+        return Adopt(parse_dump(data).entries[0].key, 0, None), False
     if kind == "strict":
         return MakeStrict(parse_dump(data).entries[0].key), False
     (delta,) = decode_deltas(data, header_epoch=header_epoch)

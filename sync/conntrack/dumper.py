@@ -70,15 +70,13 @@ class Dumper:
         waker: Waker,
         *,
         avoid_cpu: int | None,
-        raw: bool = False,
         gather: Gather | None = None,
         instead: Iterator[bytes] | None = None,
     ) -> None:
-        """`raw`: chunks are the kernel's bytes, and nobody reads them here. `gather`: so too, and
-        each is many receives. `instead`: another dump, not yet begun."""
+        """With `gather` chunks are the kernel's bytes, many receives each, and nobody reads them
+        here. `instead`: another dump, not yet begun."""
         self._instead = instead
         self._mark, self._mask = mark, mask
-        self._raw = raw or gather is not None
         self._gather = gather
         self._waker = waker
         self._avoid_cpu = avoid_cpu
@@ -128,7 +126,7 @@ class Dumper:
             with RequestSocket() as requests:
                 chunks: Iterator[Chunk] = self._instead or (
                     requests.dump_raw(self._mark, self._mask, self._gather)
-                    if self._raw
+                    if self._gather
                     else requests.dump(self._mark, self._mask)
                 )
                 for chunk in chunks:

@@ -254,6 +254,9 @@ class RequestSocket(_Socket):
             results += self._batch(messages[start : start + BATCH_MESSAGES_MAX])
         return results
 
+    def fileno(self) -> int:
+        return self._sock.fileno()
+
     def execute_batch(self, batch: Batch) -> list[tuple[int, int]]:
         """As `execute`, what the native codec has collected: (index, errno) of each refusal."""
         try:

@@ -10,6 +10,9 @@ somebody else. One is fetched at a time::
       +---- refused, no progress for 3 s, stream broken, role changed ---------+ (again, later,
                                                                      over the next link)
 
+A follower that had all of the last holder needs none of the next, if it has missed nothing of that
+one's stream since: the new holder says each flow once, and its first digest shows what differs.
+
 After a failure the next request waits, longer each time, and goes over the next link; a refusal by
 the server is asked again soon. While this kernel's table is full, and after it refused replicas,
 fewer requests do.
@@ -203,6 +206,8 @@ class Follower:
         )  # fmt: skip
         self.sources: dict[int, Source] = {}
         """Group -> its last finished snapshot, as long as nothing spoilt it."""
+        self._unbroken: dict[int, set[int]] = {}
+        """Group -> senders of whom nothing was missed since its last digest."""
         self.delays = Delays()
         self.refusals: dict[int, str] = {}
         """Group -> errno name, since its last whole snapshot, if it is not a full table's."""
@@ -259,13 +264,35 @@ class Follower:
                     return effect
                 case Hole(group):
                     source = self.sources.get(group)
+                    self._unbroken.pop(group, None)
                     if source is not None and item.seq > source.seq:
                         del self.sources[group]
                 case Compared(group):
+                    self._go_over(group, item, now)
                     self._on_compared(effect, item.seq, now)
                 case _:
                     self.intake.ask(effect)
         return None
+
+    def _go_over(self, group: int, digest: Arrived, now: float) -> None:
+        """To a new holder, without a snapshot."""
+        source, holder_id = self.sources.get(group), digest.sender_id
+        sessions = {sender_id: session for sender_id, session, *_ in self._stream.standings()}
+        if source is not None and source.holder_id != holder_id:
+            fetch = self._fetch if self._fetch and self._fetch.group == group else None
+            missed = holder_id not in self._unbroken.pop(group, ())
+            if missed or self._is_stale(group) or (fetch and fetch.phase is not Phase.ASKED):
+                return
+            if fetch is not None:
+                self._client.credit(0, done=True)
+                self._abort("not_needed", now, next_link=False)
+            self.sources[group] = Source(holder_id, sessions[holder_id], digest.seq)
+            self.upkeep.watches[group].begin_anew(seq=digest.seq - 1)
+            self.counters["snapshots_spared"] += 1
+        self._unbroken[group] = set(sessions)
+
+    def _is_stale(self, group: int) -> bool:
+        return self._groups[group].suspect or self._registry.count_flag(group, Flag.STALE) > 0
 
     def _on_compared(self, result: Compared, seq: int, now: float) -> None:
         if result.group not in self.sources:
@@ -278,6 +305,8 @@ class Follower:
 
     def _forget_snapshots_from(self, sender_id: int, now: float) -> None:
         """What we have of this sender is not whole any more."""
+        for senders in self._unbroken.values():
+            senders.discard(sender_id)
         for group in [g for g, source in self.sources.items() if source.holder_id == sender_id]:
             del self.sources[group]
         if self._fetch is not None and self._fetch.holder_id == sender_id:
@@ -336,13 +365,11 @@ class Follower:
         session = self._stream.accepted_session(holder_id) if holder_id else None
         if state.active or session is None:
             return False
-        replica = self._groups[group]
         source = self.sources.get(group)
         return (
             source is None
             or (source.holder_id, source.session) != (holder_id, session)
-            or replica.suspect
-            or self._registry.count_flag(group, Flag.STALE) > 0
+            or self._is_stale(group)
         )
 
     def work(self, *, now: float) -> None:
@@ -389,6 +416,8 @@ class Follower:
             assert session is not None
             self.retries.asked(group, now=now)
             if buckets is None:
+                if self.upkeep.owes_a_sweep(group):  # The snapshot does it instead.
+                    self._unbroken.pop(group, None)
                 self.upkeep.stop(group)
             else:
                 watch.repair_begins()

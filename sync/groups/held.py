@@ -19,7 +19,7 @@ from sync.groups.liberal import LiberalFlows
 from sync.groups.own_pass import OwnPass
 
 if TYPE_CHECKING:
-    from sync.native._codec import StrictMaker
+    from sync.native._codec import Adopter, StrictMaker
 
 
 class PassProgress(msgspec.Struct):
@@ -64,12 +64,15 @@ class HolderPorts(msgspec.Struct, frozen=True):
     """Of all groups and none."""
     start_gathered: Callable[[int], Dumper]
     """As `LiberalFlows` reads it."""
+    start_raw: Callable[[int], Dumper]
+    """As an `adopter` reads it."""
     send_to_leased: Callable[[NewEpochRequest], None]
     note_clean: Callable[[int, int], None]
     """Group, epoch: no entry of the group is stale here, and this node holds it."""
     ask: Callable[[FlowEntry], None]
     """Both hosts of a TCP connection, whether it still is one."""
     strict: StrictMaker | None = None
+    adopter: Callable[..., Adopter] | None = None
 
 
 class Held(msgspec.Struct):
@@ -92,6 +95,7 @@ class Held(msgspec.Struct):
     epoch_wait_until: float | None = None
     own_pass: OwnPass | None = None
     dump: Dumper | None = None
+    adopter: Adopter | None = None
     progress: PassProgress | None = None
     """Of the pass that runs, or else of the last one."""
     unheard: int = 0

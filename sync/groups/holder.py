@@ -26,7 +26,7 @@ from hafw.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.labels import LabelWatch
-from sync.conntrack.replies import CtEvent, EventKind
+from sync.conntrack.replies import CtEvent, EventKind, parse_dump
 from sync.flows.digests import say_digest
 from sync.flows.registry import Flag, FlowRegistry
 from sync.groups.adopted import AdoptedFlows
@@ -34,7 +34,7 @@ from sync.groups.closings import Closings
 from sync.groups.deleted import DeletedFlows
 from sync.groups.held import Held, HolderPorts, PassProgress
 from sync.groups.holder_expectations import HolderExpectations
-from sync.groups.liberal import LiberalFlows
+from sync.groups.liberal import BY_GET_MAX, LiberalFlows
 from sync.groups.own_pass import OwnPass, PassOutput
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
@@ -43,6 +43,8 @@ from sync.groups.synced import HoldFacts
 from sync.peers.outbox import Outbox
 
 TAKE_ENTRIES_PER_S = 20_000
+PLAIN_PER_ENTRY = 8
+"""So many that are adopted natively count as one: about what a follower can apply."""
 REFRESH_ENTRIES_PER_S = 5_000
 CHUNKS_PER_SLICE = 2
 """A chunk is about a hundred entries, and they take about 2 ms."""
@@ -315,7 +317,12 @@ class Holder:
             refresh=held.says_all,
         )
         self.deleted.arm(now=now)
-        held.dump = self._ports.start_dump(group)
+        # Of few flows the reference learns which are liberal, and that spares dumps.
+        if self._ports.adopter is not None and held.progress.total > BY_GET_MAX:
+            held.adopter = held.own_pass.natively(self._ports.adopter)
+            held.dump = self._ports.start_raw(group)
+        else:
+            held.dump = self._ports.start_dump(group)
         held.want_take = held.want_repair = held.want_refresh = False
         self.counters["passes_refresh" if kind == "refresh" else "passes_take"] += 1
 
@@ -332,9 +339,13 @@ class Holder:
         for _ in range(CHUNKS_PER_SLICE):
             if now < held.next_chunk_at:
                 return
-            chunk = held.dump.take()
+            chunk = held.dump.take_any()
             if chunk is None:
                 break
+            work = 0.0
+            if sliced := isinstance(chunk, bytes):
+                plain, chunk = self._plain(held, chunk)
+                work = plain / (1 if leisurely else PLAIN_PER_ENTRY)
             if held.everywhere:
                 chunk = [entry for entry in chunk if self._is_stray(entry, group)]
                 held.strays += len(chunk)
@@ -345,10 +356,14 @@ class Holder:
                 current = [e for key in output.again if (e := self._applier.look_up(key))]
                 self._carry_out(held.own_pass.on_entries(current, current=True))
             # A turn that came late may catch up a little.
-            held.next_chunk_at = max(held.next_chunk_at, now - PACE_DEBT_S) + len(chunk) / rate
+            held.next_chunk_at = (
+                max(held.next_chunk_at, now - PACE_DEBT_S) + (work + len(chunk)) / rate
+            )
             if held.progress is not None:
                 held.progress.note(len(chunk), held.own_pass.adopted - adopted)
             held.adopted_until = now + ADOPTED_WATCH_S
+            if sliced:
+                break
         if not held.dump.done:
             return
         if held.dump.error is not None:
@@ -359,6 +374,19 @@ class Holder:
         self.expectations.on_pass(group, held.dump.expectations)
         held.dump = None
         held.drains_wanted = self._drains + 1
+
+    def _plain(self, held: Held, chunk: bytes) -> tuple[int, list[FlowEntry]]:
+        """How many entries of a raw chunk are dealt with natively, and the others."""
+        assert held.adopter is not None
+        assert held.progress is not None
+        done, adopted, runs, rest = held.adopter.walk(
+            chunk, self._outbox.room, self._applier.apply_native
+        )
+        for deltas, count in runs:
+            self._publisher.counters["updates"] += count
+            self._outbox.put_encoded(held.epoch, deltas, count)
+        held.progress.note(done, adopted)
+        return done, parse_dump(rest).entries
 
     def _end(self, group: int, held: Held, now: float) -> None:
         """The dump is through: when no event waits, what nothing has shown has vanished."""

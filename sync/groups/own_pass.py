@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -49,6 +50,9 @@ from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag, FlowRegistry, Record
 from sync.groups.publisher import PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
+
+if TYPE_CHECKING:
+    from sync.native._codec import Adopter
 
 DEAD_MAX = 1 << 20
 """Deaths during one pass that are remembered; after more it must begin again."""
@@ -99,6 +103,10 @@ def normal_timeout_s(
             kind = f"sctp_{SCTP_STATES[state].lower()}"
         case _:
             kind = "generic"
+    return _timeout_s(kind, timeouts_s)
+
+
+def _timeout_s(kind: str, timeouts_s: Mapping[str, int]) -> int:
     return timeouts_s.get(kind, timeouts_s.get("generic", _FALLBACK_S))
 
 
@@ -149,6 +157,17 @@ class OwnPass:
         self.replacing = group.suspect or registry.count_flag(number, Flag.STALE) > 0
         self.entries = 0
         self.adopted = 0
+
+    def natively(self, make: Callable[..., Adopter]) -> Adopter:
+        """What deals with its plain entries. The others are for `on_entries`."""
+        return make(
+            group=self.number,
+            epoch=self.epoch,
+            node_id=self._node_id,
+            refresh=self._refresh,
+            tcp_timeouts_s=[_timeout_s(f"tcp_{s.lower()}", self._timeouts_s) for s in TCP_STATES],
+            udp_timeouts_s=[_timeout_s(kind, self._timeouts_s) for kind in ("udp", "udp_stream")],
+        )
 
     def on_event(self, event: CtEvent) -> bool:
         """A packet's event named this flow, and has been published. False if the pass cannot

@@ -174,6 +174,9 @@ class Upkeep:
 
     # -- roles
 
+    def owes_a_sweep(self, group: int) -> bool:
+        return group in self._sweep_at or (self._sweep is not None and self._sweep.group == group)
+
     def stop(self, group: int) -> None:
         """The group is ours now, or stale, or fetched as a whole: nothing here goes on."""
         self._sweep_at.pop(group, None)

@@ -173,6 +173,7 @@ def destroy_bytes(
 ) -> bytes: ...
 
 class Batch:
+    absent: int
     @property
     def messages(self) -> int: ...
     @property
@@ -211,7 +212,9 @@ class Arrivals:
     RAW: int
     UNKEYED: int
     REST: int
+    DESCRIPTORS_MAX: int
     copies: int
+    applied_at: float
     def __init__(self, receiver: Receiver, *, cluster_id: int) -> None: ...
     def use_key(self, sender_id: int, session: int, key_id: int, key: bytes) -> None: ...
     def forget_keys(self) -> None: ...
@@ -221,7 +224,29 @@ class Arrivals:
     def run(self) -> int: ...
     def last(self) -> bytes: ...
     def rest(self) -> tuple[int, int, bytes, int]: ...
-    def moved(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]: ...
+    def moved(self) -> tuple[list[tuple[int, int]], list[tuple[int, int, int]]]: ...
+    def turns(
+        self, sockets: list[int], others: list[int], kernel: int, until: float, limit: int
+    ) -> tuple[int, int, int]: ...
+
+class Adopter:
+    def __init__(
+        self,
+        table: FlowTable,
+        *,
+        group: int,
+        epoch: int,
+        node_id: int,
+        refresh: bool,
+        tcp_timeouts_s: Sequence[int],
+        udp_timeouts_s: Sequence[int],
+        slow_flags: int,
+        adopted: int,
+        liberal: int,
+    ) -> None: ...
+    def walk(
+        self, dump: bytes, room: int, apply: Callable[[Batch], None]
+    ) -> tuple[int, int, list[tuple[bytes, int]], bytes]: ...
 
 class StrictMaker:
     batch: Batch

@@ -118,7 +118,7 @@ cdef class Receiver:
         cdef bint done
         assert len(payload) <= 0x7FFFFFFF
         self.look()
-        self.batch.begin(payload, header_epoch)
+        self.batch.begin(payload, header_epoch, snapshot != 0)
         if snapshot:
             assert self.views[snapshot].snapshot, "no snapshot is under way"
         while at < total and not self.batch.is_full():

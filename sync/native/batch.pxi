@@ -1,6 +1,6 @@
 # A batch of ctnetlink requests: one system call, and what the kernel said to each.
 
-from libc.errno cimport EAGAIN, errno
+from libc.errno cimport EAGAIN, ENOENT, errno
 
 cdef extern from "<sys/socket.h>" nogil:
     ssize_t send_to_kernel "send"(int fd, const void* buffer, size_t length, int flags)
@@ -10,6 +10,7 @@ cdef enum:
     BATCH_OPS_MAX = 64
     BATCH_MESSAGES_MAX = 128
     ANSWER_BYTES = 64 << 10
+    NETLINK_NOOP = 1
     NETLINK_ERROR = 2
     NETLINK_HEADER = 16
 
@@ -22,9 +23,11 @@ cdef enum:
     APPLY_REMOVE = 5
     APPLY_SWEEP = 6
     APPLY_STRICT = 7
+    APPLY_ADOPT = 8
 
 _APPLY_NAMES = (
     "create", "update", "update_without_tcp", "replace", "replace", "remove", "sweep", "strict",
+    "adopt",
 )
 
 cdef struct Request:
@@ -48,6 +51,11 @@ cdef class Batch:
     cdef readonly uint32_t ops
     cdef list payloads
     cdef uint32_t payload_count
+    cdef readonly uint32_t absent  # Deletions that found nothing.
+    cdef bint answered  # The kernel has had it.
+    cdef int error
+    cdef bint of_snapshot  # All of it, so no request builds on another.
+    cdef bint mostly_absent  # So it was with the last batch of a snapshot.
 
     def __cinit__(self):
         self.payloads = []
@@ -68,8 +76,10 @@ cdef class Batch:
     cdef inline bint is_full(self) noexcept nogil:
         return self.ops == BATCH_OPS_MAX
 
-    cdef int begin(self, bytes payload, uint64_t header_epoch) except -1:
+    cdef int begin(self, bytes payload, uint64_t header_epoch, bint of_snapshot=False) except -1:
         """What is added from now on comes from this payload."""
+        assert not self.answered, "its failures are not dealt with"
+        self.of_snapshot = of_snapshot and (self.messages == 0 or self.of_snapshot)
         if self.messages == 0:
             self.payloads.clear()
         self.payloads.append((payload, header_epoch))
@@ -93,14 +103,15 @@ cdef class Batch:
 
     # -- emptying it
 
-    def clear(self):
+    cpdef clear(self):
         """All of it is done."""
-        self.used = self.messages = self.ops = 0
+        self.used = self.messages = self.ops = self.absent = 0
+        self.answered = False
         self.payloads.clear()
 
     def request(self, uint32_t index):
         """(operation, whether it is the second message of a Replace, the delta, its datagram's
-        epoch) of one message. Of a sweep and of "strict" it is the kernel's message instead of a delta."""
+        epoch) of one message. From "sweep" on it is the kernel's message instead of a delta."""
         if index >= self.messages:
             raise IndexError(index)
         cdef const Request* request = &self.requests[index]
@@ -120,15 +131,58 @@ cdef class Batch:
 
     def send(self, int fd, uint32_t first):
         """Give all of it to the kernel, numbered from `first`: (index, errno) of each message
-        that failed. Raises OSError if the socket fails; then it is not known what was done."""
-        cdef int code
+        that failed, but for those that are `absent`. Raises OSError if the socket fails; then it is
+        not known what was done. Until `clear` it only says the same again."""
         cdef uint32_t i
-        self.check(first)
-        with nogil:
-            code = self.exchange(fd, first)
-        if code:
-            raise OSError(code, "a batch of requests")
+        if self.succeeds(fd, first):
+            return []
+        if self.error:
+            raise OSError(self.error, "a batch of requests")
         return [(i, self.codes[i]) for i in range(self.messages) if self.codes[i]]
+
+    cdef bint succeeds(self, int fd, uint32_t first) except -1:
+        cdef uint32_t i
+        cdef bint failed = False
+        if not self.answered:
+            self.check(first)
+            with nogil:
+                if self.of_snapshot and self.mostly_absent:
+                    self.error = self.create_first(fd, first)
+                else:
+                    self.error = self.exchange(fd, first)
+            self.answered = True
+        for i in range(self.messages):
+            if self.codes[i] == ENOENT and self.requests[i].op in (APPLY_REPLACE, APPLY_REMOVE, APPLY_SWEEP):
+                self.codes[i] = 0
+                self.absent += 1
+            failed = failed or self.codes[i]
+        if self.of_snapshot:
+            self.mostly_absent = 4 * self.absent > 3 * self.ops
+        return not (failed or self.error)
+
+    cdef int create_first(self, int fd, uint32_t first) noexcept nogil:
+        """As `exchange`. In an empty table, the deletion of each replacement and its refusal cost as
+        much as the creation. So they are made only where a creation has failed without them."""
+        cdef uint32_t i
+        cdef int code
+        cdef bint again = False
+        for i in range(self.messages):
+            if self.requests[i].op == APPLY_REPLACE:
+                self.set_kind(i, NETLINK_NOOP)
+                self.codes[i] = ENOENT
+        code = self.exchange(fd, first)
+        for i in range(self.messages):
+            if self.requests[i].op == APPLY_REPLACE_PART_2 and self.codes[i]:
+                self.set_kind(i - 1, CTB_DELETE)
+                self.codes[i - 1] = self.codes[i] = 0
+                again = True
+            else:
+                self.set_kind(i, NETLINK_NOOP)
+        return self.exchange(fd, first) if again and not code else code
+
+    cdef inline void set_kind(self, uint32_t index, uint16_t kind) noexcept nogil:
+        """af_netlink.c, netlink_rcv_skb: a NOOP is passed over, whatever it holds."""
+        memcpy(self.room + self.requests[index].at + 4, &kind, 2)
 
     cdef int check(self, uint32_t first) except -1:
         """The last barrier: a DELETE without a tuple would flush the table."""

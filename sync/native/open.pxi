@@ -27,6 +27,10 @@ cdef enum:
     OPEN_UNKEYED = 3
     OPEN_REST = 4
 
+cdef enum:
+    STAMPS = 256
+    WAITED_MAX = 256
+
 cdef struct Stream:
     # sync.peers.incoming_stream: an accepted session, as of the last `stand`, and what it was opened with.
     uint64_t session
@@ -40,6 +44,7 @@ cdef struct Stream:
 
 cdef struct Sealed:
     uint64_t sent_ns
+    uint64_t applied_ns
     uint8_t sender
 
 
@@ -53,6 +58,7 @@ cdef class Arrivals:
     RAW = OPEN_RAW
     UNKEYED = OPEN_UNKEYED
     REST = OPEN_REST
+    DESCRIPTORS_MAX = WAITED_MAX
 
     cdef Receiver receiver
     cdef uint32_t cluster_id
@@ -63,9 +69,11 @@ cdef class Arrivals:
     cdef unsigned int next
     cdef Stream streams[64]
     cdef list aeads  # Of each sender, that of `keyed_session`.
-    cdef Sealed stamps[64]
+    cdef Sealed stamps[256]
     cdef unsigned int stamped
     cdef readonly uint64_t copies
+    cdef int stopped  # Why `turns` did, for the next `run` to say.
+    cdef readonly double applied_at  # When `turns` has given the kernel its last batch.
     # Of the datagram whose deltas are being taken.
     cdef bytes payload
     cdef uint64_t epoch
@@ -125,8 +133,12 @@ cdef class Arrivals:
 
     def load(self, int fd, unsigned int limit):
         """Take up to `limit` datagrams from a socket: how many. Raises OSError."""
+        assert not self.stamped, "the last ones are not all done"
+        return self.receive(fd, limit)
+
+    cdef int receive(self, int fd, unsigned int limit) except -1:
         cdef int got
-        assert self.next == self.filled and not self.stamped, "the last ones are not all done"
+        assert self.next == self.filled, "the last ones are not all done"
         assert 0 < limit <= ARRIVALS, limit
         self.next = self.filled = 0
         got = recvmmsg(fd, self.headers, limit, MSG_DONTWAIT, NULL)
@@ -150,8 +162,69 @@ cdef class Arrivals:
 
     def run(self):
         """Why it stopped."""
-        cdef int why
+        cdef int why = self.stopped
+        self.stopped = OPEN_EMPTY
         self.receiver.look()
+        return why or self.go_on()
+
+    def turns(self, list sockets not None, list others not None, int kernel, double until, unsigned int limit):
+        """Waits for datagrams and applies them, turn after turn: until one of the descriptors `others`
+        is readable, a signal comes, it is `until` by CLOCK_MONOTONIC, the kernel refuses something, or
+        `run` would stop. Then send the batch, and `run`. Says which of the `sockets` was read last,
+        how many requests the `kernel` has taken, and how many of these were `Batch.absent`."""
+        cdef pollfd fds[256]
+        cdef Batch batch = self.receiver.batch
+        cdef int ours = len(sockets)
+        cdef int count = ours + len(others)
+        cdef int i, ready
+        cdef int last = 0
+        cdef uint64_t writes = 0
+        cdef uint64_t absent = 0
+        cdef bint ending = False
+        assert self.payload is None and not (batch.messages or self.stopped or self.stamped)
+        assert count <= WAITED_MAX, count
+        for i in range(count):
+            fds[i].fd = sockets[i] if i < ours else others[i - ours]
+            fds[i].events = POLLIN
+        self.receiver.look()
+        while not ending and monotonic_s() < until:
+            with nogil:
+                ready = wait_readable(fds, count, until - monotonic_s())
+            ending = ready <= 0
+            for i in range(0 if ending else count):
+                ending = ending or (fds[i].revents and (i >= ours or fds[i].revents != POLLIN))
+            for i in range(0 if ending else ours):
+                if not fds[i].revents:
+                    continue
+                last = i
+                self.receive(fds[i].fd, limit)
+                while True:
+                    self.stopped = self.go_on()
+                    if batch.messages:
+                        if not batch.succeeds(kernel, 0):
+                            return last, writes, absent
+                        writes += batch.messages
+                        absent += batch.absent
+                        batch.clear()
+                    if self.stopped != OPEN_FULL:
+                        break
+                self.note_applied()
+                if self.stopped or self.stamped + limit > STAMPS:
+                    return last, writes, absent
+        return last, writes, absent
+
+    cdef void note_applied(self) noexcept:
+        cdef unsigned int i = self.stamped
+        cdef timespec now
+        if i and not self.stamps[i - 1].applied_ns:
+            self.applied_at = monotonic_s()
+            clock_gettime(CLOCK_BOOTTIME, &now)
+            while i and not self.stamps[i - 1].applied_ns:
+                i -= 1
+                self.stamps[i].applied_ns = now.tv_sec * 1000000000 + now.tv_nsec
+
+    cdef int go_on(self) except -1:
+        cdef int why
         if self.payload is not None:
             why = self.take()
             if why:
@@ -179,7 +252,8 @@ cdef class Arrivals:
 
     def moved(self):
         """(sender, delivered) of each session that went on since it was said where it
-        stands; (sender, time of sealing in ns) of each datagram since the last call."""
+        stands; (sender, time of sealing in ns, and of its application by `turns` or 0) of each
+        datagram since the last call."""
         cdef Stream* s
         cdef int i
         found = []
@@ -188,7 +262,10 @@ cdef class Arrivals:
             if s.moved:
                 s.moved = False
                 found.append((i, s.delivered))
-        stamps = [(self.stamps[i].sender, self.stamps[i].sent_ns) for i in range(<int>self.stamped)]
+        stamps = [
+            (self.stamps[i].sender, self.stamps[i].sent_ns, self.stamps[i].applied_ns)
+            for i in range(<int>self.stamped)
+        ]
         self.stamped = 0
         return found, stamps
 
@@ -228,6 +305,7 @@ cdef class Arrivals:
         self.payload = payload
         stamp = &self.stamps[self.stamped]
         stamp.sender = self.sender
+        stamp.applied_ns = 0
         stamp.sent_ns = get64(<const uint8_t*><const char*>payload)
         self.stamped += 1
         return self.take()

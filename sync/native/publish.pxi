@@ -111,6 +111,14 @@ cdef inline bint is_publishable(const Flow* flow) noexcept nogil:
     return flow.status & STATUS_ASSURED or flow.proto not in (PROTO_TCP, PROTO_SCTP)
 
 
+cdef inline bint is_as_said(const Flow* flow, const Slot* slot) noexcept nogil:
+    return (
+        status_bits(flow.status) == slot.status & 7
+        and (not flow.has_tcp or flow.tcp_state == slot.group_tcp & 15)
+        and <uint16_t>flow.mark == slot.user_mark
+    )
+
+
 cdef void say_destroy(FlowTable table, Said* said, uint64_t h, Slot* slot, const Flow* flow,
                       uint64_t epoch) noexcept nogil:
     """The flow is gone from this kernel."""
@@ -257,11 +265,7 @@ cdef int publish_flow(FlowTable table, Incarnations random, const Holding* holdi
     if flow.status & STATUS_SEQ_ADJUST:
         return SLOW
     current = table.epoch_of(slot) == epoch
-    if (
-        current and status_bits(flow.status) == slot.status & 7
-        and (not flow.has_tcp or flow.tcp_state == slot.group_tcp & 15)
-        and <uint16_t>flow.mark == slot.user_mark
-    ):
+    if current and is_as_said(flow, slot):
         return DONE
     if stateless:
         return SLOW

@@ -12,7 +12,7 @@ which makes it an upper bound.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from typing import Protocol
 
 
@@ -20,19 +20,18 @@ class Delays:
     """Measured only where sender and receiver have the same clock (one kernel)."""
 
     def __init__(self) -> None:
-        self._windows: dict[int, DelayWindow] = {}
-        self._waiting: list[tuple[int, int]] = []
+        self._windows: dict[int, DelayWindow] = defaultdict(DelayWindow)
+        self._waiting: list[tuple[int, int, int]] = []
 
-    def arrived(self, sender_id: int, sent_ns: int) -> None:
+    def arrived(self, sender_id: int, sent_ns: int, applied_ns: int = 0) -> None:
         """A datagram was delivered; 0 if it says no comparable time."""
         if sent_ns:
-            self._waiting.append((sender_id, sent_ns))
+            self._waiting.append((sender_id, sent_ns, applied_ns))
 
     def applied(self, now_ns: int, *, now: float) -> None:
         """All that was delivered is in the kernel. `now_ns` is of the sender's clock."""
-        for sender_id, sent_ns in self._waiting:
-            window = self._windows.setdefault(sender_id, DelayWindow())
-            window.add((now_ns - sent_ns) / 1e6, now)
+        for sender_id, sent_ns, applied_ns in self._waiting:
+            self._windows[sender_id].add(((applied_ns or now_ns) - sent_ns) / 1e6, now)
         self._waiting.clear()
 
     def percentiles(self, sender_id: int, now: float) -> tuple[float | None, float | None]:

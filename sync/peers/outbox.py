@@ -63,7 +63,7 @@ class Outbox:
         self._first_said = first_said
         self._pending: list[bytes] = []
         self._pending_bytes = 0
-        self._room = DELTAS_BYTES_MAX
+        self.room = DELTAS_BYTES_MAX
         self._epoch = 0
         self.counters: Counter[str] = Counter()
         self.begin_session()
@@ -105,7 +105,7 @@ class Outbox:
         if epoch != self._epoch:
             self.flush()
             self._epoch = epoch
-        if self._pending_bytes + len(deltas) > self._room:
+        if self._pending_bytes + len(deltas) > self.room:
             self.flush()
         self._pending.append(deltas)
         self._pending_bytes += len(deltas)
@@ -117,9 +117,9 @@ class Outbox:
         that were larger are not promised any more: they would be asked for again and again."""
         self.flush()
         room = deltas_room(datagram_bytes)
-        if room < self._room:
+        if room < self.room:
             self._repairs_from = self.ring.high_water + 1
-        self._room = room
+        self.room = room
 
     def flush(self) -> None:
         if not self._pending:

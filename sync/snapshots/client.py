@@ -26,7 +26,7 @@ from sync.snapshots.messages import (
 from sync.wire.socket_options import is_ipv6, literal
 
 REPLY_BYTES_MAX = 256 << 10
-"""Of one frame. A chunk is one receive of a dump, 32 kB at most, and a delta is shorter than the
+"""Of one frame. A chunk is a slice of a dump, 128 kB at most, and a delta is shorter than the
 kernel's message of its entry."""
 
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import random
 import socket
+from contextlib import suppress
 
 from hafw.human import make_epoch
-from sync.conntrack.replies import MalformedMessageError
+from sync.conntrack.replies import MalformedMessageError, parse_dump
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
@@ -116,6 +117,24 @@ class Sweeping:
         receiver.batch.clear()
 
 
+def adopting(data):
+    """Whatever the reference can read of it is a known replica."""
+    registry = NativeRegistry(FlowHash(bytes(range(1, 33))))
+    group = 1
+    with suppress(MalformedMessageError):
+        for entry in parse_dump(data).entries:
+            group = entry.mark >> 28 or 1
+            with suppress(AssertionError, ValueError):
+                life = registry.table.contribution(entry, 7)
+                registry.table.put(entry.key, group, 7, EPOCH, 0, life, 0, 3, 0, False)
+    adopter = _codec.Adopter(
+        registry.table, group=group, epoch=EPOCH + 1, node_id=2, refresh=True,
+        tcp_timeouts_s=range(10), udp_timeouts_s=(1, 2), slow_flags=1, adopted=2, liberal=4,
+    )  # fmt: skip
+    with suppress(MalformedMessageError):
+        adopter.walk(data * 70, 256, _codec.Batch.clear)
+
+
 def messages(data):
     try:
         _codec.read_events(data)
@@ -202,6 +221,7 @@ NATIVE_TARGETS: dict[str, tuple[str, Target]] = {
     "native_answers": (MESSAGES, Answers()),
     "native_messages": (MESSAGES, messages),
     "native_sweeping": (MESSAGES, Sweeping()),
+    "native_adopting": (MESSAGES, adopting),
     "native_pump": (MESSAGES, Pumping()),
     "native_arriving": (DATAGRAMS, Arriving()),
     "native_opened": (PAYLOADS, Arriving()),

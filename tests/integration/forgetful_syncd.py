@@ -56,6 +56,7 @@ def _left_as_it_is(tcp):
 if __name__ == "__main__":
     if os.environ.get("HAFW_TEST_STRICT"):
         ctnetlink_build._pristine = _left_as_it_is
+    holder.PLAIN_PER_ENTRY = 1
     holder.TAKE_ENTRIES_PER_S = int(
         os.environ.get("HAFW_TEST_TAKE_PER_S", holder.TAKE_ENTRIES_PER_S)
     )

@@ -76,7 +76,8 @@ def churn(
 @click.option(
     "--parts",
     default="",
-    help="Of cpu, rate, wire, delay, packets, snapshot, takeover, power-cut. [default: all]",
+    help="Of cpu, rate, wire, delay, packets, snapshot, takeover, successor, power-cut. "
+    "[default: all]",
 )
 @click.option("--flows", type=click.IntRange(100), help="For CPU and memory. [default: 300000]")
 @click.option("--snapshot-flows", type=click.IntRange(100), help="[default: 1000000]")

@@ -18,7 +18,7 @@ from hafw.errors import HafwError, RefusedError
 from hafw.lab import machine
 from hafw.lab.bench.figures import Figure
 from hafw.lab.bench.sync_lab import measure_power_cut
-from hafw.lab.bench.sync_large import measure_snapshot, measure_takeover
+from hafw.lab.bench.sync_large import measure_snapshot, measure_successor, measure_takeover
 from hafw.lab.bench.sync_parts import (
     Bench,
     measure_cpu,
@@ -38,8 +38,8 @@ Say = Callable[[str], None]
 @dataclass(frozen=True, slots=True)
 class Sizes:
     """How much of everything. `rates` are the steps tried, flows a second, before bisection;
-    `idle_s`: how long an idle daemon is watched (0: its CPU time is not taken off); `full_speed`:
-    CPU time also of flows made as fast as it goes."""
+    `idle_s`: how long an idle daemon is watched (0: its CPU time is not taken off); `other_rates`:
+    CPU time also at these; 0 is as fast as it goes."""
 
     cpu_flows: int = 300_000
     paced_rate: float = 10_000.0
@@ -55,7 +55,7 @@ class Sizes:
     takeover_s: float = 10.0
     cuts: int = 5
     idle_s: float = 2.0
-    full_speed: bool = True
+    other_rates: tuple[float, ...] = (0.0, 1e3, 5e4)
     modes: tuple[str, ...] = CONNTRACKD_MODES
 
 
@@ -73,14 +73,24 @@ QUICK = Sizes(
     takeover_flows=(500,),
     takeover_s=0.5,
     idle_s=0.0,
-    full_speed=False,
+    other_rates=(),
     modes=("FTFW",),
 )
 """For the test that every figure is produced: seconds, and figures that mean nothing."""
 
-PARTS = ("cpu", "rate", "wire", "delay", "packets", "snapshot", "takeover", "power-cut")
-QUICK_PARTS = PARTS[:-1]
-"""The last one builds the lab."""
+PARTS = (
+    "cpu",
+    "rate",
+    "wire",
+    "delay",
+    "packets",
+    "snapshot",
+    "takeover",
+    "successor",
+    "power-cut",
+)
+QUICK_PARTS = PARTS[:-2]
+"""The last two build clusters of their own."""
 
 
 class SyncBenchReport(msgspec.Struct):
@@ -125,7 +135,7 @@ def run_sync_bench(
         )
         work: dict[str, Callable[[], list[Figure]]] = {
             "cpu": lambda: measure_cpu(
-                bench, sizes.cpu_flows, sizes.paced_rate, full_speed=sizes.full_speed
+                bench, sizes.cpu_flows, sizes.paced_rate, other_rates=sizes.other_rates
             ),
             "rate": lambda: measure_rate(bench, sizes.rates, sizes.rate_s, sizes.bisections),
             "wire": lambda: measure_wire(bench, sizes.wire_flows, sizes.paced_rate),
@@ -138,6 +148,9 @@ def run_sync_bench(
             if part in parts:
                 _measure(report, part, work[part], say)
         report.codec = bench.codec
+    if "successor" in parts:
+        with machine.room_for(most + 100_000):
+            _measure(report, "successor", lambda: measure_successor(sizes.takeover_flows[-1]), say)
     if "power-cut" in parts:  # The lab has the nodes' usual folders.
         with machine.room_for(most + 100_000):
             _measure(

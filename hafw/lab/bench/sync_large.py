@@ -14,8 +14,9 @@ from hafw.kernel.netns import entered
 from hafw.lab.bench.figures import Figure, beside
 from hafw.lab.bench.sync_network import CLIENT, SERVER
 from hafw.lab.bench.sync_parts import Bench
-from hafw.lab.bench.sync_spaces import wait_for
-from hafw.lab.bench.tools import count_in, flush, wait_count
+from hafw.lab.bench.sync_spaces import sync_spaces, wait_for
+from hafw.lab.bench.tools import Loops, compile_loops, count_in, flush, wait_count, write_flows
+from sync.groups.holder import DIGEST_S
 
 BOUND_S = 1800.0
 SNAPSHOT_PATIENCE_S = 30.0
@@ -63,6 +64,33 @@ def measure_takeover(bench: Bench, sizes: tuple[int, ...], seconds: float) -> li
         bench.say(f"takeover: with {flows:,} replicas")
         figures += _take_over(bench, flows, seconds)
     return figures
+
+
+def measure_successor(flows: int) -> list[Figure]:
+    """For how long after the holder's death a second fault would cost flows. Three gateways."""
+    with sync_spaces(gateways=3) as spaces:
+        spaces.start()
+        one, _, third = spaces.nodes
+        file = write_flows(spaces.folder / "flows", flows)
+        Loops(compile_loops(spaces.folder)).insert(one.space, file, rate=LOAD_RATE)
+        wait_for("replicas", lambda: all(n.entries() >= flows for n in spaces.nodes), BOUND_S)
+        time.sleep(DIGEST_S)
+        one.stop(signal.SIGKILL)
+        flush(one.space)
+        begun = time.monotonic()
+        spaces.lead(2)
+        third.status()  # Answered after it has heard of the new holder.
+        time.sleep(0.1)
+        third.wait_synced(BOUND_S)
+        third_s = time.monotonic() - begun
+        one.start()
+        returned_s = one.wait_synced(BOUND_S)
+        if any(node.entries() < flows for node in spaces.nodes):
+            raise StateError("a synced gateway lacks flows")
+    return [
+        Figure(f"successor, {flows:,} flows: {what} synced", "hafw", took, "s", aim="<= 5 s")
+        for what, took in (("third gateway", third_s), ("returned gateway", returned_s))
+    ]
 
 
 def _take_over(bench: Bench, flows: int, seconds: float) -> list[Figure]:

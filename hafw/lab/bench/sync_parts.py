@@ -33,6 +33,7 @@ from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 
 FULL_BATCH = 64
 DONE_BOUND_S = 600.0
+PACED_S_MAX = 10
 QUIET_S = 0.3
 SLOW_SHARE = 0.05
 TAIL_SHARE, TAIL_S = 0.1, 1.0
@@ -157,11 +158,14 @@ def floor_insert(bench: Bench, flows: int, rate: float) -> float:
     return outcome.cpu_ns / flows / 1e3
 
 
-def measure_cpu(bench: Bench, flows: int, rate: float, *, full_speed: bool = True) -> list[Figure]:
+def measure_cpu(
+    bench: Bench, most: int, rate: float, *, other_rates: Sequence[float]
+) -> list[Figure]:
     """Sender and receiver beside their floors, at full speed and paced; memory a flow."""
     figures: list[Figure] = []
-    paces = [("full speed", 0.0)] if full_speed else []
-    for words, pace in (*paces, (f"{rate:,.0f}/s", rate)):
+    for pace in sorted({rate, *other_rates}):
+        words = f"{pace:,.0f}/s" if pace else "full speed"
+        flows = most if pace in (0, rate) else min(most, int(pace * PACED_S_MAX))
         bench.say(f"cpu: floors, {words}")
         receive, insert = floor_receive(bench, flows, pace), floor_insert(bench, flows, pace)
         for system in bench.systems:
@@ -174,7 +178,7 @@ def measure_cpu(bench: Bench, flows: int, rate: float, *, full_speed: bool = Tru
                 beside(f"CPU per entry, {words}", system.name, run.replica_us, "us", insert,
                        aim=aim, note=run.note),
             ]  # fmt: skip
-            if not pace:
+            if pace != rate:
                 continue
             aim = "<= 32 bytes" if system is bench.ours else ""
             figures += [

@@ -56,7 +56,7 @@ name: sync-spaces
 nodes:
 {nodes}
 groups:
-  main: {{index: 1, vrid: 1, order: [gw1, gw2],
+  main: {{index: 1, vrid: 1, order: [{order}],
          vips: {{lan: [192.0.2.254], wan: [198.51.100.254]}}}}
 sync: {{hold_s: {hold_s}, refresh_s: {refresh_s}}}
 """
@@ -197,10 +197,10 @@ class SyncNode:
 class SyncSpaces:
     """The world; gw1 holds the group after `start`."""
 
-    def __init__(self, prefix: str, folder: Path) -> None:
+    def __init__(self, prefix: str, folder: Path, gateways: int = 2) -> None:
         self.switch, self.client, self.server = (f"{prefix}-{n}" for n in ("sw", "cl", "sv"))
         self.folder = folder
-        self.nodes = [SyncNode(n, f"{prefix}-gw{n}", folder) for n in (1, 2)]
+        self.nodes = [SyncNode(n, f"{prefix}-gw{n}", folder) for n in range(1, gateways + 1)]
         self.epoch_counter = 0
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._play_leased, daemon=True)
@@ -287,27 +287,28 @@ class SyncSpaces:
 
 @contextmanager
 def sync_spaces(
-    *, hold_s: int = 900, refresh_s: int = 300, labels: bool = False
+    *, hold_s: int = 900, refresh_s: int = 300, labels: bool = False, gateways: int = 2
 ) -> Iterator[SyncSpaces]:
     """Namespaces, keys and configuration; daemons are not started. All is removed at the end.
     `labels`: the gateways have a rule for labels."""
     prefix = f"hafw-b-{os.getpid()}-{next(_numbers)}"
-    names = [f"{prefix}-{part}" for part in ("sw", "cl", "sv", "gw1", "gw2")]
+    order = [f"gw{n}" for n in range(1, gateways + 1)]
+    names = [f"{prefix}-{part}" for part in ("sw", "cl", "sv", *order)]
     with tempfile.TemporaryDirectory(prefix="hafw-b-") as text, _roots(Path(text)):
         folder = Path(text)
-        nodes = "".join(NODE.format(n=n, m=128 + n) for n in (1, 2))
+        nodes = "".join(NODE.format(n=n, m=128 + n) for n in range(1, gateways + 1))
         (folder / "cluster.yaml").write_text(
-            CONFIG.format(nodes=nodes, hold_s=hold_s, refresh_s=refresh_s)
+            CONFIG.format(nodes=nodes, order=", ".join(order), hold_s=hold_s, refresh_s=refresh_s)
         )
         key = os.urandom(32)
-        for name in ("gw1", "gw2"):
+        for name in order:
             paths = NodePaths(name)
             for path in (paths.run, paths.etc):
                 path.mkdir(mode=0o700, parents=True)
             write_atomically(paths.sync_key, key, mode=0o600)
         try:
             build_network(names, labels=labels)
-            spaces = SyncSpaces(prefix, folder)
+            spaces = SyncSpaces(prefix, folder, gateways)
             try:
                 yield spaces
             finally:
