@@ -143,6 +143,8 @@ class Reporter:
     def _group(self, number: int, now: float) -> SyncGroupStatus:
         state, held = self._roles[number], self._holder.held.get(number)
         reason = self._reason(number, now)
+        if reason and (left_s := round(self._follower.left_s(number, now=now))):
+            reason += f"; for about {left_s} s more a fault would cost flows"
         count = self._registry.count(number)
         watch = self._follower.upkeep.watches[number]
         clean_at = watch.clean_at

@@ -83,7 +83,9 @@ class Fetch(msgspec.Struct):
     phase: Phase
     progress_at: float
     head: SnapshotHead | None = None
+    began_at: float = 0.0
     chunks: int = 0
+    entries: int = 0
     resumed: int = 0
     """How often it was asked to go on, since the last chunk came."""
     sweep: Dumper | None = None
@@ -93,6 +95,12 @@ class Fetch(msgspec.Struct):
     """The holder's position when it had sent all."""
     incomplete: bool = False
     """A replica went missing meanwhile: another snapshot is needed."""
+
+    def left_s(self, *, now: float) -> float:
+        """Until the last entry of a whole snapshot, at its pace so far; 0 if that is not known."""
+        if self.head is None or self.buckets is not None or not self.entries:
+            return 0.0
+        return max(self.head.flows / self.entries - 1, 0.0) * (now - self.began_at)
 
     def may_resume(self) -> bool:
         """Something of it has come; counts."""
@@ -359,6 +367,11 @@ class Follower:
         sweep = None if self._fetch is None else self._fetch.sweep
         return self.upkeep.busy or (sweep is not None and (sweep.ready or sweep.done))
 
+    def left_s(self, group: int, *, now: float) -> float:
+        fetch = self._fetch
+        receiving = fetch is not None and (fetch.group, fetch.phase) == (group, Phase.RECEIVING)
+        return fetch.left_s(now=now) if fetch and receiving else 0.0
+
     def wants_snapshot(self, group: int) -> bool:
         state = self._roles[group]
         holder_id = state.holder_id
@@ -451,7 +464,7 @@ class Follower:
                     self._abort("older_epoch", now)
                 else:
                     self.table.begin_snapshot(fetch.group)
-                    fetch.head, fetch.phase = message, Phase.RECEIVING
+                    fetch.head, fetch.phase, fetch.began_at = message, Phase.RECEIVING, now
             case SnapshotChunk():
                 self._on_chunk(fetch, message, now)
             case SnapshotEnd():
@@ -477,7 +490,9 @@ class Follower:
             self._abort("chunk_undecodable", now)
             return
         self.intake.snapshot(deltas, fetch.head.epoch, fetch.group)
-        self.counters["snapshot_entries"] += self.intake.take_count()
+        entries = self.intake.take_count()
+        self.counters["snapshot_entries"] += entries
+        fetch.entries += entries
         self.flush(now=now)
         fetch.chunks += 1
         fetch.resumed = 0

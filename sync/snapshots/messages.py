@@ -89,6 +89,8 @@ class SnapshotHead(msgspec.Struct, frozen=True, tag=True):
     session: int
     seq: int
     epoch: int
+    flows: int = 0
+    """That the group has now. The first release does not say."""
 
 
 class SnapshotRefused(msgspec.Struct, frozen=True, tag=True):

@@ -334,7 +334,14 @@ class SnapshotServer:
             return self._refuse(identity, message.request, start)
         session, seq, epoch = start
         self.counters["snapshots_served"] += 1
-        head = SnapshotHead(message.request, self._node_id, session, seq, epoch)
+        head = SnapshotHead(
+            message.request,
+            self._node_id,
+            session,
+            seq,
+            epoch,
+            self._registry.count(message.group),
+        )
         if self._send(identity, head):
             dumper = self._serving.dump(message.group)
             buckets = frozenset(message.buckets)

@@ -1,7 +1,9 @@
 """How far a pass is."""
 
 from hafw.messages import SyncPassStatus
+from sync.groups.follower import Fetch, Phase
 from sync.groups.held import PassProgress
+from sync.snapshots.messages import SnapshotHead
 
 
 def test_a_pass_is_followed_to_its_end():
@@ -20,3 +22,12 @@ def test_the_kernel_may_show_more_than_was_known():
     progress.note(100, 0)
     facts = progress.facts(now=1.0)
     assert (facts.done, facts.total) == (100, 100)
+
+
+def test_a_snapshot_tells_how_long_it_still_takes():
+    fetch = Fetch(1, 1, 1, Phase.RECEIVING, 0.0, SnapshotHead(1, 1, 1, 0, 1, 1000), began_at=10.0)
+    assert fetch.left_s(now=11.0) == 0
+    fetch.entries = 250
+    assert fetch.left_s(now=12.0) == 6
+    fetch.head = SnapshotHead(1, 1, 1, 0, 1)
+    assert fetch.left_s(now=12.0) == 0
