@@ -12,7 +12,8 @@ from tests.integration.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 
-FLOWS = 6_000
+FLOWS = 18_000
+"""Some fifty chunks."""
 
 
 @contextmanager
