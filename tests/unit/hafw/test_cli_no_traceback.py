@@ -6,6 +6,7 @@ import codecs
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import traceback
@@ -63,10 +64,11 @@ def harmless(name):
 
 
 def tracebacks(folder, output, *, as_root):
-    for name, command, _ in commands():
+    for name, command, _ in list(commands()):
         if as_root and not harmless(name):
             continue
         words = typed(name, command, folder)
+        signal.alarm(1 if name.endswith("events") else 0)  # It runs until ^C.
         try:
             with open(output, "w") as sys.stdout:
                 main(words)
@@ -135,7 +137,7 @@ def test_no_command_ends_in_a_traceback(situation, tmp_path, monkeypatch):
         if folder.stat().st_mode & 0o77 == 0:
             folder.chmod(0o711)
     done = subprocess.run(
-        [sys.executable, __file__, str(tmp_path), str(user), output],
+        ["unshare", "--net", sys.executable, __file__, str(tmp_path), str(user), output],
         capture_output=True, text=True, timeout=300, cwd=LAB.parents[1], check=False,
         env={**os.environ, "PYTHONPATH": str(LAB.parents[1])},
     )  # fmt: skip
@@ -144,6 +146,7 @@ def test_no_command_ends_in_a_traceback(situation, tmp_path, monkeypatch):
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
     raft_client.LEADER_S = 0.0  # Nobody comes.
     if user_id := int(sys.argv[2]):
         for folder in ("hafw", "cluster", "sync"):  # What somebody else may not read.
