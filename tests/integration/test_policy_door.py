@@ -11,7 +11,7 @@ from hafw.kernel.netns import entered
 from hafw.policy.load import load_policy
 from hafw.policy.pack import pack, unpack
 from tests.integration.policy_packets import ZONES, arrived, load
-from tests.integration.policy_spaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
+from tests.integration.policy_spaces import LAB, SERVER, VIP_WAN, datagram, run, send_frame, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
 OPEN = "rules: [{to: [any, self], action: accept}]\nnft: own.nft\n"
@@ -209,3 +209,34 @@ table inet mine {
     before = site.digest()
     assert (arrived(site, [1, 3]), arrived(site, [1, 2])) == ([1], [2])
     assert site.digest() == before
+
+
+def test_what_no_packet_meets_is_warned_of(site):
+    text = forward('iifname $lan_out oifname "eth1" drop') + "table ip t { chain lost { drop; }; }"
+    way, device, chain = with_file(site, text).warnings
+    assert way.endswith("write $..._in")
+    assert device.endswith("own.nft:4: cluster.yaml gives gw1 no device eth1")
+    assert "own.nft:7: chain lost has no hook" in chain
+
+
+def test_a_mark_of_a_file_does_not_open_a_device_that_the_gate_has_not(
+    site, tmp_path, monkeypatch
+):
+    cluster = tmp_path / "cluster.yaml"
+    text = site.cluster.read_text().replace("device: lan0", "device: lan9")
+    cluster.write_text(text + "devices: {vpn: {device: lan0, group: main}}\n")
+    monkeypatch.setattr(site, "cluster", cluster)
+    with_file(site, forward("meta mark set 7").replace("hook forward", "hook prerouting"))
+    listener = site.socket(site.server, 4, socket.SOCK_DGRAM, port=9)
+    mac = run("ip", "netns", "exec", site.gateway, "cat", "/sys/class/net/lan0/address")
+    ends = "192.0.2.10", SERVER[4]
+    send_frame(
+        site.client,
+        4,
+        *ends,
+        17,
+        datagram(4, *ends, 9, 9, b""),
+        bytes.fromhex(mac.replace(":", "")),
+    )
+    assert silent(listener)
+    assert site.counter("held_elsewhere") == 1

@@ -222,3 +222,10 @@ def test_a_long_chain_keeps_its_order_in_pieces(site):
     )
     assert "forward_piece_1" in site.nft("list chain inet hafw_policy forward")
     assert arrived(site, [1, 2, 3]) == [3]
+
+
+def test_nobody_is_told_to_take_out_the_rule_that_keeps_a_port_for_some(site):
+    last = "- {from: wan, action: drop}\nnat: {dnat: [{on: wan, ports: 22, to: 192.0.2.20}]}"
+    some = "- {source: 198.51.100.10, services: ssh, action: accept}\n"
+    assert load(site, f"rules:\n{last}").warnings
+    assert not load(site, f"rules:\n{some}{last}").warnings

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import DEFAULT_CONFIG
+from hafw.cli.where import DEFAULT_CONFIG, find_scope
 from hafw.errors import ConfigError, RefusedError, StateError
 
 if TYPE_CHECKING:
@@ -88,6 +88,11 @@ def import_(
 
     if output.suffix == ".nft":
         raise click.BadParameter("name the YAML file, such as policy.yaml", param_hint="--output")
+    if config_file == Path(DEFAULT_CONFIG) and not config_file.exists():
+        try:
+            config_file = find_scope(None, None).config_file
+        except StateError:
+            raise click.UsageError(f"there is no {config_file}: name one with --config") from None
     cluster = load_cluster(config_file)
     made = import_policy(
         files, cluster, devices=devices, addresses=addresses, name=output.name, only_nft=only_nft

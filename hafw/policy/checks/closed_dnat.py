@@ -4,8 +4,7 @@ A dnat accepts what it translated, after all rules. So a last line such as "drop
 the WAN" silently closes every published port. Legal, for a rule may be meant to stand before; but
 where one refuses all that a dnat leads to, `hafwctl check` says so.
 
-Only rules without conditions on the source count: one that refuses some sources first is what
-that order is for.
+A rule that refuses some sources first does not count: that is what the order is for.
 """
 
 from __future__ import annotations
@@ -70,7 +69,8 @@ def _words(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
     does = {"drop": "drops", "reject": "rejects"}[rule.action]
     return (
         f"rules.{place} {does} what {path} translates to {target}: accept it in a rule "
-        "before, or take this one out (what no rule accepts is dropped, and `log_refused: true` "
+        "before, or take this one out, which opens all published ports "
+        "(what no rule accepts is dropped, and `log_refused: true` "
         "logs it)"
     )
 
@@ -83,7 +83,10 @@ class _RulesFrom:
         self._to: dict[IPv4Network | IPv6Network, list[int]] = {}
         zones = {"any", *(z for z, segments in site.policy.zones.items() if segment in segments)}
         for place, rule in enumerate(site.policy.rules[: last + 1]):
-            if rule.source is not None or zones.isdisjoint(rule.from_):
+            # Who accepts some sources means to refuse the others, and needs the rule that does.
+            if (rule.source is not None and rule.action != "accept") or zones.isdisjoint(
+                rule.from_
+            ):
                 continue
             if rule.destination is None or site.lists.is_set(rule.destination):
                 self._open.append(place)

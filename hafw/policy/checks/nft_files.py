@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.file.model import Policy
@@ -14,7 +15,10 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     """The first line of each kind."""
     files = policy.nft_text
     site = Site(policy, cluster, next(iter(cluster.groups.values())).order[0])
+    segments = "|".join(("any", *policy.zones, *site.segments)).replace("-", "_")
     kinds = {
+        rf"\biifname[\s!={{]*\$(?:{segments})_out\b": "forwarded packets come in by other devices "
+        "than they leave by; write $..._in",
         r"\bmasquerade\b": "masquerade takes the device's own address, which dies with its node; "
         "on a segment write snat ip to $SEGMENT_vip4",
         r"\bct\s+mark\s+(?:[!=]=\s*|eq\s+|ne\s+|v?map\s*)?[\d{$@]": "hafw's bits are in the ct "
@@ -24,6 +28,14 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
         if found := files.find(pattern):
             yield f"{found[0].file}:{found[0].number}: {words}"
     said = [(line, line.text.partition("#")[0]) for line in files.lines]
+    links = [link.device for link in site.node.links.values()]
+    known = ["lo", *links, *site.incoming("any")]
+    for line, words in said:
+        for name in re.findall(r'\b[io]ifname\s+(?:!=\s*)?"([^"*]+)"', words):
+            if not any(fnmatchcase(name, device) for device in known):
+                known.append(name)
+                yield f"{line.file}:{line.number}: cluster.yaml gives {site.name} no device {name}"
+    yield from _unused_chains(policy)
     for segment in filter(site.virtual_devices, site.segments):
         device, virtual = site.device(segment), site.virtual_devices(segment)[0]
         defined = re.compile(rf"define\s+(\w+)\s*=(?!.*{virtual}).*\b{re.escape(device)}\b")
@@ -38,3 +50,14 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
                     f"{virtual}, not {device}; write iifname ${segment}_in"
                 )
                 break
+
+
+def _unused_chains(policy: Policy) -> Iterator[str]:
+    files = policy.nft_text
+    called = {*re.findall(r"\b(?:jump|goto)\s+([\w./-]+)", files.code)}
+    called |= {rule.jump for rule in policy.rules} if files.lines else set()
+    for found in re.finditer(r"\bchain\s+([\w./-]+)\s*{([^{}]*)", files.code):
+        if found[1] not in called and found[2].strip() and "hook" not in found[2].split():
+            line = files.lines[files.code.count("\n", 0, found.start())]
+            yield f"{line.file}:{line.number}: chain {found[1]} has no hook and no jump to it"
+        called.add(found[1])

@@ -81,7 +81,7 @@ def _range(text: str) -> tuple[int, Range]:
         pass
     low, dash, high = text.partition("-")
     if dash:
-        if "-" in high or "/" in text:
+        if "-" in high or "/" in text or high.strip().isdecimal():
             raise ValueError("a range is two addresses: 192.0.2.10-192.0.2.19")
         (family, (first, _)), (other, (last, _)) = _range(low.strip()), _range(high.strip())
         if family != other or first > last:
