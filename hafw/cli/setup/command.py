@@ -183,7 +183,8 @@ def _files_that_are_here(
         policy = placing.file_here(placing.POLICY)
     else:
         policy = _first_policy(config, node, yes=yes)
-    placing.check_texts(cluster, policy)
+    for warning in placing.check_texts(cluster, policy).warnings:
+        say(f"warning: {warning}")
     role = config.nodes[node].role
     if for_others or with_keys:
         placing.require_keys(node, role)

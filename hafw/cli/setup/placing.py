@@ -53,7 +53,12 @@ def check_texts(cluster: str, policy: str) -> CheckReport:
         report = check_file(folder / CLUSTER)
     for part in (report, report.also):
         if part is not None and part.problems:
-            raise ConfigError(Path(part.file).name, part.problems)
+            if (name := Path(part.file).name) in (CLUSTER, POLICY):
+                raise ConfigError(name, part.problems)
+            report.warnings.append(
+                f"setup does not copy {name} or other files that {POLICY} names. A gateway gets "
+                "them from a cluster that has had `hafwctl policy apply`; else copy them by hand"
+            )
     return report
 
 

@@ -26,6 +26,7 @@ from hafw.cli.setup.writing import cluster_text, policy_text
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.device_list import AddressState, DeviceState
+from hafw.lab.recipe import default_config_file
 from hafw.policy.load import load_policy
 
 
@@ -394,3 +395,9 @@ def test_who_is_logged_in_on_the_other_gateway_is_let_in_too():
     assert "ssh_from: [192.0.2.0/24, 203.0.113.8]" in changed
     own = text.replace("ssh_from: [192.0.2.0/24]", "ssh_from: 192.0.2.0/24")
     assert let_in(own, [ip_address("203.0.113.8")]) == own
+
+
+def test_a_policy_that_names_files_does_not_keep_a_node_from_joining():
+    cluster = default_config_file().read_text()
+    (warning,) = check_texts(cluster, "zones: {lan: [lan]}\nnft: own.nft").warnings
+    assert warning.startswith("setup does not copy own.nft")
