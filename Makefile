@@ -155,7 +155,7 @@ bench-sync: install ## replication beside the kernel's floor and conntrackd, 300
 bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare loop (3 minutes)
 	$(BIN)/hafwctl drill bench-rest --json bench-rest.json
 
-bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (5 minutes)
+bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (8 minutes)
 	$(BIN)/hafwctl drill bench-policy --json bench-policy.json
 
 bench-conntrack: install ## to list and end some of 500,000 flows, beside conntrack
