@@ -2,6 +2,7 @@
 is tested is compiled once; and which tests may run beside each other under `--dist loadscope`."""
 
 import compileall
+import os
 import re
 import signal
 import sys
@@ -63,3 +64,15 @@ def pytest_sessionstart(session):
 def pytest_xdist_make_scheduler(config, log):
     wanted = config.getoption("dist") == "loadscope"
     return Scheduling(config, log) if wanted else None
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _environment_is_left_as_found():
+    """Or what a file leaves behind fails whichever test its process happens to get next."""
+
+    def ours():
+        return {name: value for name, value in os.environ.items() if name.startswith("HAFW_")}
+
+    before = ours()
+    yield
+    assert ours() == before

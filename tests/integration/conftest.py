@@ -97,9 +97,7 @@ def pair(world):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """One gateway between two hosts, for policies; none is loaded."""
-    folder = tmp_path_factory.mktemp("policy")
-    with pytest.MonkeyPatch.context() as patch, policy_site(folder) as made:
-        patch.setenv("HAFW_RUN_ROOT", str(folder))
+    with policy_site(tmp_path_factory.mktemp("policy")) as made:
         yield made
 
 
