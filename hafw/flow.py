@@ -83,6 +83,8 @@ HANDOVER_MARK = 0x4841
 ASKING_MARK = 0x4842
 """The skb mark of what syncd sends in a host's name (`sync.groups.ask_hosts`): conntrack may not
 see it."""
+SYNCD_PORT = 0x48414657
+"""The netlink port id ("HAFW") in the events of what syncd does to entries: no flow ends by it."""
 
 
 def hafw_mark(group: int, owner: int, chosen: int) -> int:

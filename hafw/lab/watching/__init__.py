@@ -1,0 +1,1 @@
+"""What it costs to watch a gateway: metrics, accounting, and the lease beside them."""
