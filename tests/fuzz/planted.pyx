@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False
 """A reader of deltas that is told of more bytes than there are: what the sanitizers must find."""
 
-include "native_layout.pxi"
-include "native_hash.pxi"
-include "native_decode.pxi"
+include "native/flows/layout.pxi"
+include "native/flows/hash.pxi"
+include "native/wire/decode.pxi"
 
 
 def read_beyond(bytes payload not None, uint32_t more):

@@ -1,0 +1,141 @@
+# A dump of a held group -> requests that adopt its flows, and the deltas that say them: what
+# sync.groups.own_pass.OwnPass does with known, plain TCP and UDP flows that no event has named.
+
+cdef enum:
+    # Behind the timeouts of the TCP states.
+    TIMEOUT_UDP = 16
+    TIMEOUT_UDP_STREAM = 17
+
+
+cdef class Adopter:
+    """Of one pass and one thread, with a batch of its own."""
+
+    cdef FlowTable table
+    cdef Batch batch
+    cdef Said* said
+    cdef uint64_t epoch
+    cdef uint32_t group, node_id, slow_flags, adopted_flag, liberal_flag, adopted
+    cdef uint32_t timeouts_s[18]
+    cdef bint refresh
+
+    def __cinit__(self, FlowTable table not None, *, uint32_t group, uint64_t epoch, uint32_t node_id,
+                  bint refresh, tcp_timeouts_s, udp_timeouts_s, uint32_t slow_flags, uint32_t adopted,
+                  uint32_t liberal):
+        """Timeouts by TCP state, and of UDP before and after it is assured. The last three are flags of
+        the registry; flows with one of the `slow_flags` are left to the reference."""
+        assert 1 <= group < GROUPS and len(tcp_timeouts_s) <= TIMEOUT_UDP
+        self.table, self.batch = table, Batch()
+        self.group, self.epoch, self.node_id, self.refresh = group, epoch, node_id, refresh
+        self.slow_flags, self.adopted_flag, self.liberal_flag = slow_flags, adopted, liberal
+        for state, seconds in enumerate(tcp_timeouts_s):
+            self.timeouts_s[<int>state] = seconds
+        self.timeouts_s[<int>TIMEOUT_UDP], self.timeouts_s[<int>TIMEOUT_UDP_STREAM] = udp_timeouts_s
+        self.said = <Said*>calloc(1, sizeof(Said))
+        if self.said == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        free(self.said)
+
+    def walk(self, bytes dump not None, uint32_t room, apply):
+        """`apply` gives a batch to the kernel, and clears it. Says how many entries were dealt with, how
+        many of them were adopted, (deltas, count) of at most `room` bytes each, and the messages that
+        the reference must read. Raises MalformedMessageError."""
+        cdef const uint8_t* base = <const uint8_t*><const char*>dump
+        cdef const uint8_t* here = base
+        cdef Said* said = self.said
+        cdef Message message
+        cdef Extras extras
+        cdef NativeDelta d
+        cdef list rest = []
+        cdef uint32_t i
+        cdef uint32_t entries = 0
+        cdef int more
+        assert len(dump) <= 0x7FFFFFFF
+        said.used = said.runs_used = self.adopted = 0
+        said.room = room
+        self.batch.begin(dump, 0)
+        while True:
+            d.start = <uint32_t>(here - base)
+            more = next_message(&here, base + len(dump), &message)
+            if more <= 0:
+                break
+            if message.kind != MSG_CT_NEW:
+                continue
+            d.end = <uint32_t>(here - base)
+            if has_room(said) and parse_entry(&message, &d.flow, &extras) == 0 and self.one(&d):
+                entries += 1
+            else:
+                rest.append(dump[d.start:d.end])
+            if self.batch.is_full():
+                apply(self.batch)
+                assert not self.batch.messages
+                self.batch.begin(dump, 0)
+        apply(self.batch)
+        if more < 0:
+            raise MalformedMessageError("a netlink message is cut or lies about its length")
+        runs = [
+            (PyBytes_FromStringAndSize(<char*>said.out + said.runs[i].start, said.runs[i].size), said.runs[i].deltas)
+            for i in range(said.runs_used)
+        ]
+        return entries, self.adopted, runs, b"".join(rest)
+
+    cdef bint is_plain(self, const Flow* flow, const Slot* slot) noexcept nogil:
+        if slot == NULL or slot.status & SLOT_RICH or slot.hashed & self.slow_flags:
+            return False
+        if flow.rich or flow.labels_len or flow.status & STATUS_SEQ_ADJUST or not is_family(flow.family):
+            return False
+        if flow.mark >> 28 != self.group or slot.group_tcp >> 4 != self.group:
+            return False
+        if flow.proto != (PROTO_TCP if flow.has_tcp else PROTO_UDP):
+            return False
+        if flow.has_tcp and (flow.tcp_state > TCP_CLOSE or (
+            flow.tcp_state <= TCP_ESTABLISHED and (slot.group_tcp & 15) in (TCP_TIME_WAIT, TCP_CLOSE)
+        )):
+            return False
+        return flow_contribution(&self.table.secret, flow, slot.incarnation, NULL, 0) == slot.contribution
+
+    cdef bint one(self, NativeDelta* d) noexcept:
+        """False, with nothing changed, if it is for the reference."""
+        cdef Flow* flow = &d.flow
+        cdef uint64_t h = flow_hash(&self.table.secret, flow)
+        cdef Slot* slot = self.table.find(h)
+        cdef uint32_t other = (flow.mark >> 22 & 0x3F) ^ self.node_id
+        cdef uint32_t kind = TIMEOUT_UDP_STREAM if flow.status & STATUS_ASSURED else TIMEOUT_UDP
+        cdef bint adopts
+        if not self.is_plain(flow, slot):
+            return False
+        adopts = other or (self.table.epoch_of(slot) & 0xFF) != self.node_id
+        flow.mark ^= other << 22 | other << 16  # hafw.flow.with_owner
+        if not self.say(flow, h, slot):
+            return False
+        self.table.flag_slot(slot, FLAG_UNPASSED, False)
+        if flow.has_tcp:
+            kind = flow.tcp_state
+            if (flow.flags_orig | flow.flags_reply) & TCPF_LIBERAL:
+                self.table.flag_slot(slot, self.liberal_flag, True)
+        if adopts:
+            self.batch.add(d, APPLY_ADOPT, write_adopt(self.batch.next(), flow, True, self.timeouts_s[kind], True, flow.mark))
+            self.batch.ops += 1
+            self.table.flag_slot(slot, self.adopted_flag, True)
+            self.adopted += 1
+        return True
+
+    cdef bint say(self, const Flow* flow, uint64_t h, Slot* slot) noexcept:
+        """Publisher.publish. A slot that is put again stays where it is."""
+        cdef bint current = self.table.epoch_of(slot) == self.epoch
+        cdef Stamp stamp
+        cdef Value value
+        cdef size_t size
+        if current and not self.refresh and is_as_said(flow, slot):
+            return True
+        stamp.epoch = self.epoch
+        stamp.incarnation = slot.incarnation
+        stamp.count = slot.count if current else 0
+        value_of(flow, &stamp, &value)
+        value.contribution = slot.contribution
+        size = encode_upsert(self.said.out + self.said.used, flow, &stamp, self.epoch, self.refresh and current)
+        if not size or self.table.put_value(h, &value) < 0:
+            return False
+        said_more(self.said, self.epoch, <uint32_t>size, SAID_UPDATE)
+        return True
