@@ -6,11 +6,12 @@ BIN := $(VENV)/bin
 PYTHON ?= /usr/bin/python3
 DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping conntrack kmod procps util-linux \
   gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
-  iptables sip-tester dnsmasq-base curl wireguard-go wireguard-tools
+  iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
 
+UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -31,7 +32,7 @@ $(VENV)/.installed: requirements.txt pyproject.toml
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
 	@touch $@
 
-install: debian $(VENV)/.installed $(VENV)/.bytecode $(VENV)/.codec $(VENV)/.conntrackd $(VENV)/.keepalived ## Debian packages and the .venv
+install: debian $(VENV)/.installed $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(VENV)/.keepalived ## Debian packages and the .venv
 
 # Half of a daemon's start, where Python is told not to write it by itself (containers often do).
 $(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py')
@@ -39,15 +40,15 @@ $(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py
 	@touch $@
 
 # The native codec, in place for the editable install. Where it cannot be built, the reference runs.
-$(VENV)/.codec: $(VENV)/.installed setup.py sync/native/_codec.pyx $(wildcard sync/native/*.pxi)
+$(VENV)/.codec: $(VENV)/.installed setup.py sync/native/_codec.pyx $(shell find sync/native -name '*.pxi')
 	CYTHON_FORCE_REGEN=1 $(BIN)/python setup.py --quiet build_ext --inplace --force
 	@touch $@
 
-# To measure beside. Unpacked, not installed: the package would start a daemon on this machine.
-$(VENV)/.conntrackd: $(VENV)/.installed
-	rm -rf $(VENV)/conntrackd && mkdir $(VENV)/conntrackd
-	cd $(VENV)/conntrackd && { $(APT_DOWNLOAD) conntrackd || { apt-get update -qq && $(APT_DOWNLOAD) conntrackd; }; } \
-	  && dpkg -x conntrackd_*.deb . && rm conntrackd_*.deb
+# To measure beside, and to read what hafw exports. Unpacked, not installed: each package would start a daemon on this machine.
+$(UNPACKED): $(VENV)/.%: $(VENV)/.installed
+	rm -rf $(VENV)/$* && mkdir $(VENV)/$*
+	cd $(VENV)/$* && { $(APT_DOWNLOAD) $* || { apt-get update -qq && $(APT_DOWNLOAD) $*; }; } \
+	  && dpkg -x $*_*.deb . && rm $*_*.deb
 	@touch $@
 
 # The same, with the libraries that only it needs.
@@ -166,6 +167,15 @@ bench-forward: install ## what a forwarded packet costs, beside a plain nft rule
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json bench-dispatch.json
+
+bench-doctor: install ## packets a second on two CPUs, before and after doctor --fix (1 minute)
+	$(BIN)/hafwctl drill bench-doctor --json bench-doctor.json
+
+bench-peers: install ## hafw beside keepalived with conntrackd: the README's table (5 minutes)
+	$(BIN)/hafwctl drill bench-peers --json bench-peers.json --markdown bench-peers.md
+
+bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
+	$(BIN)/hafwctl drill bench-watching --json bench-watching.json
 
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
 	$(BIN)/hafwctl drill churn

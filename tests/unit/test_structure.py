@@ -8,22 +8,24 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FLOORS = """
-hafw.cli.policy hafw.cli.setup
+hafw.cli.doctor hafw.cli.live hafw.cli.policy hafw.cli.setup
 hafw.cli.traffic
 hafw.cli
 hafw.cli.bench
-hafw.lab.balance hafw.lab.rulesets
+hafw.lab.balance hafw.lab.peers hafw.lab.rulesets hafw.lab.watching
 hafw.lab.bench
-hafw.lab.drills
+hafw.lab.drills hafw.report.scheduled
 hafw.cli.show hafw.lab.judges hafw.node
+hafw.doctor hafw.metrics
 hafw.lab hafw.node.status
 hafw.node.generations
 hafw.node.keepers hafw.node.roles hafw.policy.importing hafw.trace
 hafw.node.machine hafw.policy sync
-hafw.policy.door sync.handoff
+hafw.policy.door hafw.report sync.handoff
 cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules hafw.policy.stored sync.groups
-cluster.gate cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
-hafw.classifier
+cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
+hafw.accounting
+cluster.gate hafw.classifier
 cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
 hafw.config sync.wire
 cluster hafw sync.native

@@ -68,7 +68,7 @@ def tracebacks(folder, output, *, as_root):
         if as_root and not harmless(name):
             continue
         words = typed(name, command, folder)
-        signal.alarm(1 if name.endswith("events") else 0)  # It runs until ^C.
+        signal.alarm(1 if name.endswith(("events", "watch")) else 0)  # They run until ^C.
         try:
             with open(output, "w") as sys.stdout:
                 main(words)
