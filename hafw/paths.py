@@ -13,9 +13,13 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 from hafw.errors import RefusedError
+
+_joined = lru_cache(maxsize=256)(Path)
+"""To make a path costs more than most of what daemons do with it each second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,39 +38,39 @@ class NodePaths:
 
     @property
     def run(self) -> Path:
-        return Path(os.environ.get("HAFW_RUN_ROOT", "/run/hafw")) / self.node
+        return _joined(os.environ.get("HAFW_RUN_ROOT", "/run/hafw"), self.node)
 
     @property
     def lib(self) -> Path:
-        return Path(os.environ.get("HAFW_LIB_ROOT", "/var/lib/hafw")) / self.node
+        return _joined(os.environ.get("HAFW_LIB_ROOT", "/var/lib/hafw"), self.node)
 
     @property
     def etc(self) -> Path:
-        return Path(os.environ.get("HAFW_ETC_ROOT", "/etc/hafw")) / self.node
+        return _joined(os.environ.get("HAFW_ETC_ROOT", "/etc/hafw"), self.node)
 
     @property
     def bpf(self) -> Path:
-        return Path(os.environ.get("HAFW_BPF_ROOT", "/sys/fs/bpf/hafw")) / self.node
+        return _joined(os.environ.get("HAFW_BPF_ROOT", "/sys/fs/bpf/hafw"), self.node)
 
     @property
     def hafwd_socket(self) -> Path:
         """ZeroMQ ipc ROUTER of hafwd (the API)."""
-        return self.run / "hafwd.sock"
+        return _joined(self.run, "hafwd.sock")
 
     @property
     def leased_socket(self) -> Path:
         """Unix datagram socket of hafw-leased; messages of `hafw.messages`."""
-        return self.run / "leased.sock"
+        return _joined(self.run, "leased.sock")
 
     @property
     def syncd_socket(self) -> Path:
         """Unix datagram socket of hafw-syncd; messages of `hafw.messages`."""
-        return self.run / "syncd.sock"
+        return _joined(self.run, "syncd.sock")
 
     @property
     def raftd_socket(self) -> Path:
         """Unix sequential-packet socket of hafw-raftd; messages of `hafw.messages`."""
-        return self.run / "raftd.sock"
+        return _joined(self.run, "raftd.sock")
 
     @property
     def raft_folder(self) -> Path:
@@ -126,7 +130,7 @@ class NodePaths:
         return self.etc / "raft.key"
 
     def pid(self, daemon: str) -> Path:
-        return self.run / f"{daemon}.pid"
+        return _joined(self.run, f"{daemon}.pid")
 
     def lock(self, daemon: str) -> Path:
-        return self.run / f"{daemon}.lock"
+        return _joined(self.run, f"{daemon}.lock")

@@ -13,13 +13,12 @@ from __future__ import annotations
 import ipaddress
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
+from hafw.config.fields import Model
+from hafw.config.model import ClusterConfig
 from hafw.config.modelling import given_fd
-
-if TYPE_CHECKING:
-    from hafw.config.model import ClusterConfig
-
 
 _KIND = "="
 
@@ -51,11 +50,17 @@ def _encode(value: Any) -> dict[str, Any]:
 
 
 def _decode(found: dict[str, Any]) -> Any:
-    from hafw.config import model
-
     kind = found.pop(_KIND, None)
     if kind is None:
         return found
     if "text" in found:
         return getattr(ipaddress, kind)(found["text"])
-    return getattr(model, kind)(**found)
+    return next(model for model in _models(Model) if model.__name__ == kind)(**found)
+
+
+def _models(base: type[Model]) -> Iterator[type]:
+    """Those of cluster.yaml, in whichever module their section is."""
+    for model in base.__subclasses__():
+        if model.__module__.startswith("hafw.config."):
+            yield model
+            yield from _models(model)

@@ -16,6 +16,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface
 from itertools import combinations
 from typing import Annotated, Literal, Self
 
+from hafw.config.accounting import AccountingConfig
 from hafw.config.fields import (
     Address,
     Device,
@@ -29,6 +30,7 @@ from hafw.config.fields import (
     SegmentName,
     refuse,
 )
+from hafw.config.metrics import MetricsConfig, metrics_problems
 from hafw.config.modelling import Field, model_validator
 from hafw.config.roles import (
     COMMANDS_MAX,
@@ -72,6 +74,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[str]:
     """Empty if the parts agree."""
     return [
         *_ports(cluster),
+        *metrics_problems(cluster),
         *_quorum(cluster),
         *_nodes(cluster),
         *_shared_networks(cluster),
@@ -745,6 +748,14 @@ class ClusterConfig(Model):
     )
     may_differ: MayDifferConfig = Field(
         MayDifferConfig(), description="What is not compared between the gateways."
+    )
+    metrics: MetricsConfig = Field(
+        MetricsConfig(),
+        description="Figures for Prometheus and Graphite.",
+        exclude_if=MetricsConfig().__eq__,
+    )
+    accounting: AccountingConfig | None = Field(
+        None, description="Records of flows and logged packets.", exclude_if=operator.not_
     )
     quorum: Literal["majority", "two-node"] = Field(
         "majority",

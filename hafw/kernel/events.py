@@ -2,7 +2,7 @@
 
 What changed is not taken from the messages: who hears of one reads the state itself. A message
 that was lost (ENOBUFS) counts as one of each kind, so the word comes at the latest with the next
-event; against silence there is a look each second.
+event; against silence there is a look now and then.
 
 linux/rtnetlink.h: NETCONF messages for forwarding and rp_filter, of the machine or one device (the
 other sysctls have none); LINK and IFADDR for devices and addresses. linux/netfilter/nf_tables.h:

@@ -10,6 +10,7 @@ so both are set.
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -68,8 +69,11 @@ def device_sysctls(template: Iterable[Sysctl], device: str) -> list[Sysctl]:
 def read(key: str) -> str:
     """KernelError if there is no such key here."""
     try:
-        with open(f"{_ROOT}/{key}") as file:  # Hundreds a second: no Path is made for each.
-            return file.read().strip()
+        fd = os.open(f"{_ROOT}/{key}", os.O_RDONLY)  # A file object costs several times as much.
+        try:
+            return os.read(fd, 4096).decode().strip()
+        finally:
+            os.close(fd)
     except OSError as error:
         raise KernelError(
             error.errno or errno.EIO, "reading a sysctl", key, _hint(key, error)

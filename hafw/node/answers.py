@@ -23,7 +23,14 @@ from hafw.node.group_move import move_group
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable
 from hafw.node.status.facts import DaemonFacts, NodeFacts
-from hafw.node.status.gather import SYNC_DISABLED, daemon_facts, now_ns, read_devices, read_gates
+from hafw.node.status.gather import (
+    SYNC_DISABLED,
+    daemon_facts,
+    now_ns,
+    read_devices,
+    read_gates,
+    read_traffic,
+)
 from hafw.node.status.rows import build_tables
 from hafw.node.status.sync_rows import resynced, verdicts
 from hafw.node.supervisor import ChildReport, ChildState
@@ -55,6 +62,8 @@ class Answers:
                 return {"node": node.name, "pid": os.getpid()}
             case api.Status():
                 return build_tables(node.config, await self._facts())
+            case api.Metrics():
+                return {"page": await node.metrics.page()}
             case api.PolicyShow():
                 self._require_gateway()
                 tables = build_tables(node.config, await self._facts())
@@ -63,6 +72,7 @@ class Answers:
                 return await self._apply(file)
             case api.PolicyChange():
                 self._require_gateway()
+                await node.reporter.hear()
                 return await change_policy(node.generations, request, self._shares)
             case api.SetChange():
                 self._require_gateway()
@@ -114,15 +124,29 @@ class Answers:
 
     # ---- status ----------------------------------------------------------------------------
 
-    async def _facts(self) -> NodeFacts:
+    async def recent_facts(self) -> NodeFacts:
+        """By the answers of the last round, so that who asks often costs the other daemons
+        nothing; afresh if those are old, or the gate has opened or shut since."""
+        if (answers := self._node.rounds.recent()) is not None:
+            facts = self.facts_of(*answers)
+            gates, groups = facts.gates or {}, facts.leased.groups if facts.leased else []
+            opened = {index for index, gate in gates.items() if gate.announce_ns > facts.now_ns}
+            if opened == {group.group for group in groups if group.active}:
+                return facts
+        return await self._fresh_facts()
+
+    async def _fresh_facts(self) -> NodeFacts:
         node = self._node
-        facts = self.facts_of(
-            *await asyncio.gather(
-                node.client.ask_leased_async(),
-                self._ask_syncd_if_wanted(),
-                node.raft.status_async(),
-            )
+        leased, syncd, raft, _ = await asyncio.gather(
+            node.client.ask_leased_async(),
+            self._ask_syncd_if_wanted(),
+            node.raft.status_async(),
+            node.reporter.hear(),
         )
+        return self.facts_of(leased, syncd, raft)
+
+    async def _facts(self) -> NodeFacts:
+        node, facts = self._node, await self._fresh_facts()
         notes = facts.notes + await node.generations.notes()
         return replace(
             facts, notes=notes, devices=read_devices(node.config, node.name, node.paths)
@@ -167,6 +191,7 @@ class Answers:
             },
             host=node.reporter.host,
             heard=node.reporter.heard(),
+            traffic=read_traffic(node.config, node.name),
             agreed=node.weights.state,
             unlike=node.weights.unlike,
         )

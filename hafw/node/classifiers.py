@@ -49,7 +49,7 @@ class ClassifierKeeper:
         command = [sys.executable, "-m", "hafw.classifier.daemon", "--node", paths.node]
         self._processes = Processes(paths, {DAEMON: command}, cpus, self._exited, config)
         self._clock = asyncio.get_running_loop().time
-        self._gone = asyncio.Event()
+        self._gone, self._asked = asyncio.Event(), asyncio.Event()
         self._gone.set()
         self._told: Sequence[Order] = ()
         self._untold = self._last_exit = ""
@@ -68,7 +68,16 @@ class ClassifierKeeper:
                 self._kill_if_hung()
             elif orders is not None:
                 await self.stop()
-            await asyncio.sleep(LOOK_S)
+            if orders or orders is None:
+                await asyncio.sleep(LOOK_S)
+            elif not self._orders():
+                self._asked.clear()
+                await self._asked.wait()
+
+    def policy_changed(self) -> None:
+        """It may have."""
+        if self._orders():
+            self._asked.set()
 
     async def stop(self) -> None:
         self._told = ()

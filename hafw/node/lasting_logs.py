@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hafw.node.local.beat import beat
 from hafw.paths import NodePaths
 
-EACH_S = 1.0
 DISK_BYTES_MAX = 4 << 20
 """Of each log and each of its two halves."""
 MEMORY_BYTES_MAX = 8 << 20
@@ -27,6 +27,16 @@ class LastingLogs:
     def __init__(self, paths: NodePaths, names: Sequence[str]) -> None:
         self._memory, self._disk = paths.run, paths.lib / "log"
         self._names = names
+        self._carried = {str(paths.run / f"{name}.log"): (0, 0) for name in names}
+        """Size and time of each log when nothing of it was left to carry."""
+
+    def is_due(self) -> bool:
+        """Asks no disk."""
+        for file, carried in self._carried.items():
+            with suppress(OSError):
+                if os.access(file, os.F_OK) and _stamp(os.stat(file)) != carried:
+                    return True
+        return False
 
     def carry(self) -> None:
         """What was written since the last time, also by an earlier hafwd. Errors are left: a full
@@ -38,11 +48,12 @@ class LastingLogs:
     def _carry(self, name: str) -> None:
         source, place = self._memory / f"{name}.log", self._memory / f"{name}.log.carried"
         with source.open("r+b") as file:
-            size = os.fstat(file.fileno()).st_size
+            size, _ = stamp = _stamp(os.fstat(file.fileno()))
             carried = _number(place)
             if carried > size:
                 carried = 0  # Begun anew since.
             if carried == size:
+                self._carried[str(source)] = stamp
                 return
             file.seek(carried)
             new = file.read(min(size - carried, _READ_BYTES_MAX))
@@ -67,6 +78,10 @@ class LastingLogs:
             os.replace(target, target.with_suffix(".log.1"))
 
 
+def _stamp(found: os.stat_result) -> tuple[int, int]:
+    return found.st_size, found.st_mtime_ns
+
+
 def _number(file: Path) -> int:
     with suppress(OSError, ValueError):
         return int(file.read_text())
@@ -76,5 +91,6 @@ def _number(file: Path) -> int:
 async def keep_logs(logs: LastingLogs) -> None:
     """Until cancelled."""
     while True:
-        await asyncio.to_thread(logs.carry)
-        await asyncio.sleep(EACH_S)
+        if logs.is_due():
+            await asyncio.to_thread(logs.carry)
+        await beat()

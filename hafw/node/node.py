@@ -14,8 +14,7 @@ and loading is tried again. Traffic needs no hafwd: children and kernel state ou
 new hafwd takes them over as they are, which is why nothing is decided about a running child
 before devices and policy were looked at.
 
-Once a second the daemons are asked: who hangs, and what should Raft and the other nodes know of
-this one? A status request asks afresh.
+Once a second the daemons are asked (`hafw.node.rounds`). A status request asks afresh.
 """
 
 from __future__ import annotations
@@ -23,11 +22,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import assert_never
 
-import msgspec
 import structlog
 
 from hafw.config.cpus import CpuPlan
@@ -36,6 +33,8 @@ from hafw.instance import Instance, running_pid
 from hafw.kernel.events import KernelEvents
 from hafw.kernel.nft_tables import OWN_TABLES
 from hafw.messages import LeasedStatus
+from hafw.metrics.keeper import MetricsKeeper
+from hafw.node.accounting import AccountingKeeper
 from hafw.node.answers import Answers
 from hafw.node.classifiers import ClassifierKeeper
 from hafw.node.generations.keeper import GenerationKeeper
@@ -44,7 +43,8 @@ from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
 from hafw.node.keepers.raft_relay import RaftRelay
 from hafw.node.lasting_logs import LastingLogs, keep_logs
-from hafw.node.local.client import LocalClient, Unavailable
+from hafw.node.local.beat import BEAT_S, beat_or
+from hafw.node.local.client import LocalClient
 from hafw.node.local.raft import RaftClient
 from hafw.node.local.server import ApiServer
 from hafw.node.machine.blocked import OtherChains
@@ -59,8 +59,8 @@ from hafw.node.machine.uplinks import Uplinks
 from hafw.node.processes import Processes
 from hafw.node.reporter import Reporter
 from hafw.node.role_keeper import RoleKeeper
+from hafw.node.rounds import Rounds
 from hafw.node.run_folder import keep_run_folder
-from hafw.node.status.rows import build_report
 from hafw.node.status.weights import WeightKeeper
 from hafw.node.supervisor import (
     ChildAnswered,
@@ -77,56 +77,8 @@ from hafw.node.supervisor import (
 )
 from hafw.paths import NodePaths
 
-ASK_EACH_S = 1.0
-WEIGHTS_PAUSE_S = 0.01
-"""Between two groups: a Unix socket may queue fewer datagrams than there are groups."""
-RAFT_WAIT_S = 5.0
-"""How long raftd leaves the CPU to what makes the node forward, at the start of hafwd."""
-
-
-async def ask_children(node: Node) -> None:
-    """Until cancelled."""
-    begun = time.monotonic()
-    while True:
-        leased = await node.client.ask_leased_async()
-        if not isinstance(leased, Unavailable) or time.monotonic() - begun >= RAFT_WAIT_S:
-            node.tell(SetWanted("raftd", wanted=True))
-        raft = await node.raft.status_async()
-        node.leased = None if isinstance(leased, Unavailable) else leased
-        if node.is_gateway:
-            await node.generations.look(node.leased, raft)
-        if not isinstance(leased, Unavailable):
-            node.tell(ChildAnswered("leased"))
-            node.keep_punctual(leased)
-        if not isinstance(raft, Unavailable):
-            node.tell(ChildAnswered("raftd"))
-            if not isinstance(leased, Unavailable):
-                await node.relay.look(leased, raft)
-        syncd = await node.client.ask_syncd_async() if node.wants_syncd else None
-        if syncd is not None and not isinstance(syncd, Unavailable):
-            node.tell(ChildAnswered("syncd"))
-        await node.reporter.look()
-        report = build_report(node.config, node.answers.facts_of(leased, syncd, raft))
-        if not isinstance(raft, Unavailable):
-            endpoints = node.tunnels.memory.told()
-            await node.reporter.tell(msgspec.structs.replace(report, endpoints=endpoints))
-            for heard in node.reporter.heard():
-                node.tunnels.memory.heard(heard.report.endpoints)
-        if node.weights.groups:
-            if not isinstance(raft, Unavailable):
-                await asyncio.to_thread(node.weights.learn, raft)
-            if node.wants_syncd:
-                node.weights.compare(report, node.reporter.heard(), now=time.monotonic())
-                for weights in node.weights.messages(node.policy.least_packets):
-                    node.client.tell_weights(weights)
-                    await asyncio.sleep(WEIGHTS_PAUSE_S)
-        await asyncio.sleep(ASK_EACH_S)
-
-
-LOOK_S, LOOK_S_MAX = 1.0, 5.0
-"""Between two looks at devices that no event asked for."""
-LOOKS_SHARE = 0.02
-"""Of the time, for these looks: with fifty segments they come more rarely."""
+LOOK_S_MAX = 60.0
+"""Between two whole looks at devices that neither an event nor a sign asked for."""
 SETUP_RETRY_S = 2.0
 DEVICES_REST_S = 0.2
 """Between two looks at devices, however often the kernel tells of changes."""
@@ -156,11 +108,12 @@ class Node:
         self._lease_cpu = cpus.lease
         self.is_gateway = config.nodes[name].role == "gateway"
         self._own_arguments = ("--node", name, "--config", str(config_file))
-        self.client, self.raft = LocalClient(paths), RaftClient(paths)
+        self.client, self.raft = LocalClient(paths, keeps=True), RaftClient(paths)
         self.relay = RaftRelay(config, name, self.client, self.raft, log)
         self.reporter = Reporter(config, config_file, name, self.raft)
         self.weights = WeightKeeper(config, paths.weights)
-        self.answers = Answers(self)
+        self.answers, self.rounds = Answers(self), Rounds(self)
+        self.metrics = MetricsKeeper(config, name, self.answers.recent_facts, log)
 
         names = ("leased", "syncd", "raftd") if self.is_gateway else ("leased", "raftd")
         self._supervisor = Supervisor(names)
@@ -218,6 +171,8 @@ class Node:
         self.tunnels = Tunnels(config, name, paths, log)
         self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
         self.roles = RoleKeeper(config, paths, cpus, self._own_arguments, log)
+        self.accounting = AccountingKeeper(config, paths, cpus, self._own_arguments, log)
+        self._decided: object = None
         self._foreign_logged: tuple[str, ...] = ()
         self.serving, self.to_stop = asyncio.Event(), asyncio.Event()
         self.stop_children = True
@@ -253,11 +208,12 @@ class Node:
             async with asyncio.TaskGroup() as group:
                 supervising = group.create_task(self._supervise())
                 tasks = [group.create_task(self._keep_devices())]
-                tasks.append(group.create_task(ask_children(self)))
+                tasks.append(group.create_task(self.rounds.run()))
+                tasks.append(group.create_task(self.metrics.run()))
                 tasks.append(group.create_task(self.others_chains.run()))
                 keeping = keep_run_folder(self, self._own, self._config_file)
                 tasks.append(group.create_task(keeping))
-                logs = LastingLogs(self.paths, [*self._child_names, "classd", "roled"])
+                logs = LastingLogs(self.paths, [*self._child_names, "classd", "roled", "acctd"])
                 logging = group.create_task(keep_logs(logs))
                 serving = group.create_task(self.api.serve())
                 if self.is_gateway:
@@ -270,6 +226,7 @@ class Node:
                     tasks.append(group.create_task(self.uplinks.run()))
                     tasks.append(group.create_task(self.classifiers.run()))
                     tasks.append(group.create_task(self.roles.run()))
+                    tasks.append(group.create_task(self.accounting.run()))
                 self.serving.set()
                 await self.to_stop.wait()
                 for task in tasks:
@@ -277,7 +234,9 @@ class Node:
                 if self.stop_children:
                     self._events.put_nowait(StopAll())
                     await self._gone.wait()
-                    await asyncio.gather(self.classifiers.stop(), self.roles.stop())
+                    await asyncio.gather(
+                        self.classifiers.stop(), self.roles.stop(), self.accounting.stop()
+                    )
                 supervising.cancel()
                 serving.cancel()
                 logging.cancel()
@@ -287,7 +246,9 @@ class Node:
             self._processes.close()
             self.classifiers.close()
             self.roles.close()
+            self.accounting.close()
             self.api.close()
+            self.client.close()
             self.paths.hafwd_socket.unlink(missing_ok=True)
 
     @property
@@ -357,7 +318,11 @@ class Node:
 
     def tell(self, event: Event) -> None:
         """The supervisor of the children."""
+        self._decided = None
         self._events.put_nowait(event)
+
+    def answered(self, child: str) -> None:
+        self._supervisor.answered(child, now=time.monotonic())
 
     @property
     def wants_syncd(self) -> bool:
@@ -365,8 +330,22 @@ class Node:
 
     def decide(self) -> None:
         """Which children should run, and whether this node may forward."""
+        self.classifiers.policy_changed()
         if not (self._devices_decided and (self.policy.decided or not self.is_gateway)):
             return
+        if self._decided != self._grounds() or self.forwarding.error:
+            self._decide()
+            self._decided = self._grounds()
+
+    def _grounds(self) -> object:
+        """All that a decision rests on. Of changes to forwarding the kernel tells."""
+        policy, devices = self.policy, self.devices
+        return (
+            policy.foreign, policy.in_force, devices.prepared, devices.error,
+            self.forwarding.on, self.forwarding.error, self.generations.started,
+        )  # fmt: skip
+
+    def _decide(self) -> None:
         if self.policy.foreign != self._foreign_logged:
             self._foreign_logged = self.policy.foreign
             self._log.warning(
@@ -415,10 +394,11 @@ class Node:
     async def _keep_devices(self) -> None:
         while True:
             begun = time.monotonic()
+            changed = await asyncio.to_thread(self._parts.watch_node, self.config, self.name)
             repaired = await self.devices.look()
             if repaired:
                 self._mended.add("devices", f"repaired: {repaired}", now=time.monotonic())
-            self._devices_decided = True
+            self._devices_decided, self._decided = True, None
             self.generations.devices_ready.set()
             self.decide()
             if self.devices.error:
@@ -426,12 +406,11 @@ class Node:
                 continue
             # Containers come and go: the looks take a sixth of the time at most.
             took_s = time.monotonic() - begun
-            rest_s = min(max(DEVICES_REST_S, 5 * took_s), LOOK_S)
+            rest_s = min(max(DEVICES_REST_S, 5 * took_s), BEAT_S)
             await asyncio.sleep(rest_s)
-            with suppress(TimeoutError):
-                next_s = min(max(LOOK_S, took_s / LOOKS_SHARE), LOOK_S_MAX)
-                async with asyncio.timeout(next_s - rest_s):
-                    await self._devices_changed.wait()
+            while not await beat_or(self._devices_changed):
+                if changed() or time.monotonic() - begun >= LOOK_S_MAX:
+                    break
             self._devices_changed.clear()
 
     # ---- for status ------------------------------------------------------------------------
@@ -456,7 +435,7 @@ class Node:
             alarms.append(f"other nftables chains may drop what the policy accepts: {chains}")
         if self.forwarding.error:
             alarms.append(f"forwarding cannot be set: {self.forwarding.error}")
-        alarms += self.roles.alarms()
+        alarms += self.roles.alarms() + self.metrics.alarms() + self.accounting.alarms()
         return alarms + self.classifiers.alarms() + self._mended.alarms(now=now)
 
     def in_a_line(self) -> str:
@@ -474,7 +453,7 @@ class Node:
 
     def notes(self) -> list[str]:
         chains = [f"nftables chain of others: {text}" for text in self.policy.foreign]
-        return chains + self.roles.notes()
+        return chains + self.roles.notes() + self.metrics.notes() + self.accounting.notes()
 
     def counters(self) -> dict[str, int]:
         return {
@@ -488,4 +467,5 @@ class Node:
             "moves_made": self.relay.moved,
             "moves_refused": self.relay.refused,
             **self.classifiers.counters(),
+            **self.accounting.counters(),
         }

@@ -8,7 +8,6 @@ said, and nothing else differs.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import time
@@ -16,10 +15,10 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from hafw.node.local.beat import beat_or
+
 if TYPE_CHECKING:
     from hafw.node.node import Node
-
-EACH_S = 1.0
 
 
 class Notifier:
@@ -32,6 +31,7 @@ class Notifier:
         if not address.startswith(("/", "@")):  # Nothing, or vsock: that is for virtual machines.
             address = ""
         self._address = f"\0{address[1:]}" if address.startswith("@") else address
+        self.is_heard = bool(address)
         watched = usec.isdecimal() and pid in ("", str(os.getpid()))
         self._beat_s = int(usec) / 1e6 / 3 if watched else float("inf")
         self._beaten = 0.0
@@ -77,9 +77,7 @@ async def keep_notified(node: Node, notifier: Notifier) -> None:
     """Until the node is to stop."""
     await node.serving.wait()
     notifier.ready()
-    while not node.to_stop.is_set():
+    while notifier.is_heard and not node.to_stop.is_set():
         notifier.turn(node.in_a_line())
-        with suppress(TimeoutError):
-            async with asyncio.timeout(EACH_S):
-                await node.to_stop.wait()
+        await beat_or(node.to_stop)
     notifier.stopping()

@@ -33,6 +33,7 @@ _OOM_SCORES = {
     "raftd": (-600, 200),
     "classd": (-600, 200),
     "roled": (-800, 100),
+    "acctd": (0, 500),
 }
 """Whom the kernel ends last when memory runs out, and the same order for a hafwd that may spare
 nobody. Without syncd a node still holds its groups; for raftd nothing waits."""
@@ -114,14 +115,9 @@ class Processes:
         offset = self._log_size(name)
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
-            # leased pins itself to its CPU later; raftd keeps off it.
-            own = {
-                "syncd": self._cpus.syncd,
-                "raftd": self._cpus.hafwd,
-                "classd": self._cpus.hafwd,
-                "roled": self._cpus.hafwd,
-            }
-            with children_on(own.get(name, self._cpus.all)):
+            # leased pins itself to its CPU later; the others keep off it.
+            own = {"leased": self._cpus.all, "syncd": self._cpus.syncd}
+            with children_on(own.get(name, self._cpus.hafwd)):
                 popen = subprocess.Popen(
                     list(self._commands[name]),
                     stdin=self._cluster_fd,

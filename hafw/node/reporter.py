@@ -1,6 +1,6 @@
 """Tell the other nodes of this one, and keep what they say. Shell; hafwd's.
 
-Once a second the report is made anew and handed to hafw-raftd, which says when it is due
+The report (`hafw.node.rounds`) is handed to hafw-raftd, which says when it is due
 (`cluster.raft.reports`); the same question brings what the others said. Without raftd, or beside
 one of a release that knows no reports, what is known grows old, and nothing else happens.
 """
@@ -51,7 +51,15 @@ class Reporter:
         return self._reader.read(), time.thread_time() - begun
 
     async def tell(self, report: NodeReport) -> None:
-        request = ReportsRequest(encode_report(report), change_number(report), self._numbers)
+        await self._ask(
+            ReportsRequest(encode_report(report), change_number(report), self._numbers)
+        )
+
+    async def hear(self) -> None:
+        """What the others have said since."""
+        await self._ask(ReportsRequest(have=self._numbers))
+
+    async def _ask(self, request: ReportsRequest) -> None:
         answer = await self._raft.reports_async(request)
         if not isinstance(answer, Unavailable):
             self._take(answer, time.monotonic())

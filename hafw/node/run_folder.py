@@ -7,7 +7,6 @@ started again. Shell.
 
 from __future__ import annotations
 
-import asyncio
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ import msgspec
 
 from hafw.errors import StateError
 from hafw.instance import Instance, running_pid, write_atomically
+from hafw.node.local.beat import beat
 from hafw.node.supervisor import ChildReport, ChildState, SetWanted
 from hafw.paths import NodePaths
 
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from hafw.node.node import Node
 
 
-LOOK_S = 1.0
+CALM_BEATS = 4
+"""So many looks are left out while the folder stays as it is."""
 
 
 def write_hafwd_record(paths: NodePaths, config_file: Path, cluster: str) -> None:
@@ -67,7 +68,8 @@ async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:
     """Until cancelled."""
     files = ChildFiles(node.paths)
     while True:
-        with suppress(StateError):  # E.g. a full /run: tried again in a second.
+        before = _stamps(node)
+        with suppress(StateError):  # E.g. a full /run: tried again soon.
             if not own.in_place():
                 own.renew()
                 write_hafwd_record(node.paths, config_file, node.config.name)
@@ -84,4 +86,15 @@ async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:
                     node.tell(SetWanted(report.name, False, "its files were removed"))
                     node.tell(SetWanted(report.name, True))
                     break
-        await asyncio.sleep(LOOK_S)
+        await beat()
+        for _ in range(CALM_BEATS):
+            if before is None or before != _stamps(node):
+                break
+            await beat()
+
+
+def _stamps(node: Node) -> object:
+    """Another value if a file was made or removed in the folder."""
+    with suppress(OSError):
+        return os.stat(node.paths.run).st_mtime_ns
+    return None

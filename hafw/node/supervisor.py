@@ -168,7 +168,7 @@ class Supervisor:
                 child.state, child.pid, child.kill_at = ChildState.DOWN, None, None
                 self._fail(child, how, now)
             case ChildAnswered(name):
-                self._children[name].answered_at = now
+                self.answered(name, now=now)
             case SetWanted(name, wanted, reason):
                 child = self._children[name]
                 if wanted and not child.wanted:
@@ -180,6 +180,10 @@ class Supervisor:
             case _:
                 assert_never(event)
         return self.tick(now=now)
+
+    def answered(self, name: str, *, now: float) -> None:
+        """Nothing ever follows from it, so the shell need not wake for it."""
+        self._children[name].answered_at = now
 
     def tick(self, *, now: float) -> list[Effect]:
         """What is due by now."""

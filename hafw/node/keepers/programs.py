@@ -41,6 +41,9 @@ class Parts(msgspec.Struct, frozen=True):
     dead_ends: Callable[[ClusterConfig, str], Sequence[DeadEnd]]
     """Others' chains that let no new flow through that node, or no heartbeat in; called in a
     thread. Raises KernelError."""
+    watch_node: Callable[[ClusterConfig, str], Callable[[], bool]] = lambda *_: lambda: True
+    """Called in a thread before `check_node`. What it returns says whether that may find anything
+    new by now."""
 
 
 def real_parts() -> Parts:
@@ -58,6 +61,7 @@ def real_parts() -> Parts:
         policy_in_kernel=_policy_look(),
         set_forwarding=_set_forwarding,
         dead_ends=_dead_ends,
+        watch_node=_watch_node,
     )
 
 
@@ -85,6 +89,12 @@ def _check_node(
     from hafw.node.machine.setup import find_problems
 
     return find_problems(config, node, gate_always_pass=gate_always_pass)
+
+
+def _watch_node(config: ClusterConfig, node: str) -> Callable[[], bool]:
+    from hafw.node.machine.signs import Signs
+
+    return Signs(config, node).changed
 
 
 def policy_in_kernel() -> bool:

@@ -5,7 +5,7 @@ that the history does not have is reported by the node that took it, and again w
 until a majority has it. Without a Raft leader nothing is lost but takes of one holder that another
 follows before there is one again.
 
-Down: what was agreed on that ranks candidates, at each look, and into a file for the next leased;
+Down: what was agreed on that ranks candidates, when it is news, and in a file for the next leased;
 the moves that follow from it (`hafw.node.keepers.mover`), which only the holder makes; and the
 next step of the voter set (`hafw.node.keepers.voters`), which hafwd beside the Raft leader asks
 for.
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import lru_cache
 
 import structlog
 
@@ -29,6 +30,10 @@ from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 
+REPEAT_S = 4.5
+"""Of what was agreed on and has not changed: somebody may have removed its file."""
+_state_of = lru_cache(maxsize=1)(decode_state)
+
 
 def unrecorded(
     config: ClusterConfig, leased: LeasedStatus, raft: RaftStatus, *, now_s: float | None = None
@@ -36,7 +41,7 @@ def unrecorded(
     """The takes of this node that the history lacks; none while Raft is read-only."""
     if raft.read_only:
         return []
-    state = decode_state(raft.state)
+    state = _state_of(raft.state)
     at_s = time.time() if now_s is None else now_s
     found = []
     for group in leased.groups:
@@ -127,6 +132,9 @@ class RaftRelay:
         self._file = NodePaths(node).standing
         self._written: Standing | None = None
         self._file_error = ""
+        self._told: object = None
+        self._recorded: object = None
+        self._tell_at = 0.0
         self.mover = Mover(config, node)
         self._damped: list[DampedStatus] = []
         self._voters = VoterKeeper()
@@ -134,18 +142,24 @@ class RaftRelay:
 
     async def look(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Both answered just now."""
-        for taken in unrecorded(self._config, leased, raft):
+        grounds = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
+        takes = [] if grounds == self._recorded else unrecorded(self._config, leased, raft)
+        self._recorded = None if takes else grounds
+        for taken in takes:
             await self._raft.propose_async(taken)  # Refused or lost: the next look.
-        if not raft.read_only:
+        if not raft.read_only and leased.damped != self._damped:
             for damped in newly_damped(self._config, leased, self._damped):
                 await self._raft.propose_async(damped)
             self._damped = leased.damped
-        state = decode_state(raft.state)
+        state = _state_of(raft.state)
         if not state.members:
             return  # A cluster that has never had a leader agrees on nothing.
-        standing = standing_of(state)
-        self._client.tell_standing(standing)
-        await asyncio.to_thread(self._keep, standing)
+        if self._told != (raft.state, leased.session) or time.monotonic() >= self._tell_at:
+            standing = standing_of(state)
+            heard = self._client.tell_standing(standing)
+            await asyncio.to_thread(self._keep, standing)
+            self._told = (raft.state, leased.session) if heard and not self._file_error else None
+            self._tell_at = time.monotonic() + REPEAT_S
         await self._change_voters(leased, state, leads=raft.role == "leader" and raft.quorum)
         for wish in self.mover.observe(leased, state, now=time.monotonic()):
             await self._move(wish, state)

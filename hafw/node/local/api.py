@@ -23,6 +23,10 @@ class Status(_Request, frozen=True):
     """Answered with the tables of `hafw.node.status.rows`, gathered now."""
 
 
+class Metrics(_Request, frozen=True):
+    """Answered with ``page``: what the Prometheus endpoint answers."""
+
+
 class PolicyShow(_Request, frozen=True):
     """Answered with the row of the table ``policy``."""
 
@@ -77,6 +81,7 @@ class SyncResync(_Request, frozen=True):
 Request = (
     Ping
     | Status
+    | Metrics
     | PolicyShow
     | PolicyApply
     | PolicyChange

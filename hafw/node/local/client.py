@@ -1,7 +1,8 @@
 """Asking hafw-leased and hafw-syncd over their Unix datagram sockets, and hafwd over its API.
 
 Every question has a socket of its own, bound to a temporary path in the node's run folder, so
-that an answer that comes too late can never be taken for the answer to a later question.
+that an answer that comes too late can never be taken for the answer to a later question. Only
+one whose answer has come is used again, by a client that `keeps` it.
 "Down" (nobody has the socket) and "silent" (it is there, but no answer came in time: hung or
 stopped) are different answers, and neither is an exception.
 """
@@ -112,8 +113,14 @@ def _is_stopped(pid: int) -> bool:
 class LocalClient:
     """Questions to the daemons of one node, blocking and for asyncio alike."""
 
-    def __init__(self, paths: NodePaths) -> None:
-        self._paths = paths
+    def __init__(self, paths: NodePaths, *, keeps: bool = False) -> None:
+        self._paths, self._keeps = paths, keeps
+        self._kept: _Asking | None = None
+
+    def close(self) -> None:
+        """Of one that `keeps`."""
+        if self._kept:
+            self._kept.close()
 
     def ask_leased(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
         return self._ask(self._leased_question(), timeout_s)
@@ -233,24 +240,42 @@ class LocalClient:
     async def _ask_async(
         self, question: _Question[Answer], timeout_s: float
     ) -> Answer | Unavailable:
-        import asyncio  # The one who waits so has it already.
-
-        loop = asyncio.get_running_loop()
-        if not question.address.exists():
+        deadline, answer = time.monotonic() + timeout_s, None
+        if not os.access(question.address, os.F_OK):
             return question.down()
-        with _Asking(self._paths) as asking:
-            unavailable = asking.send(question)
-            if unavailable is not None:
+        asking, self._kept = self._kept, None
+        if asking and not os.access(asking.path, os.F_OK):
+            asking.close()
+            asking = None
+        asking = asking or _Asking(self._paths)
+        try:
+            if unavailable := asking.send(question):
                 return unavailable
-            try:
-                async with asyncio.timeout(timeout_s):
-                    while True:
-                        datagram = await loop.sock_recv(asking.socket, DATAGRAM_BYTES_MAX)
-                        answer = question.decode(datagram)
-                        if answer is not None:
-                            return answer
-            except TimeoutError:
-                return question.silent(timeout_s)
+            while answer is None:
+                await readable(asking.socket, deadline - time.monotonic())
+                answer = question.decode(asking.socket.recv(DATAGRAM_BYTES_MAX))
+            return answer
+        except BlockingIOError:
+            return question.silent(timeout_s)
+        finally:
+            if self._keeps and not self._kept and isinstance(answer, LeasedStatus | SyncdStatus):
+                self._kept = asking
+            else:
+                asking.close()
+
+
+async def readable(asking: socket.socket, timeout_s: float) -> None:
+    """Or the time is up."""
+    import asyncio  # The one who waits so has it already.
+
+    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(asking.fileno(), woken.set)
+    timer = loop.call_later(timeout_s, woken.set)
+    try:
+        await woken.wait()
+    finally:
+        timer.cancel()
+        loop.remove_reader(asking.fileno())
 
 
 class _Question(msgspec.Struct, Generic[Answer], frozen=True):
@@ -283,15 +308,17 @@ class _Asking:
     """A datagram socket with an address to answer to, gone afterwards."""
 
     def __init__(self, paths: NodePaths) -> None:
-        self._path = paths.run / f".ask-{os.getpid()}-{next(_numbers)}"
+        self.path = paths.run / f".ask-{os.getpid()}-{next(_numbers)}"
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.setblocking(False)
 
     def send(self, question: _Question[Answer]) -> Unavailable | None:
         try:
-            self.socket.bind(str(self._path))
+            if not self.socket.getsockname():
+                self.path.unlink(missing_ok=True)  # Of a killed process with this id.
+                self.socket.bind(str(self.path))
         except OSError as error:  # /run is full, or the folder went away.
-            return Unavailable("silent", f"cannot bind {self._path}: {error.strerror}")
+            return Unavailable("silent", f"cannot bind {self.path}: {error.strerror}")
         try:
             self.socket.sendto(question.datagram, str(question.address))
         except (FileNotFoundError, ConnectionRefusedError):
@@ -308,5 +335,8 @@ class _Asking:
         return self
 
     def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self.socket.close()
-        self._path.unlink(missing_ok=True)
+        self.path.unlink(missing_ok=True)

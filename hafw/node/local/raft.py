@@ -1,14 +1,13 @@
 """Asking hafw-raftd: one connection a question. Shell.
 
-"Down", "silent" and answered as in `hafw.node.local.client`; blocking, and for asyncio in a thread
-of its own, because nothing here may hold up hafwd's loop.
+"Down", "silent" and answered as in `hafw.node.local.client`; blocking, and for asyncio,
+because nothing here may hold up hafwd's loop.
 """
 
 from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable
 from typing import TypeVar
 
 import msgspec
@@ -39,7 +38,7 @@ from hafw.messages import (
     decode_raft,
     encode_raft,
 )
-from hafw.node.local.client import ASK_S, Unavailable
+from hafw.node.local.client import ASK_S, Unavailable, readable
 from hafw.paths import NodePaths
 
 PROPOSE_S = 3.0
@@ -58,23 +57,14 @@ class RaftClient:
         self._path = paths.raftd_socket
 
     def status(self, timeout_s: float = ASK_S) -> RaftStatus | Unavailable:
-        answer = self._ask(RaftStatusRequest(), timeout_s)
-        if isinstance(answer, RaftStatus | Unavailable):
-            return answer
-        return Unavailable("silent", "hafw-raftd gave another answer")
+        return self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
 
     def reports(self, request: ReportsRequest) -> ReportsReply | Unavailable:
         """Say this node's report, and hear those of the others."""
-        answer = self._ask(request, ASK_S)
-        if isinstance(answer, ReportsReply | Unavailable):
-            return answer
-        return Unavailable("silent", "hafw-raftd gave another answer")
+        return self._ask(request, ReportsReply, ASK_S)
 
     def propose(self, command: Command) -> ProposeReply | Unavailable:
-        answer = self._ask(ProposeRequest(encode(command)), PROPOSE_S)
-        if isinstance(answer, ProposeReply | Unavailable):
-            return answer
-        return Unavailable("silent", "hafw-raftd gave another answer")
+        return self._ask(ProposeRequest(encode(command)), ProposeReply, PROPOSE_S)
 
     def agree(self, command: Command) -> ProposeReply | Unavailable:
         """`propose`, and again for `LEADER_S` while Raft's leader changes: if nothing was changed,
@@ -119,38 +109,50 @@ class RaftClient:
         return True if after == now and not refusal else None
 
     async def status_async(self) -> RaftStatus | Unavailable:
-        return await _aside(self.status)
+        return await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
 
     async def reports_async(self, request: ReportsRequest) -> ReportsReply | Unavailable:
-        return await _aside(lambda: self.reports(request))
+        return await self._ask_async(request, ReportsReply, ASK_S)
 
     async def propose_async(self, command: Command) -> ProposeReply | Unavailable:
-        return await _aside(lambda: self.propose(command))
+        return await self._ask_async(ProposeRequest(encode(command)), ProposeReply, PROPOSE_S)
 
-    def _ask(self, message: RaftMessage, timeout_s: float) -> RaftMessage | Unavailable:
-        kind = socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC
-        with socket.socket(socket.AF_UNIX, kind) as asking:
+    def _ask(
+        self, message: RaftMessage, kind: type[Answer], timeout_s: float
+    ) -> Answer | Unavailable:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asking:
             asking.settimeout(timeout_s)
-            try:
-                asking.connect(str(self._path))
-            except (FileNotFoundError, ConnectionRefusedError):
-                reason = f"hafw-raftd is not running: nobody has {self._path}"
-                return Unavailable("down", reason)
-            except OSError as error:
-                return Unavailable("silent", f"hafw-raftd: {error.strerror or error}")
-            try:
-                asking.send(encode_raft(message))
-                packet = asking.recv(PACKET_BYTES_MAX)
-            except OSError:
-                return Unavailable("silent", f"hafw-raftd did not answer in {timeout_s:g} s")
+            if unavailable := self._send(asking, message):
+                return unavailable
+            return _receive(asking, kind, timeout_s)
+
+    async def _ask_async(
+        self, message: RaftMessage, kind: type[Answer], timeout_s: float
+    ) -> Answer | Unavailable:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as asking:
+            if unavailable := self._send(asking, message):
+                return unavailable
+            await readable(asking, timeout_s)
+            return _receive(asking, kind, timeout_s)
+
+    def _send(self, asking: socket.socket, message: RaftMessage) -> Unavailable | None:
         try:
-            return decode_raft(packet)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return Unavailable("silent", "hafw-raftd closed the connection without an answer")
+            asking.connect(str(self._path))
+            asking.send(encode_raft(message))
+        except (FileNotFoundError, ConnectionRefusedError):
+            return Unavailable("down", f"hafw-raftd is not running: nobody has {self._path}")
+        except OSError as error:
+            return Unavailable("silent", f"hafw-raftd: {error.strerror or error}")
+        return None
 
 
-async def _aside(ask: Callable[[], Answer]) -> Answer:
-    """In a thread of its own."""
-    import asyncio  # The one who waits so has it already.
-
-    return await asyncio.to_thread(ask)
+def _receive(asking: socket.socket, kind: type[Answer], waited_s: float) -> Answer | Unavailable:
+    try:
+        answer = decode_raft(asking.recv(PACKET_BYTES_MAX))
+    except OSError:
+        return Unavailable("silent", f"hafw-raftd did not answer in {waited_s:g} s")
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return Unavailable("silent", "hafw-raftd closed the connection without an answer")
+    if isinstance(answer, kind):
+        return answer
+    return Unavailable("silent", "hafw-raftd gave another answer")

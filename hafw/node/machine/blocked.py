@@ -63,6 +63,8 @@ class OtherChains:
         """More groups that this node is not to carry. From now on leased is told each second, also
         of none: it may have them from a former hafwd."""
         if reasons != self._held:
+            if self._held is None:
+                self._changed.set()
             self._held = reasons
             self._client.tell_blocked(reasons | self._blocked)
 
@@ -91,8 +93,11 @@ class OtherChains:
                 if due and self._client.tell_blocked(reasons):
                     told = reasons
                 await asyncio.sleep(rest_s)
+                rest_s = 0
                 try:
-                    async with asyncio.timeout(REPEAT_S):
+                    async with asyncio.timeout(
+                        REPEAT_S if due or self._held is not None else LOOK_S
+                    ):
                         await self._changed.wait()
                     break
                 except TimeoutError:

@@ -32,7 +32,7 @@ class ForwardingKeeper:
         self._put = put
         self._mended = mended
         self._log = log
-        self._on: bool | None = None
+        self.on: bool | None = None
         self.error = ""
         """Why it cannot be set; empty if it is as it must be."""
         self.repairs = 0
@@ -46,7 +46,7 @@ class ForwardingKeeper:
                 self._log.error("forwarding_refused", on=on, error=str(error))
             self.error = str(error)
             return
-        was, self._on, self.error = self._on, on, ""
+        was, self.on, self.error = self.on, on, ""
         if was is not on:
             self._log.info("forwarding_set", on=on)
         elif changed:

@@ -35,7 +35,7 @@ STOP_S = 10.0
 
 def stop_daemons(paths: NodePaths) -> Iterator[str]:
     """In hafwd's own order. What does not end is killed: its lease ends in the kernel."""
-    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled"):
+    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled", "acctd"):
         pid = running_pid(paths, daemon)
         if pid is None:
             continue

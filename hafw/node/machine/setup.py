@@ -201,7 +201,7 @@ def find_problems(
         others.append(f"a daemon bound to a VIP may speak beside the ACTIVE node: {lacking}")
     elif not gate_always_pass and not problems:
         try:
-            if not own_gate_is_right(paths, _vips(config, node_name)):
+            if not own_gate_is_right(paths, vips_of(config, node_name)):
                 problems.append("what this node sends itself with a VIP's address is not gated")
         except HafwError as error:
             problems.append(str(error))
@@ -249,7 +249,7 @@ def _without_leased_s(paths: NodePaths, steps: list[Step]) -> tuple[list[Step], 
     return [step for step in steps if step not in writes], writes
 
 
-def _vips(config: ClusterConfig, node_name: str) -> Vips:
+def vips_of(config: ClusterConfig, node_name: str) -> Vips:
     return {
         vip: group.index
         for group in config.groups.values()
@@ -265,7 +265,7 @@ def _keep_own_gate(
     if always_pass:
         remove_own_gate(paths)
         return []
-    if why_no_own_gate() or not attach_own_gate(paths, _vips(config, node_name)):
+    if why_no_own_gate() or not attach_own_gate(paths, vips_of(config, node_name)):
         return []  # Without it the node is as good as a keepalived's: an alarm says so.
     return ["gated what this node sends itself with a VIP's address"]
 

@@ -8,7 +8,7 @@ import msgspec
 
 from cluster.raft.state import State
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
-from hafw.node.status.report import NodeReport
+from hafw.node.status.report import NodeReport, TrafficReport
 
 DaemonState = Literal["up", "starting", "silent", "stopping", "down", "off"]
 
@@ -86,6 +86,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     notes: list[str] = msgspec.field(default_factory=list)
     host: HostFacts = HostFacts()
     heard: list[HeardFacts] = msgspec.field(default_factory=list)
+    traffic: TrafficReport | None = None
     agreed: State = State()
     unlike: dict[str, str] = msgspec.field(default_factory=dict)
     """These two as `hafw.node.status.weights.WeightKeeper` has them."""

@@ -19,6 +19,7 @@ from hafw.errors import HafwError
 from hafw.instance import process_state, running_pid
 from hafw.kernel import netns
 from hafw.kernel.device_list import is_up
+from hafw.kernel.figures import conntrack_size, device_counts
 from hafw.messages import PolicyFacts, ReportsReply, ReportsRequest
 from hafw.node.keepers.policy import read_policy_record
 from hafw.node.keepers.programs import policy_in_kernel
@@ -34,7 +35,7 @@ from hafw.node.status.facts import (
     NodeFacts,
 )
 from hafw.node.status.host import HostReader
-from hafw.node.status.report import decode_report
+from hafw.node.status.report import TrafficReport, decode_report
 from hafw.paths import NodePaths
 
 
@@ -147,6 +148,16 @@ def read_gates(
         return gates
     finally:
         reader.close()
+
+
+def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
+    """In the calling thread's network namespace. What is forwarded is sent once."""
+    if config.nodes[node].role != "gateway":
+        return None
+    devices = {port.device for port in config.nodes[node].segments.values()}
+    counts = [of for device, of in device_counts().items() if device in devices]
+    packets, size = sum(of.sent_packets for of in counts), sum(of.sent_bytes for of in counts)
+    return TrafficReport(round(now_ns() / 1e9, 3), packets, size, conntrack_size("count"))
 
 
 def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:

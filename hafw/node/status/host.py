@@ -33,6 +33,7 @@ class HostReader:
     def __init__(self, config: ClusterConfig, config_file: Path | None, node: str) -> None:
         self._config, self._node = config, node
         self._cluster_file = ""
+        self._worded: tuple[object, tuple[str, ...]] = None, ()
         if config_file is not None:
             with suppress(OSError):
                 self._cluster_file = _hash(config_file.read_bytes())
@@ -55,7 +56,9 @@ class HostReader:
             tables = sorted({rule.table for rule in rules}.difference(_BUILT_IN))
             routes = read_routes(tables[:TABLES_MAX])
             defaults = {n: any(r.default and r.family == n for r in routes) for n in (4, 6)}
-            words = self.words(routes, rules)
+            if self._worded[0] != (routes, rules):
+                self._worded = (routes, rules), self.words(routes, rules)
+            words = self._worded[1]
         node = self._config.nodes[self._node]
         devices = {name: port.device for name, port in node.segments.items()}
         devices |= {name: port.device for name, port in node.links.items()}

@@ -24,7 +24,7 @@ _LOOK: tuple[tuple[str, str], ...] = (
     (r"the ct mark of \d+ replicas was changed|had lost their ct mark|left it unheard", ""),
     (r"^the lease loop (is not real-time|cannot be bound)|memory of the lease loop", ""),
     (r"the lease of \d+ ms is too short for this machine", "hafwctl timers"),
-    (r"^the clock runs", ""),
+    (r"^the clock runs|^metrics: ", ""),
     (r"^the voters: ", "hafwctl cluster voters"),
     (r"should leave this node and cannot", "hafwctl cluster groups"),
 )

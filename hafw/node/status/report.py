@@ -85,6 +85,16 @@ class BalanceReport(_Part, frozen=True):
     owners: dict[str, OwnerReport] = {}
 
 
+class TrafficReport(_Part, frozen=True):
+    """What a gateway has sent on its segments until `at_s` of its own clock, and how many entries
+    its conntrack table has."""
+
+    at_s: float
+    packets: int
+    bytes: int
+    entries: int | None = None
+
+
 class NodeReport(_Part, frozen=True):
     """`unfit`: why it cannot forward; `defaults`: whether it has a default route, by family (4
     and 6); `sizes`: sysctls that should be alike, by name; `macs`: addresses that should not be,
@@ -110,6 +120,7 @@ class NodeReport(_Part, frozen=True):
     endpoints: list[PeerEndpoint] = []
     balance: dict[str, BalanceReport] = {}
     """Every group that is balanced by the cluster.yaml that it runs with."""
+    traffic: TrafficReport | None = None
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -149,6 +160,7 @@ def change_number(report: NodeReport) -> int:
     anyway, and a text that counts seconds is the same text."""
     steady = msgspec.structs.replace(
         report,
+        traffic=None,
         groups=[msgspec.structs.replace(group, lag=None, reason="") for group in report.groups],
         unfit=[_NUMBER.sub("#", text) for text in report.unfit],
         problems=[

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
+from msgspec.structs import asdict
+
 from hafw.config.model import ClusterConfig
 from hafw.node.status.facts import HostFacts, NodeFacts
 from hafw.node.status.names import named
@@ -56,6 +58,7 @@ def own_report(
             )
             for row in problems[:PROBLEMS_MAX]
         ],
+        traffic=facts.traffic,
         problem_count=len(problems),
     )
 
@@ -129,6 +132,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
             {"scope": p.scope, "problem": p.problem, "severity": p.severity, "do": p.do}
             for p in report.problems
         ],
+        "traffic": report.traffic and asdict(report.traffic),
     }
 
 

@@ -1,0 +1,190 @@
+"""Every metric, and which column of which table it is. Pure.
+
+Names and labels are a contract: docs/reference/metrics.md lists them, and a test holds the two
+equal. The tables are those of `hafwctl status`, and those of `more_tables` and of the keeper. What
+is not known has no sample. A name that ends in ``_total`` is a counter; times are in seconds.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from cluster import refusals
+from hafw.node.status.document import Tables
+from hafw.node.status.remedies import FAILURE, LOOK, unfit_remedy
+from hafw.node.status.verdict import find_problems
+
+
+class Metric(NamedTuple):
+    name: str
+    table: str
+    labels: list[str]
+    column: str
+    help: str
+
+
+Samples = list[tuple[Metric, list[tuple[list[str], float]]]]
+"""Of each metric its series: the values of the labels, and the figure."""
+
+_DECLARED = """
+own role release
+  node_info one: Always 1.
+problems severity
+  problems count: What `hafwctl status --node` finds: `failure`, or only to `look` at.
+daemons daemon
+  daemon_up up: It runs and answers.
+  daemon_restarts_total restarts: How often this hafwd has started it again.
+own
+  fit fit: This gateway could forward now.
+unfit reason
+  unfit one: 1 for each reason why it could not.
+groups group
+  group_active active: The kernel's gate is open: this node is ACTIVE.
+  group_held held: This node knows of a holder.
+  lease_left_seconds announce_left_ms: Until the gate shuts by itself; 0 on a BACKUP.
+  lease_renewals_total renewals: Renewals of this node's lease.
+lease
+  lease_length_seconds lease_ms: How long a whole lease is now.
+  loop_delay_median_seconds loop_p50_ms: How late the lease loop woke in the last minute.
+  loop_delay_p99_seconds loop_p99_ms: The 99th percentile of that.
+  loop_delay_max_seconds loop_max_ms: The worst of that.
+  voting may_vote: This node may vote.
+peers peer
+  peer_up alive: Heartbeats of the peer arrive.
+  peer_round_trip_seconds rtt_p50_ms: The median of the last minute.
+links peer link
+  link_up alive: Heartbeats of the peer arrive over this link or segment.
+raft
+  raft_read_only read_only: Raft has no leader: members, orders and the policy cannot change.
+sync group
+  synced synced: This node could carry the group without losing flows.
+  flows_owned owned: Flows that this node replicates to others.
+  flows_replicas replicas: Flows that it has of others.
+  sync_clean_digest_age_seconds clean_s: Since its flows were last found equal to the holder's.
+streams peer
+  sync_lag_datagrams lag_deltas: Datagrams of the peer's deltas that are not applied yet.
+  sync_delay_p99_seconds delay_p99_ms: From sent there to applied here, in the last minute.
+  sync_unacknowledged_flows at_risk: New flows whose deltas the peer has not confirmed.
+owners group owner
+  owner_share_ratio share: What a gateway should have of a balanced group; said by the director.
+  owner_flows flows: What it has of the flows that can be handed off.
+refused daemon
+  datagrams_refused_total count: Forged, replayed, of another cluster or under another key.
+conntrack
+  conntrack_entries count: Entries of the kernel's table.
+  conntrack_entries_limit max: Its size, `nf_conntrack_max`.
+  conntrack_insert_failed_total insert_failed: Entries that could not be inserted.
+  conntrack_dropped_total drop: Packets dropped for want of an entry.
+  conntrack_early_dropped_total early_drop: Entries given up to make room.
+own
+  accounting_missed_total missed: Records that accounting left out, and gaps of unknown size.
+  replicas_refused_total replicas_refused: Replicas that the kernel did not take.
+segments segment
+  segment_received_packets_total received_packets: By the segment's device.
+  segment_received_bytes_total received_bytes: The same in bytes.
+  segment_sent_packets_total sent_packets: By the segment's device.
+  segment_sent_bytes_total sent_bytes: The same in bytes.
+policy
+  policy_generation cluster_generation: The cluster's generation that is loaded.
+rules section rule
+  rule_packets_total packets: Counted by the rules with this comment, since the policy was loaded.
+  rule_bytes_total bytes: The same in bytes.
+named table counter
+  nft_packets_total packets: Named counters of hafw's tables: its drops, and those of nft files.
+  nft_bytes_total bytes: The same in bytes.
+walk
+  rules_age_seconds age_s: Since these four were read.
+  rules_left_out left_out: Named rules and counters beyond `metrics.rules_max`.
+counters daemon counter
+  internal value: Each counter of `hafwctl status -v`. Their names may change with a release.
+"""
+"""A table and the columns that are labels; below it name, column and help of its metrics."""
+
+
+def _declared() -> Iterator[Metric]:
+    for block in re.split(r"\n(?! )", _DECLARED.strip()):
+        head, *lines = block.splitlines()
+        table, *labels = head.split()
+        for name, column, text in (line.split(maxsplit=2) for line in lines):
+            yield Metric(f"hafw_{name}", table, labels, column.rstrip(":"), text)
+
+
+METRICS = tuple(_declared())
+_REFUSALS = {"leased": refusals.LEASED, "raftd": refusals.RAFTD}
+
+
+def more_tables(tables: Tables) -> Tables:
+    """One node's status, with what it says in words as figures."""
+    report = tables["reports"][0]
+    severities = [row["severity"] for row in find_problems(tables, alone=True)]
+    own = {"role": report["role"], "release": report["release"] or "", "one": 1}
+    if report["role"] == "gateway":
+        own["fit"] = bool(tables["lease"]) and not report["unfit"]
+    # From 0 on, or the first one would be no increase.
+    refused = {row["daemon"]: 0 for row in tables["daemons"][1:] if row["state"] == "up"}
+    if "syncd" in refused:
+        own["replicas_refused"] = 0
+    for row in tables["counters"]:
+        daemon, name = row["daemon"], row["counter"]
+        if name in _REFUSALS.get(daemon, ()) or (daemon, name[:8]) == ("syncd", "refused_"):
+            refused[daemon] = refused.get(daemon, 0) + row["value"]
+        elif name == "replicas_refused":
+            own[name] = row["value"]
+        elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
+            own["missed"] = own.get("missed", 0) + row["value"]
+    reasons = {_reason(text) for text in report["unfit"]}
+    return tables | {
+        "own": [own],
+        "problems": [{"severity": at, "count": severities.count(at)} for at in (FAILURE, LOOK)],
+        "unfit": [{"reason": reason, "one": 1} for reason in sorted(reasons)],
+        "refused": [{"daemon": daemon, "count": count} for daemon, count in refused.items()],
+        "owners": [row for row in tables["balance"] if row["director"] == row["node"]],
+        "daemons": [
+            row | {"up": row["state"] == "up"}
+            for row in tables["daemons"]
+            if row["state"] != "off"
+        ],
+        "groups": [
+            row
+            | {"active": row["gate"] and row["gate"] == "open"}
+            | {"held": row["holder"] and row["holder"] != "-"}
+            for row in tables["groups"]
+        ],
+    }
+
+
+def _reason(unfit: str) -> str:
+    """Without what to type, and without times: each text is a series."""
+    return re.sub(r"\b[\d.]+ (m?s)\b", r"some \1", unfit_remedy("", unfit)[0])
+
+
+def samples_of(tables: Tables) -> Samples:
+    found: Samples = []
+    for metric in METRICS:
+        in_ms = metric.column.endswith("_ms")
+        series = [
+            ([row[label] for label in metric.labels], round(value / 1e3, 6) if in_ms else +value)
+            for row in tables.get(metric.table, ())
+            if (value := row.get(metric.column)) is not None
+        ]
+        if series:
+            found.append((metric, series))
+    return found
+
+
+def exposition(cluster: str, node: str, samples: Samples) -> str:
+    """Prometheus' text format, version 0.0.4."""
+    lines = []
+    for (name, _, labels, _, text), series in samples:
+        kind = "counter" if name.endswith("_total") else "gauge"
+        lines.append(f"# HELP {name} {text}\n# TYPE {name} {kind}\n")
+        places = "".join(f',{label}="%s"' for label in labels)
+        line = f'{name}{{cluster="{cluster}",node="{node}"{places}}} %s\n'
+        lines += [line % (*map(_escaped, values), value) for values, value in series]
+    return "".join(lines)
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

@@ -1,0 +1,77 @@
+"""A dashboard to import into Grafana. Pure."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+_SOURCE = {"type": "prometheus", "uid": "${source}"}
+_FIGURES = (
+    ("ACTIVE", "{group}: {node}", "hafw_group_active == 1"),
+    ("Problems", "{node}", "sum by (node) (hafw_problems)"),
+    ("Cannot forward", "{node}", "1 - hafw_fit"),
+    ("Groups not synced", "{node}", "sum by (node) (1 - hafw_synced)"),
+)
+"""Title, legend, query."""
+_GRAPHS = (
+    ("Who was ACTIVE", "none", "{group}: {node}", "hafw_group_active"),
+    ("Bits sent", "bps", "{node} {segment}", "8 * hafw_segment_sent_bytes_total"),
+    ("Packets sent", "pps", "{node} {segment}", "hafw_segment_sent_packets_total"),
+    ("Lease left", "s", "{group}: {node}", "hafw_lease_left_seconds > 0"),
+    ("Lease loop late, at worst", "s", "{node}", "hafw_loop_delay_max_seconds"),
+    ("Paths without heartbeats", "none", "{node} from {peer}",
+     "sum by (node, peer) (1 - hafw_link_up)"),
+    ("Sync lag, in datagrams", "short", "{node} behind {peer}", "hafw_sync_lag_datagrams"),
+    ("Unacknowledged flows", "short", "{node} to {peer}", "hafw_sync_unacknowledged_flows"),
+    ("Age of the last clean digest", "s", "{group}: {node}", "hafw_sync_clean_digest_age_seconds"),
+    ("Flows", "short", "{group}: {node}", "hafw_flows_owned + hafw_flows_replicas"),
+    ("Table fill", "percentunit", "{node}",
+     "hafw_conntrack_entries / hafw_conntrack_entries_limit"),
+    ("Insertion failures", "cps", "{node}", "hafw_conntrack_insert_failed_total"),
+    ("Shares of balanced groups", "percentunit", "{group}: {owner}", "hafw_owner_share_ratio"),
+    ("Refused datagrams", "pps", "{node} {daemon}", "hafw_datagrams_refused_total"),
+    ("Round trip", "s", "{node} to {peer}", "hafw_peer_round_trip_seconds"),
+    ("Busiest named rules", "pps", "{rule}", "topk(10, sum by (rule) (hafw_rule_packets_total))"),
+    ("Drops and named counters", "pps", "{counter}", "sum by (counter) (hafw_nft_packets_total)"),
+    ("Dropped for want of an entry", "pps", "{node}", "hafw_conntrack_dropped_total"),
+)  # fmt: skip
+"""Title, unit, legend, query. A counter stands for its rate."""
+
+
+def _panel(kind: str, title: str, legend: str, query: str, **defaults: Any) -> dict[str, Any]:
+    query = re.sub(r"hafw_\w+_total", r"rate(\g<0>[$__rate_interval])", query)
+    target = {
+        "refId": "A",
+        "expr": re.sub(r"hafw_\w+", r'\g<0>{cluster="$cluster"}', query),
+        "legendFormat": re.sub(r"{\w+}", r"{\g<0>}", legend),
+        "instant": kind == "stat",
+    }
+    return {
+        "type": kind, "title": title, "datasource": _SOURCE, "targets": [target],
+        "fieldConfig": {"defaults": defaults, "overrides": []},
+    }  # fmt: skip
+
+
+def dashboard() -> dict[str, Any]:
+    panels = []
+    for at, (title, legend, query) in enumerate(_FIGURES):
+        steps = [{"color": "green", "value": None}, {"color": "red", "value": 1 if at else 2}]
+        panel = _panel(
+            "stat", title, legend, query, thresholds={"mode": "absolute", "steps": steps}
+        )
+        panel["options"] = {"textMode": "value_and_name" if at else "name", "graphMode": "none"}
+        panels.append(panel | {"gridPos": {"x": 6 * at, "y": 0, "w": 6, "h": 4}})
+    for at, (title, unit, legend, query) in enumerate(_GRAPHS):
+        place = {"x": at % 3 * 8, "y": 4 + at // 3 * 7, "w": 8, "h": 7}
+        panel = _panel("timeseries", title, legend, query, unit=unit, min=0)
+        panels.append(panel | {"gridPos": place})
+    variables = [
+        {"name": "source", "type": "datasource", "query": "prometheus"},
+        {"name": "cluster", "type": "query", "datasource": _SOURCE, "refresh": 2,
+         "query": "label_values(hafw_node_info, cluster)"},
+    ]  # fmt: skip
+    return {
+        "uid": "hafw", "title": "hafw", "schemaVersion": 37, "refresh": "10s", "graphTooltip": 1,
+        "time": {"from": "now-1h", "to": "now"}, "templating": {"list": variables},
+        "panels": [{"id": number, **panel} for number, panel in enumerate(panels, 1)],
+    }  # fmt: skip

@@ -1,0 +1,47 @@
+"""Metrics in Graphite's plaintext protocol. One connection a push; nothing is kept for later."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import zlib
+
+from hafw.metrics.catalogue import Samples
+
+PUSH_S = 5.0
+"""For each address of the host."""
+
+
+def plaintext(prefix: str, samples: Samples, at_s: float) -> bytes:
+    """A path is the prefix, the metric's name and the values of its labels."""
+    return "".join(
+        f"{'.'.join([prefix, metric.name.removeprefix('hafw_'), *map(_word, labels)])}"
+        f" {value} {int(at_s)}\n"
+        for metric, series in samples
+        for labels, value in series
+    ).encode()
+
+
+def _word(text: str) -> str:
+    """It becomes a file's name there. Texts that differ stay different."""
+    word = re.sub(r"[^A-Za-z0-9_-]+", "_", text)[:64]
+    return word if text and word == text else f"{word}-{zlib.crc32(text.encode()):08x}"
+
+
+async def push(host: str, port: int, lines: bytes) -> None:
+    """Raises OSError."""
+    loop = asyncio.get_running_loop()
+    # Without a timeout: its thread would go on, and hafwd has few.
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for way in found:
+        try:
+            with socket.socket(way[0]) as sending:
+                sending.setblocking(False)
+                async with asyncio.timeout(PUSH_S):
+                    await loop.sock_connect(sending, way[4])
+                    await loop.sock_sendall(sending, lines)
+            return
+        except OSError:
+            if way is found[-1]:
+                raise

@@ -1,0 +1,131 @@
+"""hafwd's part in metrics: listen, push, and gather for both. Shell.
+
+While nobody asks it does nothing. However many ask, it gathers once in `FRESH_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+
+import structlog
+
+from hafw.config.metrics import LOOPBACK, GraphiteConfig, MetricsConfig, listen_addresses
+from hafw.config.model import ClusterConfig
+from hafw.kernel.figures import conntrack_failures, conntrack_size, device_counts
+from hafw.kernel.nft_tables import asking_socket
+from hafw.metrics.catalogue import Samples, exposition, more_tables, samples_of
+from hafw.metrics.endpoint import Endpoint, listening
+from hafw.metrics.graphite import plaintext, push
+from hafw.metrics.rules import RuleCounters
+from hafw.node.status.document import Tables
+from hafw.node.status.facts import NodeFacts
+from hafw.node.status.rows import build_tables
+
+FRESH_S = 0.9
+LISTEN_AGAIN_S = 5.0
+
+
+class MetricsKeeper:
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        facts: Callable[[], Awaitable[NodeFacts]],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._config, self._node, self._facts, self._log = config, node, facts, log
+        self._configured = config.metrics != MetricsConfig()
+        self._endpoint = Endpoint(self.page)
+        self._errors: dict[str, str] = {}
+        self._turn = asyncio.Lock()
+        self._samples: Samples = []
+        self._page, self._fresh_until = b"", 0.0
+        self._kept: socket.socket | None = None
+        self._rules: RuleCounters | None = None
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        metrics = self._config.metrics
+        with ExitStack() as stack:
+            async with asyncio.TaskGroup() as tasks:
+                if self._config.nodes[self._node].role == "gateway":
+                    self._kept = stack.enter_context(asking_socket())
+                    if metrics.rules_max:
+                        kept = stack.enter_context(asking_socket())
+                        self._rules = RuleCounters(kept, metrics.rules_max)
+                        tasks.create_task(self._rules.run())
+                for address in listen_addresses(self._config, self._node):
+                    tasks.create_task(self._listen(address, metrics.port))
+                if metrics.graphite:
+                    tasks.create_task(self._push(metrics.graphite))
+                await asyncio.Future()
+
+    def alarms(self) -> list[str]:
+        return list(self._errors.values()) if self._configured else []
+
+    def notes(self) -> list[str]:
+        """Who has not asked for metrics is not alarmed about them."""
+        return [] if self._configured else list(self._errors.values())
+
+    async def page(self) -> bytes:
+        async with self._turn:
+            if time.monotonic() >= self._fresh_until:
+                self._samples = samples_of(await self._tables())
+                self._page = exposition(self._config.name, self._node, self._samples).encode()
+                self._fresh_until = time.monotonic() + FRESH_S
+        return self._page
+
+    async def _tables(self) -> Tables:
+        facts, counts = await self._facts(), device_counts()
+        tables = more_tables(build_tables(self._config, facts))
+        tables["segments"] = [
+            {"segment": name, **counts[port.device]._asdict()}
+            for name, port in self._config.nodes[self._node].segments.items()
+            if port.device in counts
+        ]
+        if self._kept:
+            sizes = {which: conntrack_size(which) for which in ("count", "max")}
+            tables["conntrack"] = [sizes | conntrack_failures(self._kept)]
+        if self._rules and (policy := facts.policy):
+            tables |= await self._rules.tables((policy.hash, policy.generation, policy.state))
+        return tables
+
+    async def _listen(self, address: str, port: int) -> None:
+        while True:
+            try:
+                door = listening(address, port)
+                break
+            except OSError as error:
+                if error.errno == errno.EAFNOSUPPORT and address in LOOPBACK:
+                    return
+                do = f"see who has it (ss -ltnp sport = {port}), or change metrics in cluster.yaml"
+                self._failed(address, f"cannot listen at {address} port {port}", error, do)
+            await asyncio.sleep(LISTEN_AGAIN_S)
+        self._errors.pop(address, None)
+        with door:
+            await self._endpoint.serve(door)
+
+    async def _push(self, to: GraphiteConfig) -> None:
+        prefix = f"{to.prefix}.{self._config.name}.{self._node}"
+        while True:
+            await asyncio.sleep(to.each_s - time.time() % to.each_s)  # One in each of its slots.
+            await self.page()
+            try:
+                await push(to.host, to.port, plaintext(prefix, self._samples, time.time()))
+                self._errors.pop("graphite", None)
+            except OSError as error:
+                what = f"Graphite at {to.host} port {to.port} is not reached"
+                self._failed("graphite", what, error, "start it, or mend metrics.graphite")
+
+    def _failed(self, key: str, what: str, error: OSError, do: str) -> None:
+        why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+        text = f"metrics: {what} ({why or 'no answer'}): {do}"
+        if text != self._errors.get(key):
+            self._log.warning("metrics_failed", error=text)
+        self._errors[key] = text

@@ -1,0 +1,163 @@
+"""The counters of named rules, read from the kernel beside hafwd's other work. Shell.
+
+A rule is named by its comment, and is a rule or an element of a map there
+(`hafw.policy.rules.merged`). One walk over all of a policy finds the chains and maps that have
+any; later ones read only those. A walk pauses often, and the next one waits until the last has
+cost `SHARE` of the time. Nobody waits long for it: who asks gets what was read last, and its age.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+
+from hafw.kernel.figures import dump_chunks
+from hafw.kernel.netlink import NFTABLES, attribute, attributes, each_attribute, text
+from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
+from hafw.node.status.document import Tables
+
+SHARE = 0.003
+WAIT_S = 0.01
+WORK_S, PAUSE_S = 0.004, 0.012
+
+_GETTABLE, _GETCHAIN, _GETRULE, _GETSET, _GETSETELEM, _GETOBJ = 1, 4, 7, 10, 13, 19
+_SET_MAP, _OBJECT_COUNTER = 0x8, 1
+_COUNTER = attribute(1, b"counter\0")
+_TITLED = re.compile(r"([a-z_.]+)\.\d+: (.+)")
+_MAY_BE_TITLED = re.compile(rb"\.\d+: ")
+
+Place = tuple[int, int, bytes, bytes]
+"""What to dump, and family, table and chain or map."""
+Key = tuple[bool, str, str]
+"""A named counter with table and name, or (False) rules with section and comment."""
+
+
+class RuleCounters:
+    """`kept` is a netfilter socket for this alone."""
+
+    def __init__(self, kept: socket.socket, most: int) -> None:
+        self._kept, self._most = kept, most
+        self._wanted, self._walked = asyncio.Event(), asyncio.Event()
+        self._policy: object = None
+        self._places: list[Place] | None = None
+        self._tables: Tables = {}
+        self._left_out = 0
+        self._read_at = self._due = self._cost_s = self._paused_at_s = 0.0
+
+    async def tables(self, policy: object) -> Tables:
+        """`policy` is another value whenever another policy is loaded."""
+        if policy != self._policy:
+            self._policy, self._places, self._tables, self._due = policy, None, {}, 0.0
+        if time.monotonic() >= self._due and not self._wanted.is_set():
+            self._wanted.set()
+            self._walked.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WAIT_S):
+                    await self._walked.wait()
+        walk = {"age_s": round(time.monotonic() - self._read_at, 3), "left_out": self._left_out}
+        return self._tables and self._tables | {"walk": [walk]}
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            await self._wanted.wait()
+            self._cost_s = self._paused_at_s = 0.0
+            try:
+                await self._walk()
+            except OSError:  # The tables have changed under it.
+                self._places, self._due = None, time.monotonic() + self._cost_s / SHARE
+            self._wanted.clear()
+            self._walked.set()
+
+    async def _walk(self) -> None:
+        policy, known = self._policy, self._places
+        counts: dict[Key, tuple[int, int]] = {}
+        places: dict[Place, None] = {}
+        left_out = set()
+        for place in known or sorted([at async for at in self._all_places()], key=_in_order):
+            async for said in self._dump(*place):
+                for key, counter in _counters(place, said):
+                    if key in counts or len(counts) < self._most:
+                        size, packets = counts.get(key, (0, 0))
+                        size += int.from_bytes(counter[1])
+                        counts[key] = size, packets + int.from_bytes(counter[2])
+                        places[place] = None
+                    else:
+                        left_out.add(hash(key))
+        if policy != self._policy:
+            return
+        self._read_at, self._tables = time.monotonic(), {"rules": [], "named": []}
+        if known:
+            self._due = self._read_at + self._cost_s / SHARE
+        else:
+            self._places, self._left_out = list(places), len(left_out)
+        for (named, where, name), (size, packets) in counts.items():
+            row = {"table": where, "counter": name} if named else {"section": where, "rule": name}
+            table = self._tables["named" if named else "rules"]
+            table.append({**row, "bytes": size, "packets": packets})
+
+    async def _all_places(self) -> AsyncIterator[Place]:
+        for family in FAMILIES:
+            for kind in (_GETTABLE, _GETCHAIN, _GETSET):
+                async for said in self._dump(kind, family):
+                    fields = attributes(said)
+                    table = fields[1]
+                    if not text(table).startswith((*OWN_TABLES, FILE_TABLE_PREFIX)):
+                        continue
+                    if kind == _GETTABLE:
+                        yield _GETOBJ, family, table, b""
+                    elif kind == _GETCHAIN:
+                        yield _GETRULE, family, table, fields[3]
+                    elif int.from_bytes(fields.get(3, b"")) & _SET_MAP and _is_compiled(table):
+                        yield _GETSETELEM, family, table, fields[2]
+
+    async def _dump(self, kind: int, family: int, *names: bytes) -> AsyncIterator[bytes]:
+        query = b"".join(attribute(at, name) for at, name in enumerate(names, 1) if name)
+        begun = time.thread_time()
+        for chunk in dump_chunks(self._kept, NFTABLES | kind, bytes((family, 0, 0, 0)) + query):
+            for said in chunk:
+                yield said
+            self._cost_s += time.thread_time() - begun
+            if self._cost_s - self._paused_at_s > WORK_S:
+                self._paused_at_s = self._cost_s
+                await asyncio.sleep(PAUSE_S)
+            begun = time.thread_time()
+
+
+def _is_compiled(table: bytes) -> bool:
+    return text(table) in OWN_TABLES
+
+
+def _in_order(place: Place) -> int:
+    """If there are too many, elements of maps are left out first."""
+    return (_GETOBJ, _GETRULE, _GETSETELEM).index(place[0])
+
+
+def _counters(place: Place, said: bytes) -> Iterator[tuple[Key, dict[int, bytes]]]:
+    """Of one message, with their attributes: NFTA_COUNTER_BYTES is 1, _PACKETS 2."""
+    kind, table, compiled = place[0], text(place[2]), _is_compiled(place[2])
+    if kind != _GETOBJ and compiled and not _MAY_BE_TITLED.search(said):
+        return
+    fields = attributes(said)
+    if kind == _GETOBJ:
+        if int.from_bytes(fields[3]) == _OBJECT_COUNTER:
+            yield (True, table, text(fields[2])), attributes(fields[4])
+        return
+    if kind == _GETRULE:  # User data, and expressions.
+        found = [(fields.get(7, b""), fields.get(4, b""))]
+    else:
+        elements = (attributes(one) for _, one in each_attribute(fields.get(3, b"")))
+        found = [(element.get(6, b""), element.get(7, b"")) for element in elements]
+    for noted, expressions in found:
+        behind = next(each_attribute(expressions.partition(_COUNTER)[2]), (0, b""))
+        counter = attributes(behind[1])
+        if len(noted) > 2 and noted[0] == 0 and counter.keys() >= {1, 2}:
+            comment = text(noted[2 : 2 + noted[1]])  # Behind its type, 0, and its length.
+            if not compiled:
+                yield (False, table, comment), counter
+            elif titled := _TITLED.fullmatch(comment):
+                yield (False, titled[1], titled[2]), counter

@@ -1,0 +1,58 @@
+"""Cheap signs of those changes to a gateway's devices of which the kernel sends no event. Shell.
+
+While they stay the same, the dear look of `hafw.node.machine.setup` would find nothing new.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cluster.gate.own_packets import own_gate_is_right, why_no_own_gate
+from cluster.gate.program import Hook
+from hafw.config.model import ClusterConfig
+from hafw.config.virtual_devices import virtual_devices
+from hafw.errors import HafwError
+from hafw.kernel import bpf, sysctl
+from hafw.kernel.device_list import index_of
+from hafw.node.machine.settings import node_sysctls, virtual_sysctls
+from hafw.node.machine.setup import vips_of
+from hafw.paths import NodePaths
+
+SETTINGS_EACH = 4
+"""Sysctls are read at every fourth glance; the gate's programs and pins at each."""
+_HOOKS = [hook.value for hook in Hook]
+
+
+class Signs:
+    """To be made before a whole look, so that what changes meanwhile is seen."""
+
+    def __init__(self, config: ClusterConfig, node: str) -> None:
+        self._paths, self._glances = NodePaths(node), 0
+        self._is_gateway = config.nodes[node].role == "gateway"
+        devices = virtual_devices(config, node)
+        self._indexes = [index_of(device.name) for device in devices]
+        self._settings = node_sysctls(config.nodes[node])
+        self._settings += [setting for device in devices for setting in virtual_sysctls(device)]
+        self._vips = vips_of(config, node) if self._is_gateway and not why_no_own_gate() else None
+        self._gate: object = None
+        with suppress(HafwError, OSError):
+            self._gate = self._read_gate()
+
+    def changed(self) -> bool:
+        """Or cannot be read."""
+        self._glances += 1
+        try:
+            return self._is_gateway and (
+                self._read_gate() != self._gate
+                or (self._glances % SETTINGS_EACH == 0 and not self._settings_are_right())
+            )
+        except (HafwError, OSError):
+            return True
+
+    def _settings_are_right(self) -> bool:
+        gated = self._vips is None or own_gate_is_right(self._paths, self._vips)
+        return gated and not sysctl.differences(self._settings)
+
+    def _read_gate(self) -> object:
+        hooks = [bpf.query_tcx(index, hook, "") for index in self._indexes for hook in _HOOKS]
+        return hooks, self._paths.bpf.stat().st_mtime_ns
