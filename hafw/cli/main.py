@@ -22,6 +22,9 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     # name: (module:object, the line in --help)
     "setup": ("hafw.cli.setup.command:setup", "Make a cluster of this machine and others."),
     "status": ("hafw.cli.status:status", "Is the cluster well, what is wrong, what to type."),
+    "top": ("hafw.cli.live.commands:top", "The cluster live: rates, the busiest hosts and flows."),
+    "watch": ("hafw.cli.live.commands:watch", "Events as they happen: moves, links, problems."),
+    "metrics": ("hafw.cli.live.commands:metrics", "For Prometheus: figures, alerts, a dashboard."),
     "flows": (
         "hafw.cli.traffic.flows:flows",
         "The cluster's flows, and which gateway forwards each.",

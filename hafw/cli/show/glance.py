@@ -33,7 +33,7 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
     """Lines of at most `width`, as far as the words in them are shorter."""
     lines = paragraph(first_line(document), width)
     for title, failures in (("PROBLEMS", True), ("TO LOOK AT", False)):
-        found = _said(_holders_first(document), failures=failures)
+        found = said_once(_holders_first(document), failures=failures)
         if found:
             lines += ["", title, *_problem_lines(found, width)]
     table = [_node_row(document, node, now) for node in _nodes(document)]
@@ -58,8 +58,8 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
 
 def first_line(document: Document) -> str:
     """The verdict, and who is kept from carrying groups."""
-    failures = len(_said(document["problems"], failures=True))
-    looks = len(_said(document["problems"], failures=False))
+    failures = len(said_once(document["problems"], failures=True))
+    looks = len(said_once(document["problems"], failures=False))
     words = []
     if failures:
         words.append(f"{failures} problem{'s' if failures > 1 else ''}")
@@ -132,7 +132,7 @@ Said = dict[tuple[str, str], list[str]]
 """By text and what to type: who says it."""
 
 
-def _said(problems: list[Row], *, failures: bool) -> Said:
+def said_once(problems: list[Row], *, failures: bool) -> Said:
     """What several nodes say, or several daemons of one, is said once."""
     scopes: Said = {}
     for problem in causes(problems):

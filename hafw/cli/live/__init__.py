@@ -1,0 +1,1 @@
+"""The cluster as it goes on: `hafwctl top`, `watch` and `metrics`."""

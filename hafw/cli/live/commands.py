@@ -1,0 +1,173 @@
+"""hafwctl top, watch and metrics."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hafw.cli.live.events import Watcher, printable
+from hafw.cli.show.render import format_option
+from hafw.cli.status import collect
+from hafw.cli.where import Scope, find_scope, require_root, scope_options
+from hafw.errors import HafwError, StateError
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+    from hafw.node.status.document import Row
+
+NICE = 10
+
+
+def _interval_option(default_s: float) -> Callable[..., Any]:
+    def checked(text: str) -> float:
+        if not 0.2 <= float(text) <= 3600:
+            raise ValueError("must be from 0.2 to 3600")
+        return float(text)
+
+    return click.option(
+        "--interval", "interval_s", type=checked, default=default_s, show_default=True,
+        metavar="SECONDS", help="Between two looks.",
+    )  # fmt: skip
+
+
+def _step_aside(config: ClusterConfig) -> None:
+    """Off the lease loop's CPU, and behind the daemons."""
+    from hafw.config.cpus import plan_cpus, usable_cpus
+
+    with suppress(OSError, HafwError):
+        os.nice(NICE)
+        os.sched_setaffinity(0, plan_cpus(config.cpus, usable_cpus()).hafwd)
+
+
+@click.command()
+@_interval_option(1.0)
+@click.option(
+    "--filter", "words", default="", metavar="WORDS",
+    help="Only such hosts and flows: addresses, networks, ports, a protocol, a state, a gateway.",
+)  # fmt: skip
+@scope_options
+def top(interval_s: float, words: str, node: str | None, config_file: Path | None) -> None:
+    """The cluster live: who carries what, rates, the busiest hosts and flows.
+
+    Its keys stand in the last line; q ends it. Where there is no terminal it prints one screen.
+    """
+    from hafw.cli.live.looking import Looking
+    from hafw.cli.live.screen import View, screen
+
+    require_root()
+    scope = find_scope(node, config_file)
+    looking = Looking(scope, interval_s)
+    try:
+        looking.choose(words)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--filter") from None
+    _step_aside(looking.config)
+    if sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb":
+        from hafw.cli.live.app import Top
+
+        app = Top(looking)
+        app.run(mouse=False)
+        sys.exit(app.return_code)
+    for pause_s in (interval_s, 0):  # A rate takes two.
+        looking.at_cluster()
+        looking.at_flows()
+        time.sleep(pause_s)
+    lines = screen(looking.seen, View(), shutil.get_terminal_size().columns, 40)[:-1]
+    click.echo("\n".join(text.rstrip() for text, _ in lines).rstrip())
+
+
+@click.command()
+@_interval_option(0.5)
+@scope_options
+@format_option
+def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: str) -> None:
+    """Events as they happen: moves with their reasons, nodes, links, problems and their ends.
+
+    A line each, until Ctrl-C; in JSON an object a line. It begins with how things are.
+    """
+    require_root()
+    scope, watcher = find_scope(node, config_file), Watcher()
+    config = scope.config()
+    collect(scope)  # What is wrong from the start is an error, not an event.
+    with suppress(KeyboardInterrupt):
+        while True:
+            try:
+                events = watcher.look(collect(scope), _history(scope, config))
+            except HafwError as error:
+                events = watcher.blind(str(error))
+            for event in events:
+                click.echo(_line(event, fmt, datetime.now().astimezone()))
+            time.sleep(interval_s)
+
+
+def _history(scope: Scope, config: ClusterConfig) -> list[Row] | None:
+    """Status has only each group's last move."""
+    from cluster.raft.state import decode_state
+    from hafw.messages import RaftStatus
+    from hafw.node.local.raft import RaftClient
+    from hafw.node.status.raft_rows import history_rows
+
+    for node in scope.nodes:
+        answer = RaftClient(NodePaths(node)).status()
+        if isinstance(answer, RaftStatus) and not answer.read_only:
+            return history_rows(config, decode_state(answer.state))
+    return None
+
+
+def _line(event: Row, fmt: str, now: datetime) -> str:
+    when = now.isoformat(timespec="milliseconds")
+    if fmt == "json":
+        return json.dumps({"time": when, **event})
+    kind, scope, text = (printable(event[key]) for key in ("event", "scope", "text"))
+    if fmt == "tsv":
+        return "\t".join((when, kind, scope, text))
+    do = f"\n{'':17}-> {printable(event['do'])}" if event.get("do") else ""
+    return f"{now:%H:%M:%S} {kind:7} {scope}: {text}{do}"
+
+
+@click.group()
+def metrics() -> None:
+    """For Prometheus: the figures, alert rules, a dashboard."""
+
+
+@metrics.command()
+@scope_options
+def show(node: str | None, config_file: Path | None) -> None:
+    """What a node's endpoint answers, also if it listens nowhere."""
+    from hafw.node.local import api
+    from hafw.node.local.client import Unavailable, ask_hafwd
+
+    require_root()
+    name = find_scope(node, config_file).nodes[0]
+    reply = ask_hafwd(NodePaths(name), api.Metrics())
+    if isinstance(reply, Unavailable) or not reply.ok:
+        why = reply.reason if isinstance(reply, Unavailable) else reply.error
+        raise StateError(f"no metrics of {name}: {why}; see hafwctl status")
+    click.echo(reply.result["page"], nl=False)
+
+
+@metrics.command()
+def alerts() -> None:
+    """Print alert rules, for `rule_files` of prometheus.yml."""
+    from hafw.metrics.alerts import rule_file
+
+    click.echo(rule_file(), nl=False)
+
+
+@metrics.command()
+def dashboard() -> None:
+    """Print a dashboard, to import into Grafana."""
+    from hafw.metrics.dashboard import dashboard
+
+    click.echo(json.dumps(dashboard(), indent=2))

@@ -1,0 +1,129 @@
+"""What has happened between two looks at the status. Pure.
+
+An event has ``event`` (its kind), ``scope``, ``text`` and facts by kind: docs/reference/live.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from hafw.cli.show.causes import causes
+from hafw.cli.show.glance import first_line
+from hafw.node.status.document import Document, Row
+from hafw.node.status.verdict import newest_reports
+
+_COUNT = re.compile(r"(?<![\w.:/-])\d+(\.\d+)?(?![\w.:/])")
+"""A number that is no part of a name or an address: a text that counts stays the same problem."""
+
+
+def printable(text: str) -> str:
+    """Nothing that people have written may steer a terminal."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
+
+
+def holders(document: Document) -> dict[str, Row]:
+    """Of each group the row of the node that knows best."""
+
+    def rank(row: Row) -> tuple[bool, int, bool]:
+        return row["gate"] == "open", row["epoch_number"] or 0, row["holder"] not in (None, "-")
+
+    return {row["group"]: row for row in sorted(document["groups"], key=rank)}
+
+
+def _event(kind: str, scope: str, text: str, **facts: object) -> Row:
+    return {"event": kind, "scope": scope, "text": text, **facts}
+
+
+def _states(document: Document) -> Iterator[tuple[str, bool, Row]]:
+    """What is an event when it changes: which one of its kind and scope it is, and whether it is
+    worth saying when it is first seen."""
+    for group, row in holders(document).items():
+        if row["holder"] is not None:
+            holder = None if row["holder"] == "-" else row["holder"]
+            text = f"{holder} is ACTIVE" if holder else "no node is known to be ACTIVE"
+            yield "", True, _event("active", group, text, holder=holder)
+    heard = {(row["node"], row["peer"]): row["alive"] for row in document["peers"]}
+    for (node, peer), up in heard.items():
+        text = f"{'hears' if up else 'does not hear'} {peer}"
+        yield peer, not up, _event("peer", node, text, peer=peer, up=up)
+    for row in document["links"]:
+        node, peer, link, up = row["node"], row["peer"], row["link"], row["alive"]
+        if heard[node, peer]:
+            text = f"{link} to {peer} is {'up' if up else 'down'}"
+            yield f"{peer} {link}", not up, _event("link", node, text, peer=peer, link=link, up=up)
+    for node, state in member_states(document).items():
+        yield "", state != "online", _event("member", node, f"is {state}", state=state)
+    for row in document["daemons"]:
+        if (pid := row["pid"]) is not None:
+            text = f"{row['daemon']} was started, pid {pid}"
+            event = _event("daemon", row["node"], text, daemon=row["daemon"], pid=pid)
+            yield row["daemon"], False, event
+    for row in newest_reports(document):
+        if digest := row["policy"]:
+            yield "", False, _event("policy", row["of"], f"has loaded {digest[:12]}", hash=digest)
+
+
+def member_states(document: Document) -> dict[str, str]:
+    states = {row["peer"]: row["state"] for row in document["peers"] if row["state"]}
+    return states | {row["node"]: row["state"] for row in document["nodes"] if row["state"]}
+
+
+class Watcher:
+    def __init__(self) -> None:
+        self._states: dict[tuple[str, str, str], Row] = {}
+        self._problems: dict[tuple[str, str], Row] = {}
+        self._moves: list[Row] | None = None
+        self._healthy: bool | None = None
+        self._blind = ""
+
+    def look(self, document: Document, history: list[Row] | None) -> list[Row]:
+        """`history`: all moves that are recorded; None if that is not known now."""
+        events, self._blind = [], ""
+        for which, news, event in _states(document):
+            key = event["event"], event["scope"], which
+            if self._states[key] != event if key in self._states else news:
+                events.append(event)
+            self._states[key] = event
+        if history is not None:
+            known, self._moves = history if self._moves is None else self._moves, history
+            events += [_move(row) for row in history if row not in known]
+        events += self._changed_problems(document)
+        if document["healthy"] != self._healthy:
+            self._healthy = document["healthy"]
+            text = first_line(document).partition(": ")[2]
+            events.append(_event("cluster", document["cluster"], text, healthy=self._healthy))
+        return events
+
+    def blind(self, why: str) -> list[Row]:
+        """Nothing could be learnt."""
+        said, self._blind, self._healthy = self._blind, why, None
+        return [] if said == why else [_event("unknown", "hafwctl", why)]
+
+    def _changed_problems(self, document: Document) -> Iterator[Row]:
+        told = {_key(row): row for row in causes(document["problems"])}
+        lasting = {*told, *map(_key, document["problems"])}  # Also behind a graver one.
+        for key in [key for key in self._problems if key not in lasting]:
+            row = self._problems.pop(key)
+            yield _event("over", row["scope"], row["problem"], severity=row["severity"])
+        for key, row in told.items():
+            if key not in self._problems:
+                self._problems[key] = row
+                facts = {"severity": row["severity"], "do": row["do"]}
+                yield _event("problem", row["scope"], row["problem"], **facts)
+
+
+def _key(problem: Row) -> tuple[str, str]:
+    return problem["scope"], _COUNT.sub("#", problem["problem"])
+
+
+def _move(row: Row) -> Row:
+    if row["to"] == "-":
+        return _event("damped", row["group"], f"{row['from']} is {row['why']}", node=row["from"])
+    facts = {key: value for key, value in row.items() if key != "group"}
+    return _event("move", row["group"], move_in_words(row), **facts)
+
+
+def move_in_words(row: Row) -> str:
+    way = f"to {row['to']}" if row["from"] == "-" else f"{row['from']} to {row['to']}"
+    return f"{way}{', planned' * row['planned']}: {row['why']}"

@@ -1,0 +1,105 @@
+"""Gather what `hafwctl top` shows. Shell; the two looks may run in a thread each.
+
+Flows are read from this machine's kernel, so no daemon works for them, and with pauses: the walk
+takes `SHARE` of a core, and a large table takes longer.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from functools import cache, partial
+
+from hafw import flow
+from hafw.cli.live.census import Census, Choice, parse_choice
+from hafw.cli.live.events import holders
+from hafw.cli.live.screen import Seen
+from hafw.cli.status import collect
+from hafw.cli.where import Scope
+from hafw.errors import HafwError
+from hafw.kernel import sysctl
+from hafw.node.status.gather import inside
+from hafw.paths import NodePaths
+from sync.conntrack import attributes as nl
+from sync.conntrack.replies import messages
+from sync.conntrack.table import DumpFilter, Table
+
+SHARE = 0.25
+_ACCOUNTING = "net/netfilter/nf_conntrack_acct"
+
+
+class Looking:
+    """Raises HafwError if there is nothing to look at; what fails later stands in `seen`."""
+
+    def __init__(self, scope: Scope, interval_s: float) -> None:
+        self._scope, self.config, self.interval_s = scope, scope.config(), interval_s
+        self.seen = Seen({name: at.role for name, at in self.config.nodes.items()}, collect(scope))
+        self._gateways = [name for name, role in self.seen.nodes.items() if role == "gateway"]
+        self._local = [name for name in self._gateways if name in scope.nodes]
+        self._choice = Choice()
+        self._last: tuple[object, Census] | None = None
+
+    def choose(self, words: str) -> None:
+        """Raises ValueError."""
+        self._choice = parse_choice(words, self._gateways)
+        self.seen.words, self.seen.counted = words.strip(), None
+
+    def at_cluster(self) -> None:
+        try:
+            self.seen.take(collect(self._scope))
+        except HafwError as error:
+            self.seen.error = str(error)
+        self.seen.clock = time.strftime("%H:%M:%S")
+
+    def at_flows(self) -> None:
+        seen, choice, begun = self.seen, self._choice, time.monotonic()
+        if not self._local:
+            seen.hint = f"a witness has no flows: hafwctl top on {' or '.join(self._gateways)}"
+            return
+        held = {name: row["holder"] for name, row in holders(seen.document).items()}
+        forwarding = {*held.values(), *(row["owner"] for row in seen.document["balance"])}
+        read = [name for name in self._local if name in forwarding] or self._local[:1]
+        last, self._last, seen.walked = self._last, None, 0
+        census = Census(choice, last[1] if last and last[0] == (choice, held) else None, now=begun)
+        others = [name for name in self._gateways if name in forwarding and name not in read]
+        hint = (
+            f"rates are known where flows pass: hafwctl top on {', '.join(others)}"
+            if others
+            else ""
+        )
+        try:
+            for node in read:
+                with inside(node, NodePaths(node)):
+                    if node in forwarding and sysctl.read(_ACCOUNTING) == "0":
+                        hint = f"for rates of new flows: sysctl {sysctl.as_typed(_ACCOUNTING)}=1"
+                    table = Table()
+                owner_of = cache(partial(self._owner, node, read, held))
+                with closing(table):
+                    worked = time.thread_time()
+                    for chunk in table.dump(DumpFilter()):
+                        for kind, _, _, start, end in messages(chunk):
+                            if kind == nl.CT_NEW:
+                                census.add(chunk[start - nl.HEADER_BYTES : end], owner_of)
+                                seen.walked += 1
+                        time.sleep((time.thread_time() - worked) * (1 / SHARE - 1))
+                        worked = time.thread_time()
+                        if choice is not self._choice:
+                            return
+        except (HafwError, OSError) as error:
+            seen.counted, seen.hint = None, f"flows cannot be read: {error}"
+            return
+        seen.counted, seen.hint, seen.walk_s = census.result(), hint, time.monotonic() - begun
+        self._last = (choice, held), census
+
+    def _owner(
+        self, node: str, read: list[str], held: dict[str, str | None], mark: int
+    ) -> tuple[str, bool] | None:
+        """Each flow counts once: in its owner's table if that is read, else in the first."""
+        if not mark & flow.MARK_MASK:
+            return None  # The node's own.
+        owner = node
+        for name, group in self.config.groups.items():
+            if group.index == flow.mark_group(mark):
+                marked = self.config.node_name(flow.mark_owner(mark))
+                owner = marked if group.is_balanced else held.get(name) or marked
+        return (owner, owner == node) if node == (owner if owner in read else read[0]) else None

@@ -1,0 +1,221 @@
+"""The lines of `hafwctl top`, for a terminal of any size. Pure.
+
+Columns of figures have fixed widths: what does not move need not be sent again.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from dataclasses import dataclass, field
+
+from rich.cells import cell_len, set_cell_size
+
+from hafw.cli.live.census import Counted
+from hafw.cli.live.events import holders, member_states, move_in_words, printable
+from hafw.cli.show.glance import first_line, said_once
+from hafw.node.status.document import Document, Row
+from hafw.node.status.verdict import newest_reports
+
+Line = tuple[str, str]
+"""Text and style."""
+SORTS = ("bits", "packets", "size")
+KEYS = "q quit  a all  c cluster  h hosts  f flows  s sort  / filter  p pause"
+
+
+@dataclass(slots=True)
+class Seen:
+    """`nodes`: their roles. `rates`: packets and bits a second. `walked`: entries so far."""
+
+    nodes: dict[str, str]
+    document: Document
+    error: str = ""
+    clock: str = ""
+    traffic: dict[str, Row] = field(default_factory=dict)
+    rates: dict[str, tuple[float, float]] = field(default_factory=dict)
+    counted: Counted | None = None
+    words: str = ""
+    hint: str = ""
+    walked: int = 0
+    walk_s: float = 0.0
+
+    def take(self, document: Document) -> None:
+        for row in newest_reports(document):
+            node, now = row["of"], row.get("traffic")
+            if not now:
+                self.rates.pop(node, None)
+            elif now != (before := self.traffic.setdefault(node, now)):
+                span_s, packets, size = (now[k] - before[k] for k in ("at_s", "packets", "bytes"))
+                self.traffic[node] = now
+                if span_s > 0 and min(packets, size) >= 0:
+                    self.rates[node] = packets / span_s, 8 * size / span_s
+                else:  # It has booted.
+                    self.rates.pop(node, None)
+        self.document, self.error = document, ""
+
+
+@dataclass(slots=True)
+class View:
+    """What keys have chosen. `typed`: a filter that is being written, `refusal` why it is none."""
+
+    page: str = "a"
+    sort: str = SORTS[0]
+    scrolled: int = 0
+    paused: bool = False
+    typed: str | None = None
+    refusal: str = ""
+
+
+def short(number: float | None) -> str:
+    """At most five characters."""
+    if number is None:
+        return "-"
+    power = next(power for power in range(7) if number < 999.5 * 1000**power or power == 6)
+    return f"{number / 1000**power:.3g}{' kMGTPE'[power]}" if power else f"{number:.0f}"
+
+
+def screen(seen: Seen, view: View, width: int, height: int) -> list[Line]:
+    """Exactly so many lines of that width. Keeps `view.scrolled` within what there is."""
+    document, room = seen.document, max(0, height - 2)
+    verdict = f"not known: {seen.error}" if seen.error else first_line(document)
+    style = "bold green" if document["healthy"] and not seen.error else "bold red"
+    head = f"{_fitted(verdict, width - 9)} {'PAUSED' if view.paused else seen.clock:>8}", style
+    body: list[Line] = []
+    if view.page in "ac" and not seen.error:
+        body = [*_nodes(seen), *_groups(document)]
+        problems = _problems(document, width if view.page == "c" else None)
+        if view.page == "a":
+            body, problems = _some(body, max(3, room // 2)), _some(problems, max(2, room // 8))
+        body += [*problems, ("", "")]
+    if view.page != "c":
+        body += _states(seen, width)
+    fixed = 0 if view.page == "c" else len(body) + 1
+    if seen.counted and view.page in "ah":
+        hosts = _hosts(seen.counted, view.sort)
+        body += hosts if view.page == "h" else hosts[: max(2, (room - len(body)) * 2 // 5)]
+    if seen.counted and view.page in "af":
+        fixed = len(body) + 1
+        body += _flows(seen.counted, view.sort, width)
+    view.scrolled = max(0, min(view.scrolled, len(body) - room))
+    body = body[:fixed] + body[fixed + view.scrolled :] + [("", "")] * room
+    foot = KEYS
+    if view.typed is not None:
+        hint = "address, network, port, protocol, state or gateway; Enter"
+        foot = view.refusal or f"filter: {view.typed}_  {'' if view.typed else hint}"
+    lines = [head, *body[:room], (foot, "reverse")][:height]
+    return [(_fitted(text, width), style) for text, style in lines]
+
+
+def _fitted(text: str, width: int) -> str:
+    text = printable(text).rstrip()
+    if cell_len(text) > width:
+        text = set_cell_size(text, max(0, width - 1)) + ">"
+    return set_cell_size(text, max(0, width))
+
+
+def _some(lines: list[Line], most: int) -> list[Line]:
+    if len(lines) <= most:
+        return lines
+    return [*lines[: most - 1], (f"and {len(lines) - most + 1} more: key c", "")]
+
+
+def _nodes(seen: Seen) -> list[Line]:
+    document = seen.document
+    reports = {row["of"]: row for row in newest_reports(document)}
+    heard = {row["peer"] for row in document["peers"] if row["alive"]}
+    silent = {row["peer"] for row in document["peers"]} - heard
+    states, held = member_states(document), holders(document)
+    form = f"{{:{max(5, *map(len, seen.nodes))}}}  {{:11}} {{:>6}} {{:>6}} {{:>7}} {{:>5}}  {{}}"
+    lines = [(form.format("NODE", "STATE", "BIT/S", "PKT/S", "ENTRIES", "LAG", "CARRIES"), "bold")]
+    for node, role in seen.nodes.items():
+        report = {} if node in silent else reports.get(node, {})
+        carries = {name: name for name, row in sorted(held.items()) if row["holder"] == node}
+        state = "ACTIVE" if carries else "BACKUP" if role == "gateway" else role
+        for row in document["balance"]:
+            if row["owner"] == node and row["share"]:
+                carries[row["group"]] = f"{row['group']} {row['share']:.0%}"
+        faults = {
+            "not heard": node in silent,
+            "no report": not report,
+            "daemon down": not report.get("up"),
+            "unfit": report.get("unfit"),
+            "not synced": report.get("not_synced"),
+            states.get(node, ""): states.get(node, "online") != "online",
+        }
+        fault = next((word for word, holds in faults.items() if holds), "")
+        packets, bits = seen.rates.get(node, (None, None)) if report else (None, None)
+        entries = (report.get("traffic") or {}).get("entries")
+        figures = map(short, (bits, packets, entries, report.get("lag_deltas")))
+        text = form.format(node, fault or state, *figures, ", ".join(carries.values()))
+        lines.append((text, "red" if fault else "green" if state == "ACTIVE" else ""))
+    return lines
+
+
+def _groups(document: Document) -> list[Line]:
+    held = holders(document)
+    moves = {row["group"]: row for row in sorted(document["moves"], key=lambda row: row["when"])}
+    form = f"{{:{max(5, 0, *map(len, held))}}}  {{:11}} {{:>6}}  {{}}"
+    lines = [(form.format("GROUP", "ACTIVE", "LEASE", "LAST MOVE"), "bold")]
+    for name, row in sorted(held.items()):
+        holder = {None: "not known", "-": "NOBODY"}.get(row["holder"], row["holder"])
+        lease = f"{row['lease_left_ms']:.0f} ms" if row["lease_left_ms"] else "-"
+        move = move_in_words(moves[name]) if name in moves else ""
+        lines.append((form.format(name, holder, lease, move), "red" * (holder != row["holder"])))
+    return lines
+
+
+def _problems(document: Document, width: int | None) -> list[Line]:
+    """With a `width`: whole, and with what to type."""
+    lines = []
+    for grave in (True, False):
+        for (problem, do), scopes in said_once(document["problems"], failures=grave).items():
+            texts = [f"! {', '.join(scopes)}: {problem}"]
+            if width:
+                texts += [f"  -> {do}"] * bool(do)
+                wrap = textwrap.TextWrapper(max(20, width), subsequent_indent="     ").wrap
+                texts = [line for text in texts for line in wrap(text)]
+            lines += [(text, "red" if grave else "yellow") for text in texts]
+    return lines
+
+
+def _states(seen: Seen, width: int) -> list[Line]:
+    hint = [(seen.hint, "yellow")] if seen.hint else []
+    if seen.counted is None:
+        return hint or [(f"reading flows: {short(seen.walked)}", "")]
+    states = seen.counted.states
+    text = f"{short(states.total())} flow{'s' * (states.total() != 1)}"
+    text += f" of '{seen.words}'" if seen.words else ""
+    text += f" (a walk takes {seen.walk_s:.0f} s)" if seen.walk_s > 2 else ""
+    text += ": " if states else ""
+    text += ", ".join(f"{short(count)} {state}" for state, count in states.most_common())
+    return [(line, "") for line in textwrap.wrap(text, max(20, width))] + hint
+
+
+def _ranked(rows: list[Row], sort: str, size: str) -> tuple[str, list[tuple[str, Row]]]:
+    """The heads of the three figures, and each row behind its own."""
+    by = size if sort == "size" else sort
+    heads = {"bits": "BIT/S", "packets": "PKT/S", size: size.upper()}
+    rows = sorted(rows, key=lambda row: (-(row[by] or 0), -(row[size] or 0), row["name"]))
+    return " ".join(f"{'*' * (key == by) + head:>6}" for key, head in heads.items()), [
+        (" ".join(f"{short(row[key]):>6}" for key in heads), row) for row in rows
+    ]
+
+
+def _hosts(counted: Counted, sort: str) -> list[Line]:
+    head, rows = _ranked(counted.hosts, sort, "flows")
+    return [(f"{head}  HOST", "bold"), *((f"{said}  {row['name']}", "") for said, row in rows)]
+
+
+def _flows(counted: Counted, sort: str, width: int) -> list[Line]:
+    head, rows = _ranked(counted.flows, sort, "bytes")
+    titles = {"owner": "BY", "state": "STATE", "protocol": "FLOW", "name": ""}
+    by = max([2, *(len(row["owner"]) for _, row in rows)])
+    lines = []
+    for said, row in [(head, titles), *rows]:
+        state = f"{row['state']:11} " if width >= 100 else ""
+        begun = f"{said}  {row['owner']:{by}} {state}{row['protocol']} "
+        texts = [begun + row["name"]]
+        if len(texts[0]) > width and row is not titles:  # IPv6: no address is cut.
+            source, _, destination = row["name"].partition(" to ")
+            texts = [begun + source, "to ".rjust(len(begun)) + destination]
+        lines += [(text, "bold" * (row is titles)) for text in texts]
+    return lines
