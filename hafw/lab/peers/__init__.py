@@ -1,0 +1,1 @@
+"""hafw beside keepalived with conntrackd: the same network, faults, flows and judges."""

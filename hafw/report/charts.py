@@ -1,0 +1,192 @@
+"""Timelines and distributions for a page. Pure.
+
+Shapes are SVG that stretches to any width; words are HTML beside it, and so keep their size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import combinations, groupby
+from typing import NamedTuple
+
+import msgspec
+
+from hafw.report.page import Html, tag
+
+WIDTH, HEIGHT = 1000, 100
+"""Of every lane's coordinates. A longer window has several milliseconds in a column."""
+LAG_LEGEND = (
+    "Lag: datagrams of replication that the node knows of and has not applied, asked every 25 ms; "
+    "shaded while it is not synced, and without a line while it does not answer."
+)
+Span = tuple[float, float]
+
+
+class Lag(NamedTuple):
+    """Holds until the next one. `datagrams` None: hafw-syncd did not answer."""
+
+    at_ms: float
+    datagrams: int | None
+    synced: bool
+    holder_id: int = 0
+
+
+class Timeline(msgspec.Struct, frozen=True):
+    """A drill in milliseconds from its beginning. `counts` has a number of `counted` for each;
+    `marks` are its faults; `active` and `lag` are by node."""
+
+    counted: str
+    counts: list[float]
+    marks: list[float]
+    active: dict[str, list[Span]]
+    lag: dict[str, list[Lag]]
+    heard: dict[str, list[Span]] = {}
+    """Nodes whose gates were not seen: when they were said to be ACTIVE."""
+
+
+def round_step(span: float, most: int) -> float:
+    """1, 2 or 5 times a power of ten, of which at most `most` fill the span."""
+    power = 10.0 ** math.floor(math.log10(span / most))
+    return next(digit * power for digit in (1, 2, 5, 10) if span <= digit * power * most * 1.001)
+
+
+def whole(line: Timeline) -> Html:
+    """From the first packet, if that came before the first fault: no traffic yet is no outage."""
+    before = line.counts[: int(min(line.marks, default=0))]
+    start = next((at for at, count in enumerate(before) if count), 0)
+    window = _Window(start, max(len(line.counts), 1), 0, line.marks)
+    return _figure("The whole drill", "", *window.lanes(line))
+
+
+def around(line: Timeline, at_ms: float, lasted_ms: float, title: str, words: str) -> Html:
+    """From shortly before a fault until well after what came of it."""
+    after_ms = max(1.6 * lasted_ms, 160)
+    start = max(int(at_ms - after_ms / 4), 0)
+    end = max(min(int(at_ms + after_ms), len(line.counts)), start + 1)
+    return _figure(title, words, *_Window(start, end, at_ms, line.marks).lanes(line))
+
+
+def distribution(title: str, values_ms: Sequence[float]) -> Html:
+    if not values_ms:
+        return Html()
+    ordered = sorted(values_ms)
+    step = round_step(max(ordered[-1], 10), 50)
+    bins = Counter(int(value // step) for value in ordered)
+    window, most = _Window(0, max((max(bins) + 2) * step, 10), 0, ()), max(bins.values())
+    bars = "".join(
+        window.boxes([((at + 0.05) * step, (at + 0.95) * step)], max(count / most, 0.03))
+        for at, count in sorted(bins.items())
+    )
+    shares = {"least": 0.0, "median": 0.5, "90 %": 0.9, "99 %": 0.99, "most": 1.0}
+    words = ", ".join(
+        f"{name} {ordered[max(math.ceil(share * len(ordered)) - 1, 0)]:.0f} ms"
+        for name, share in shares.items()
+        if "%" not in name or len(ordered) * (1 - share) > 0.99
+    )
+    lane = window.lane("how often", f"0 to {most}", 56, count=bars)
+    return _figure(title, f"{len(ordered)} measured: {words}", *lane, *window.axis())
+
+
+def both_active(line: Timeline) -> list[Span]:
+    return [
+        (max(one[0], other[0]), min(one[1], other[1]))
+        for ones, others in combinations(line.active.values(), 2)
+        for one in ones
+        for other in others
+        if one[0] < other[1] and other[0] < one[1]
+    ]
+
+
+def _figure(title: str, words: str, *lanes: Html) -> Html:
+    return tag("figure", tag("figcaption", title, tag("small", words)), tag("div.lanes", *lanes))
+
+
+class _Window:
+    """Milliseconds from `start` to `end`, counted from `zero` on the axis."""
+
+    def __init__(self, start: float, end: float, zero: float, marks: Iterable[float]) -> None:
+        self._start, self._end, self._zero = start, end, zero
+        self._marks = [at for at in marks if start <= at <= end]
+        self._step = step = round_step(end - start, 8)
+        self._ticks = range(math.ceil((start - zero) / step), math.floor((end - zero) / step) + 1)
+
+    def lanes(self, line: Timeline) -> list[Html]:
+        found = self._counts(line)
+        for node, spans in line.active.items():
+            found += self.lane(f"{node} ACTIVE", "", 16, active=self.boxes(spans))
+        for node, spans in line.heard.items():
+            found += self.lane(f"{node} ACTIVE", "as heard", 16, heard=self.boxes(spans))
+        if both := self.boxes(both_active(line)):
+            found += self.lane("TWO ACTIVE", "", 16, both=both)
+        for node, lags in line.lag.items():
+            found += self._lag(node, lags)
+        return found + self.axis()
+
+    def lane(self, name: str, scale: str, pixels: int, **shapes: str) -> list[Html]:
+        grid = self._uprights(self._zero + tick * self._step for tick in self._ticks)
+        paths = {"grid": grid, **shapes, "mark": self._uprights(self._marks)}
+        picture = tag(
+            "svg", *(tag(f"path.{kind}", d=path) for kind, path in paths.items() if path),
+            viewBox=f"0 0 {WIDTH} {HEIGHT}", preserveAspectRatio="none", height=pixels,
+            role="img", aria_label=name,
+        )  # fmt: skip
+        return [tag("span", name, tag("small", scale)), picture]
+
+    def axis(self) -> list[Html]:
+        size, unit = (1000, "s") if self._step >= 500 else (1, "ms")
+        labels = [
+            tag(
+                "span.minor" if tick % 2 else "span",
+                f"{tick * self._step / size:g} {unit}",
+                style=f"left:{100 * self._x(self._zero + tick * self._step) / WIDTH:.1f}%",
+            )
+            for tick in self._ticks
+        ]
+        return [tag("span"), tag("div.axis", *labels)]
+
+    def boxes(self, spans: Iterable[Span], share: float = 1.0) -> str:
+        """None is too thin to be seen."""
+        return "".join(
+            f"M{self._x(start):g} {HEIGHT}V{HEIGHT * (1 - share):.0f}"
+            f"H{max(self._x(end), self._x(start) + 1):g}V{HEIGHT}z"
+            for start, end in spans
+            if start < self._end and end > self._start
+        )
+
+    def _counts(self, line: Timeline) -> list[Html]:
+        counts = line.counts[int(self._start) : int(self._end)]
+        each = max(math.ceil(len(counts) / WIDTH), 1)
+        columns = [counts[at : at + each] for at in range(0, len(counts), each)]
+        means = [sum(column) / len(column) for column in columns]
+        top = math.ceil(max(means, default=0)) or 1
+        path, at = f"M0 {HEIGHT}", self._start
+        for height, run in groupby(math.ceil(HEIGHT * mean / top) for mean in means):
+            at += each * len(list(run))
+            path += f"V{HEIGHT - height}H{self._x(at):g}"
+        return self.lane(f"{line.counted} a ms", f"0 to {top}", 64, count=f"{path}V{HEIGHT}z")
+
+    def _lag(self, node: str, lags: Sequence[Lag]) -> list[Html]:
+        ends = [*(lag.at_ms for lag in lags[1:]), self._end]
+        seen = [
+            (lag, end)
+            for lag, end in zip(lags, ends, strict=False)
+            if lag.at_ms < self._end and end > self._start
+        ]
+        top = max((lag.datagrams or 0 for lag, _ in seen), default=0)
+        path, pen = "", "M"
+        for lag, end in seen:
+            if lag.datagrams is not None:
+                y = HEIGHT * (0.92 - 0.84 * lag.datagrams / (top or 1))
+                path += f"{pen}{self._x(lag.at_ms):g} {y:.0f}H{self._x(end):g}"
+            pen = "M" if lag.datagrams is None else "L"
+        unsynced = self.boxes((lag.at_ms, end) for lag, end in seen if not lag.synced)
+        scale = f"at most {top}" if path else "no answer"
+        return self.lane(f"{node} lag", scale, 30, unsynced=unsynced, lag=path)
+
+    def _uprights(self, moments: Iterable[float]) -> str:
+        return "".join(f"M{self._x(at):g} 0V{HEIGHT}" for at in moments)
+
+    def _x(self, at: float) -> float:
+        return round(WIDTH * min(max((at - self._start) / (self._end - self._start), 0), 1), 1)

@@ -1,0 +1,51 @@
+"""Ask gateways of this machine how far their replicas lag, again and again. Shell."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.paths import NodePaths
+from hafw.report.charts import Lag
+
+EACH_S = 0.025
+ASK_S = 0.25
+
+
+def ms_since(began_ns: int) -> float:
+    return (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - began_ns) / 1e6
+
+
+@contextmanager
+def watched_lag(nodes: Iterable[str], group: int, began_ns: int) -> Iterator[dict[str, list[Lag]]]:
+    """Lists that grow at each change. A thread a node: a frozen one must not hide the others."""
+    seen: dict[str, list[Lag]] = {node: [] for node in nodes}
+    over = threading.Event()
+
+    def watch(node: str) -> None:
+        client = LocalClient(NodePaths(node))
+        while not over.wait(EACH_S):
+            at_ms = ms_since(began_ns)
+            answer = client.ask_syncd(ASK_S)
+            lag = Lag(at_ms, None, synced=False)
+            if not isinstance(answer, Unavailable):
+                behind = max((peer.lag_deltas for peer in answer.peers), default=0)
+                for own in answer.groups:
+                    if own.group == group:
+                        synced = own.synced or own.active
+                        lag = Lag(ms_since(began_ns), behind, synced, own.holder_id)
+            if not seen[node] or seen[node][-1][1:] != lag[1:]:
+                seen[node].append(lag)
+
+    threads = [threading.Thread(target=watch, args=(node,), daemon=True) for node in seen]
+    for thread in threads:
+        thread.start()
+    try:
+        yield seen
+    finally:
+        over.set()
+        for thread in threads:
+            thread.join()

@@ -1,0 +1,213 @@
+"""Move a group to another gateway and back, as `hafwctl group move` does, and judge. Shell.
+
+Nothing is forced. The node that runs this is one of the two, so it sees both roles.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from cluster.raft.state import decode_state
+from hafw.config.model import ClusterConfig
+from hafw.config.modelling import GIVEN
+from hafw.errors import HafwError, RefusedError
+from hafw.human import first_few
+from hafw.node.group_move import move_group
+from hafw.node.local import api
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.node.local.raft import RaftClient
+from hafw.node.status.asking import collect_status
+from hafw.node.status.document import Document, merge
+from hafw.paths import NodePaths
+from hafw.report.charts import Timeline
+from hafw.report.diary import Entry
+from hafw.report.lag import ms_since
+from hafw.report.scheduled.watch import watched
+
+WELL_S = 60.0
+"""So long a node may take to be synced again, and the cluster to be well."""
+CHECK_S = 10.0
+MARGIN_S = 1.0
+"""Watched before the first move and after the last."""
+
+
+class ThereAndBack:
+    """`problems`: why it failed. `moves`: what, and how many ms until it was confirmed. `found`:
+    when, what was looked at, and how it was."""
+
+    def __init__(self, config: ClusterConfig, node: str, entry: Entry) -> None:
+        self._config, self._node, self._entry = config, node, entry
+        self._client = LocalClient(NodePaths(node))
+        self._home = self._away = ""
+        self._index = self._began_ns = 0
+        self.problems: list[str] = []
+        self.moves: list[tuple[str, float]] = []
+        self.found: list[tuple[str, str, str]] = []
+        self.timeline: Timeline | None = None
+
+    def prepare(self) -> None:
+        """Changes nothing. Raises HafwError if the drill should not begin now."""
+        name = self._entry.group
+        require_candidate(self._config, self._node, name)
+        group = self._config.groups[name]
+        self._index = group.index
+        if unwell := objections(self._status()):
+            raise RefusedError(f"the cluster is not well: {first_few(unwell, 4)}")
+        self._home, self._away = self._holder(), self._node
+        if self._home == self._node:
+            self._away = next(node for node in group.order if node != self._node)
+        if problem := self._ask(self._away, 0.0, dry_run=True) or self._look("before"):
+            raise RefusedError(problem)
+
+    def run(self) -> None:
+        self._began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        with watched(self._config, self._node, self._index, self._began_ns) as self.timeline:
+            time.sleep(MARGIN_S)
+            if self._move(self._away, 0.0):
+                self._stay()
+            if self._holder() != self._home:
+                self._move(self._home, WELL_S)
+            time.sleep(MARGIN_S)
+        deadline = time.monotonic() + WELL_S
+        while (unwell := objections(self._status())) and time.monotonic() < deadline:
+            time.sleep(1.0)
+        self.problems += [f"afterwards: {text}" for text in unwell]
+        self._note(self._look("afterwards"))
+        if (holder := self._holder()) != self._home:
+            back = f"hafwctl group move {self._entry.group} {self._home}"
+            self._note(f"the group is left on {holder}; to bring it back: {back}")
+
+    def _stay(self) -> None:
+        """Not a moment longer, if traffic does not pass."""
+        when, end = f"on {self._away}", time.monotonic() + self._stay_s()
+        if self._note(self._check(when)):
+            return
+        while self._holder() == self._away and (left_s := end - time.monotonic()) > 0:
+            time.sleep(min(left_s, 0.5))
+        if self._holder() == self._away:
+            self._note(self._compare(when))
+        else:
+            self._note(f"the group did not stay on {self._away}; why: hafwctl status -v")
+
+    def _stay_s(self) -> float:
+        """It ends before preemption would end it."""
+        raft = RaftClient(NodePaths(self._node)).status()
+        groups = () if isinstance(raft, Unavailable) else decode_state(raft.state).groups
+        limits = [
+            at.preempt_after_s / 2 for at in groups if at.index == self._index and at.preempt
+        ]
+        return min([self._entry.stay_s, *limits])
+
+    def _move(self, target: str, wait_s: float) -> bool:
+        assert self.timeline is not None
+        at_ms = ms_since(self._began_ns)
+        problem = self._ask(target, wait_s)
+        self.timeline.marks.append(at_ms)
+        what = f"move to {target}{' (not made)' if problem else ''}"
+        self.moves.append((what, ms_since(self._began_ns) - at_ms))
+        return not self._note(problem)
+
+    def _ask(self, target: str, wait_s: float, *, dry_run: bool = False) -> str:
+        request = api.Move(self._entry.group, target, wait_s, dry_run=dry_run)
+        try:
+            reason = asyncio.run(move_group(self._config, self._node, request, "drill"))["reason"]
+        except HafwError as error:
+            reason = str(error)
+        return f"no move to {target}: {reason}" if reason else ""
+
+    def _look(self, when: str) -> str:
+        return self._check(when) or self._compare(when)
+
+    def _check(self, when: str) -> str:
+        if not self._entry.check:
+            return ""
+        problem = run_check(self._entry.check)
+        self.found.append((when, "your check", problem or "passed"))
+        return problem and f"the check failed {when}: {problem}"
+
+    def _compare(self, when: str) -> str:
+        """As `hafwctl sync verify`. Stale entries are usual after a move, and no loss."""
+        reply = self._client.verify()
+        if isinstance(reply, Unavailable):
+            return f"flows were not compared {when}: {reply.reason}"
+        one = next(one for one in reply.groups if one.group == self._index)
+        words = f"{one.flows} flows, {one.missing} missing in the kernel"
+        if one.differing is not None:
+            words += f", {one.differing} of 256 digests differ from the ACTIVE node's"
+        role = "ACTIVE" if one.active else "BACKUP"
+        self.found.append((when, f"{self._node} as {role}", one.error or words))
+        wrong = one.error or one.missing or one.differing
+        return f"flows of {self._node} {when}: {one.error or words}" if wrong else ""
+
+    def _holder(self) -> str:
+        leased = self._client.ask_leased(2.0)
+        groups = [] if isinstance(leased, Unavailable) else leased.groups
+        ids = [group.holder_id for group in groups if group.group == self._index]
+        return next((name for name, at in self._config.nodes.items() if at.id in ids), "no node")
+
+    def _status(self) -> Document:
+        tables = collect_status(self._config, self._node, NodePaths(self._node))
+        return merge(self._config.name, [tables])
+
+    def _note(self, problem: str) -> bool:
+        if problem:
+            self.problems.append(problem)
+        return bool(problem)
+
+
+def require_candidate(config: ClusterConfig, node: str, name: str) -> None:
+    """Raises RefusedError if this node could never drill that group."""
+    if name not in config.groups:
+        raise RefusedError(f"no group is named {name}; there are {', '.join(config.groups)}")
+    order = config.groups[name].order
+    if len(order) < 2:
+        raise RefusedError(f"group {name} has one gateway, so it cannot move")
+    if node not in order:
+        raise RefusedError(f"{node} cannot carry group {name}: run this on {' or '.join(order)}")
+    if not config.sync.enabled:
+        raise RefusedError("sync.enabled is false, so a move would end every connection")
+
+
+def objections(document: Document) -> list[str]:
+    """All that `hafwctl status` complains of, and signs that somebody is at work."""
+    states = {row["peer"]: row["state"] for row in document["peers"]}
+    states |= {row["node"]: row["state"] for row in document["nodes"]}
+    found = [f"{row['scope']}: {row['problem']}" for row in document["problems"]]
+    found += [f"{node}: {at}" for node, at in states.items() if at in ("draining", "maintenance")]
+    if any(row["confirm_left_s"] for row in document["policy"]):
+        found.append("a policy waits to be confirmed")
+    return found
+
+
+def run_check(command: Sequence[str]) -> str:
+    """Why it failed; empty if it did not. Nothing of it outlives this."""
+    # Those of hafwd's workers would make a hafwctl in it wait for a cluster on stdin.
+    plain = {key: value for key, value in os.environ.items() if key not in GIVEN}
+    with tempfile.TemporaryFile() as output:
+        try:
+            process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=plain,
+                start_new_session=True,
+            )  # fmt: skip
+        except OSError as error:
+            return f"{command[0]}: {error.strerror}"
+        try:
+            code = process.wait(CHECK_S)
+        except subprocess.TimeoutExpired:
+            return f"it did not end within {CHECK_S:g} s"
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        output.seek(max(output.seek(0, os.SEEK_END) - 200, 0))
+        said = "".join(
+            c if c.isprintable() else " " for c in output.read().decode(errors="replace")
+        )
+    return f"exit code {code}: {' '.join(said.split())}".removesuffix(": ") if code else ""

@@ -1,0 +1,130 @@
+"""Run the drill that is due, and write its verdict and its page. Shell; a child of hafwd.
+
+It holds a lock, so a drill that it finds running has lost its worker.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hafw.config.daemon_main import daemon_main
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, StateError
+from hafw.instance import process_state, running_pid, write_atomically
+from hafw.node.local import api
+from hafw.node.local.client import ask_hafwd
+from hafw.paths import NodePaths
+from hafw.report import charts
+from hafw.report.diary import Diary, Entry, State
+from hafw.report.page import Html, page, reasons, table, tag
+from hafw.report.scheduled.moves import ThereAndBack
+from hafw.report.words import local
+
+START_S = 60.0
+"""A node whose hafwd is younger may still be starting: it is looked at again, not judged."""
+INTERRUPTED = "hafwd or the machine stopped meanwhile; the group may not have moved back"
+
+
+def work(config: ClusterConfig, node: str, _file: Path) -> None:
+    diary = Diary(NodePaths(node))
+    with (diary.folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for entry in diary.entries("running"):
+            drill = ThereAndBack(config, node, entry)
+            drill.problems.append(INTERRUPTED)
+            _end(config, node, replace(entry, state="failed"), drill)
+        for entry in diary.entries("planned")[:1]:
+            if entry.at > (now := datetime.now(UTC)):
+                return
+            drill = ThereAndBack(config, node, entry)
+            state = _prepared(drill, entry)
+            if state == "refused" and _is_starting(node, diary.file(entry, "planned")):
+                time.sleep(2.0)
+            elif diary.begin(entry):
+                if state == "running":
+                    ask_hafwd(NodePaths(node), api.DrillsChanged())
+                    state = _run(drill)
+                _end(config, node, replace(entry, state=state, at=now), drill)
+
+
+def _prepared(drill: ThereAndBack, entry: Entry) -> State:
+    if (datetime.now(UTC) - entry.at).total_seconds() > entry.late_s:
+        drill.problems.append(
+            f"it could not begin within {entry.late_s / 60:g} min of {local(entry.at)}"
+        )
+        return "missed"
+    try:
+        drill.prepare()
+    except HafwError as error:
+        drill.problems.append(str(error))
+        return "refused"
+    return "running"
+
+
+def _is_starting(node: str, plan: Path) -> bool:
+    """hafwd has started a moment ago, and after the plan was made."""
+    pid = running_pid(NodePaths(node), "hafwd")
+    state = None if pid is None else process_state(pid)
+    try:
+        return state is not None and state[1] < min(START_S, time.time() - plan.stat().st_mtime)
+    except FileNotFoundError:
+        return False  # It was cancelled.
+
+
+def _run(drill: ThereAndBack) -> State:
+    try:
+        drill.run()
+    except HafwError as error:
+        drill.problems.append(f"the drill could not go on: {error}")
+    return "failed" if drill.problems else "passed"
+
+
+def _end(config: ClusterConfig, node: str, entry: Entry, drill: ThereAndBack) -> None:
+    """If the page cannot go where it is wanted, it goes to the diary."""
+    diary = Diary(NodePaths(node))
+    content = page(f"Drill of cluster {config.name}", entry.state, _parts(node, entry, drill))
+    why, written = list(drill.problems), ""
+    for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
+        try:
+            write_atomically(Path(file), content, mode=0o644)
+        except StateError as error:
+            why.append(str(error))
+        else:
+            written = file
+            break
+    diary.end(replace(entry, why="; ".join(why), report=written))
+    sys.stdout.write(f"{entry.id} {entry.state}\n")
+
+
+def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
+    yield tag("p", f"{local(entry.at)}: {entry.what}, scheduled on {node} as {entry.id}.")
+    yield reasons(drill.problems)
+    if entry.state in ("refused", "missed"):
+        yield tag("p", "Nothing was moved. For another date: hafwctl drill schedule add")
+    yield table(("when", "looked at", "found"), drill.found)
+    if drill.timeline is None:
+        return
+    tried = f"Your check: {shlex.join(entry.check)}"
+    yield tag("p", tried if entry.check else "Without --check nobody tried if traffic passes.")
+    yield tag("h2", "Timeline")
+    yield charts.whole(drill.timeline)
+    for at_ms, (what, took_ms) in zip(drill.timeline.marks, drill.moves, strict=True):
+        yield charts.around(drill.timeline, at_ms, took_ms, what, f"answered in {took_ms:.0f} ms")
+    yield tag(
+        "p",
+        f"A dashed line is the request for a move. All is seen from {node}: what it forwarded "
+        "and its gate every 5 ms; of another node only what it has heard, which is some 25 ms "
+        f"late. {charts.LAG_LEGEND}",
+    )
+
+
+if __name__ == "__main__":
+    daemon_main("hafw-drill", "Runs the scheduled drill that is due.", work)
