@@ -351,7 +351,7 @@ class StatusRequest(Message, frozen=True):
 
 
 class Standing(Message, frozen=True):
-    """What Raft has agreed on that ranks candidates; hafwd repeats it. `orders`: best first, by
+    """What Raft has agreed on that ranks candidates; to each leased. `orders`: best first, by
     group index. `last`: drained nodes, behind all others that are synced. `out`: nodes in
     maintenance, or that left: they claim nothing. `cleared`: how often each node was cleared of
     its losses (`cluster.lease.damping`)."""

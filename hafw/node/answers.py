@@ -81,6 +81,8 @@ class Answers:
                 return {"sets": await asyncio.to_thread(live_sets)}
             case api.Move():
                 return await move_group(node.config, node.name, request)
+            case api.DrillsChanged(ended):
+                return await node.drills.changed(ended)
             case api.SyncVerify():
                 self._require_syncd()
                 return verdicts(node.config, _answered(await node.client.verify_async()))
@@ -189,6 +191,7 @@ class Answers:
                 "api_refused": node.api.refused,
                 "tunnel_peers_known": node.tunnels.memory.count,
             },
+            drills=node.drills.told,
             host=node.reporter.host,
             heard=node.reporter.heard(),
             traffic=read_traffic(node.config, node.name),

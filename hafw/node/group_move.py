@@ -22,7 +22,9 @@ from hafw.node.status.raft_rows import target_problem
 from hafw.paths import NodePaths
 
 
-async def move_group(config: ClusterConfig, node: str, request: api.Move) -> dict[str, Any]:
+async def move_group(
+    config: ClusterConfig, node: str, request: api.Move, by: str = "hafwctl group move"
+) -> dict[str, Any]:
     """By the daemons of `node`. The result is `hafw.messages.MoveReply`, with names.
 
     Raises RefusedError, StateError.
@@ -46,7 +48,7 @@ async def move_group(config: ClusterConfig, node: str, request: api.Move) -> dic
     if isinstance(answer, Unavailable):
         raise StateError(unanswered(answer, request))
     if answer.moved:
-        await _record(config, node, raft, request, answer)
+        await _record(config, node, raft, request, answer, by)
     return {
         "moved": answer.moved,
         "released": answer.released,
@@ -63,13 +65,14 @@ def unanswered(answer: Unavailable, request: api.Move) -> str:
 
 
 async def _record(
-    config: ClusterConfig, node: str, raft: RaftClient, request: api.Move, answer: MoveReply
-) -> None:
+    config: ClusterConfig, node: str, raft: RaftClient, request: api.Move, answer: MoveReply,
+    by: str,
+) -> None:  # fmt: skip
     """The history says who asked. Without Raft the move is done all the same."""
     agreed = await raft.status_async()
     if isinstance(agreed, Unavailable) or agreed.read_only:
         return
-    what = "forced: hafwctl group force-active" if request.force else "planned: hafwctl group move"
+    what = "forced: hafwctl group force-active" if request.force else f"planned: {by}"
     await raft.propose_async(
         planned_move(
             config, decode_state(agreed.state), answer,

@@ -76,6 +76,7 @@ from hafw.node.supervisor import (
     Supervisor,
 )
 from hafw.paths import NodePaths
+from hafw.report.keeper import DrillKeeper
 
 LOOK_S_MAX = 60.0
 """Between two whole looks at devices that neither an event nor a sign asked for."""
@@ -170,6 +171,7 @@ class Node:
         self.uplinks = Uplinks(config.nodes[name], lambda: self.leased, self._mended, log)
         self.tunnels = Tunnels(config, name, paths, log)
         self.classifiers = ClassifierKeeper(config, paths, cpus, self.policy.classifiers, log)
+        self.drills = DrillKeeper(config, paths, cpus.hafwd, self._own_arguments, log)
         self.roles = RoleKeeper(config, paths, cpus, self._own_arguments, log)
         self.accounting = AccountingKeeper(config, paths, cpus, self._own_arguments, log)
         self._decided: object = None
@@ -224,6 +226,7 @@ class Node:
                     tasks.append(group.create_task(self.group_devices.run()))
                     tasks.append(group.create_task(self.tunnels.run()))
                     tasks.append(group.create_task(self.uplinks.run()))
+                    tasks.append(group.create_task(self.drills.run()))
                     tasks.append(group.create_task(self.classifiers.run()))
                     tasks.append(group.create_task(self.roles.run()))
                     tasks.append(group.create_task(self.accounting.run()))
@@ -457,6 +460,7 @@ class Node:
 
     def counters(self) -> dict[str, int]:
         return {
+            "conntrack_peak": self.reporter.conntrack_peak,
             "devices_repaired": self.devices.repairs,
             "devices_set_up": self.devices.setups,
             "forwarding_repaired": self.forwarding.repairs,

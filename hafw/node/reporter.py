@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel.figures import conntrack_size
 from hafw.messages import ReportsReply, ReportsRequest
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
@@ -36,6 +37,7 @@ class Reporter:
         self._reader = HostReader(config, config_file, node)
         self._host_due = 0.0
         self.host = HostFacts()
+        self.conntrack_peak = 0
         self._numbers: dict[int, int] = {}
         self._heard: dict[int, tuple[NodeReport, float]] = {}
         """The last report of each node, and when it was made."""
@@ -48,6 +50,7 @@ class Reporter:
 
     def _read(self) -> tuple[HostFacts, float]:
         begun = time.thread_time()
+        self.conntrack_peak = max(self.conntrack_peak, conntrack_size("count") or 0)
         return self._reader.read(), time.thread_time() - begun
 
     async def tell(self, report: NodeReport) -> None:

@@ -86,7 +86,13 @@ class Rounds:
             node.classifiers.policy_changed()
             await node.reporter.look()
             policy = node.generations.facts() if node.is_gateway else None
-            signs = (*map(said_by, said), node.alarms(), policy, node.reporter.host)
+            signs = (
+                *map(said_by, said),
+                node.alarms(),
+                policy,
+                node.reporter.host,
+                [*node.drills.told],
+            )
             if eager or signs != self._reported or begun >= self._judge_at:
                 self._judged = build_report(node.config, node.answers.facts_of(*said))
                 # The end of a problem is to be known at once, whatever it came of.

@@ -126,4 +126,4 @@ def _move(row: Row) -> Row:
 
 def move_in_words(row: Row) -> str:
     way = f"to {row['to']}" if row["from"] == "-" else f"{row['from']} to {row['to']}"
-    return f"{way}{', planned' * row['planned']}: {row['why']}"
+    return f"{way}: {row['why']}"

@@ -17,6 +17,7 @@ from hafw.node.status.differs import DIFFERS
 from hafw.node.status.document import SLOW_CODEC
 from hafw.node.status.remedies import FAILURE
 from hafw.node.status.verdict import NOBODY, NOT_KNOWN, SAID_ABOVE, newest_reports
+from hafw.report.words import drill_lines
 
 if TYPE_CHECKING:
     from hafw.node.status.document import Document
@@ -47,6 +48,8 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
         for node, state in _resting(document)
         if state != "left"
     ]
+    for line in drill_lines(newest_reports(document), now):
+        lines += paragraph(line, width)
     for row in document["notes"]:
         if row["note"].startswith(SLOW_CODEC):
             lines += paragraph(f"{row['node']}: {row['note']}", width)

@@ -60,7 +60,7 @@ def real_parts() -> Parts:
         check_node=_check_node,
         policy_in_kernel=_policy_look(),
         set_forwarding=_set_forwarding,
-        dead_ends=_dead_ends,
+        dead_ends=find_dead_ends,
         watch_node=_watch_node,
     )
 
@@ -121,7 +121,7 @@ def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
     return sysctl.enable_forwarding(devices) if on else sysctl.disable_forwarding()
 
 
-def _dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
+def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
     from hafw.kernel.nat_anchor import ANCHOR_TABLE
     from hafw.kernel.nft_dead_ends import dead_ends, deaf_ends
     from hafw.kernel.nft_tables import OWN_TABLES

@@ -30,8 +30,6 @@ from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 
-REPEAT_S = 4.5
-"""Of what was agreed on and has not changed: somebody may have removed its file."""
 _state_of = lru_cache(maxsize=1)(decode_state)
 
 
@@ -134,7 +132,6 @@ class RaftRelay:
         self._file_error = ""
         self._told: object = None
         self._recorded: object = None
-        self._tell_at = 0.0
         self.mover = Mover(config, node)
         self._damped: list[DampedStatus] = []
         self._voters = VoterKeeper()
@@ -154,12 +151,11 @@ class RaftRelay:
         state = _state_of(raft.state)
         if not state.members:
             return  # A cluster that has never had a leader agrees on nothing.
-        if self._told != (raft.state, leased.session) or time.monotonic() >= self._tell_at:
+        if self._told != (raft.state, leased.session) or not self._file.exists():
             standing = standing_of(state)
             heard = self._client.tell_standing(standing)
             await asyncio.to_thread(self._keep, standing)
             self._told = (raft.state, leased.session) if heard and not self._file_error else None
-            self._tell_at = time.monotonic() + REPEAT_S
         await self._change_voters(leased, state, leads=raft.role == "leader" and raft.quorum)
         for wish in self.mover.observe(leased, state, now=time.monotonic()):
             await self._move(wish, state)

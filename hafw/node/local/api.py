@@ -78,6 +78,12 @@ class SyncResync(_Request, frozen=True):
     """Answered with ``groups`` (names) that are fetched again, and ``refused`` (name: why not)."""
 
 
+class DrillsChanged(_Request, frozen=True):
+    """Read `hafw.report.diary` anew. `ended`: a drill of the lab to note there, as JSON."""
+
+    ended: bytes = b""
+
+
 Request = (
     Ping
     | Status
@@ -88,6 +94,7 @@ Request = (
     | SetChange
     | LiveSets
     | Move
+    | DrillsChanged
     | SyncVerify
     | SyncResync
 )

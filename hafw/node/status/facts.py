@@ -84,6 +84,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     alarms: list[str] = msgspec.field(default_factory=list)
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     notes: list[str] = msgspec.field(default_factory=list)
+    drills: list[dict[str, str]] = msgspec.field(default_factory=list)
     host: HostFacts = HostFacts()
     heard: list[HeardFacts] = msgspec.field(default_factory=list)
     traffic: TrafficReport | None = None

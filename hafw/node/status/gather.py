@@ -37,6 +37,7 @@ from hafw.node.status.facts import (
 from hafw.node.status.host import HostReader
 from hafw.node.status.report import TrafficReport, decode_report
 from hafw.paths import NodePaths
+from hafw.report.diary import Diary
 
 
 def now_ns() -> int:
@@ -79,6 +80,7 @@ def gather_directly(
         devices=_devices_from_outside(config, node, paths),
         policy=_recorded_policy(config, node, paths),
         alarms=alarms,
+        drills=Diary(paths).told(),
         host=host,
         heard=_heard(RaftClient(paths).reports(ReportsRequest())),
     )

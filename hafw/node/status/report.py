@@ -118,6 +118,8 @@ class NodeReport(_Part, frozen=True):
     problems: list[ProblemReport] = []
     problem_count: int = 0
     endpoints: list[PeerEndpoint] = []
+    drills: list[dict[str, str]] = []
+    """Its last one and its next (`hafw.report.diary.Diary.told`)."""
     balance: dict[str, BalanceReport] = {}
     """Every group that is balanced by the cluster.yaml that it runs with."""
     traffic: TrafficReport | None = None

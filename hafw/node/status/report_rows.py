@@ -46,6 +46,7 @@ def own_report(
         defaults=facts.host.defaults,
         sizes=facts.host.sizes,
         macs=facts.host.macs,
+        drills=facts.drills,
         problems=[
             ProblemReport(
                 row["scope"],
@@ -132,6 +133,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
             {"scope": p.scope, "problem": p.problem, "severity": p.severity, "do": p.do}
             for p in report.problems
         ],
+        "drills": report.drills,
         "traffic": report.traffic and asdict(report.traffic),
     }
 
