@@ -1,15 +1,20 @@
 """Drawn changes of a live list, beside a table of every address and in a real kernel."""
 
+import asyncio
 import json
 import random
 import subprocess
+from contextlib import nullcontext
 from functools import reduce
 from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
 
 import pytest
 
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft_batch import send_batch
+from hafw.node.generations import live_lists
+from hafw.paths import NodePaths
 from hafw.policy.stored import elements
 from hafw.policy.stored.spans import (
     DELETED,
@@ -21,6 +26,7 @@ from hafw.policy.stored.spans import (
     said,
     spans_of,
 )
+from hafw.policy.stored.store import Store
 
 pytestmark = pytest.mark.integration
 NOW, HOUR, SIZE = 1_800_000_000_000, 3_600_000, 40
@@ -49,7 +55,9 @@ def in_kernel(name):
 @pytest.mark.parametrize(
     ("family", "low"), [(4, 0), (4, 2**32 - SIZE), (6, 0), (6, 2**128 - SIZE)]
 )
-def test_overlaps_timeouts_and_holes(family, low):
+def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
+    monkeypatch.setattr(elements, "STEP_SPANS", 2)
+    monkeypatch.setattr(elements, "LATE_MS_MAX", HOUR // 2)
     rng, name = random.Random(low + family), f"live_x_{family}"
     spans, table, changes = [], {}, []
     with empty_namespace() as space, entered(space):
@@ -63,13 +71,51 @@ def test_overlaps_timeouts_and_holes(family, low):
             clock = NOW + rng.randint(-50, 50)  # Of any gateway.
             changes.append(said(spans, spans_of([(first, last)], family, (clock, until))))
             old, spans = listed(spans, NOW), merged(spans, changes[-1], NOW)
+            former = dict(table)
             for address in range(first, last + 1):
                 table[address] = until and max(until, table.get(address, 0))
             new = listed(spans, NOW)
-            whole = elements.refill(name, new, NOW)
-            send_batch(elements.difference(name, old, new, NOW) if turn % 9 else whole)
+            batches = elements.transactions(name, old, new, NOW)
+            for batch in batches if turn % 9 else [elements.refill(name, new, NOW)]:
+                send_batch(batch)
+                there = in_kernel(name)
+                assert all(there.get(a, 0) in (former.get(a, 0), table[a]) for a in table)
+            assert elements.read_set(name, new, NOW) == new
             assert in_kernel(name) == {address: until for address, until in table.items() if until}
     rng.shuffle(changes)
     assert reduce(lambda have, more: merged(have, more, NOW), changes * 2, []) == spans
     later = merged(spans, [], NOW + 3 * HOUR + 1000 * REMEMBER_S)
     assert [*map(range_of, later)] == [range_of(span) for span in spans if span[2][1] == FOREVER]
+
+
+def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_differs(
+    tmp_path, monkeypatch
+):
+    """A long one holds a CPU for longer than any lease."""
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    sizes, name, hosts = [], "live_x_4", [(n, n) for n in range(3, 18_000, 3)]
+    monkeypatch.setattr(live_lists, "send_batch", lambda b: (sizes.append(len(b)), send_batch(b)))
+    policy = SimpleNamespace(
+        in_force=True, loading=False, loads=0, own_change=lambda **_: nullcontext()
+    )
+
+    def started():
+        return live_lists.LiveLists(None, Store(NodePaths("gw1")), policy)
+
+    async def run():
+        lists = started()
+        for ranges, until in ((hosts, FOREVER), ([(0, 18_000)], FOREVER), (hosts, DELETED)):
+            wanted = {name: spans_of(ranges, 4, (elements.now_ms(), until))}
+            await lists.merge(await lists.stamped(wanted))
+        assert max(sizes) < 50_000 < sum(sizes) / 10
+        sizes.clear()
+        nft(f"add element inet hafw_policy {name} {{ 192.0.2.7 }}")
+        await started().look()
+        assert 0 < sum(sizes) < 200
+
+    with empty_namespace() as space, entered(space):
+        flags = "type ipv4_addr; flags interval, timeout;"
+        nft(f"add table inet hafw_policy; add set inet hafw_policy {name} {{ {flags} }}")
+        asyncio.run(run())
+        assert in_kernel(name).keys() == {*range(18_001)} - {n for n, _ in hosts}

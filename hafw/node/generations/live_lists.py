@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
@@ -23,8 +24,9 @@ from hafw.policy.stored.store import LISTS, Store, sealed
 
 SPANS_MAX = 1_000_000
 """Of all lists, with what is remembered as gone. To add more is refused."""
-HEAVY_BYTES = 1 << 16
-"""A larger transaction is heavy work (`hafw.node.keepers.long_lease`)."""
+HEAVY_SPANS = 1024
+"""To change longer lists is heavy work (`hafw.node.keepers.long_lease`), even by one address: the
+kernel walks the whole set."""
 CLOCK_STEP_S = 5.0
 COUNT_S = 10.0
 
@@ -98,34 +100,37 @@ class LiveLists:
                 self._store.write(LISTS, content)
         return lists, _hash(lists, content)
 
-    async def _write(self, old: Lists | None) -> None:
-        """What differs from `old`; without that, everything."""
-        loading = self._policy.loading
+    async def _write(self, old: Lists | None, *, anew: bool = False) -> None:
+        """What differs from `old`; without that, from what the kernel lists; `anew`: all."""
+        policy = self._policy
+        loading, loads = policy.loading, policy.loads
+        heavy = sum(map(len, (*self._lists.values(), *(old or {}).values()))) > HEAVY_SPANS
         try:
-            batch = await asyncio.to_thread(self._batch, old)
-            async with self._policy.own_change(heavy=len(batch) > HEAVY_BYTES):
-                await asyncio.to_thread(send_batch, batch)
-            self._stale, self.error = loading, ""
+            batches = await asyncio.to_thread(list, self._batches(old, anew=anew))
+            async with policy.own_change(heavy=heavy):
+                for batch in batches:
+                    await asyncio.to_thread(send_batch, batch)
+            self._stale, self.error = loading or loads != policy.loads, ""
         except KernelError as error:
             self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
-            if old is not None:  # One ran out just now, or somebody has changed the set.
-                await self._write(None)
+            if not anew:  # One ran out just now, or somebody has changed the set.
+                await self._write(None, anew=old is None)
         self._count()
 
-    def _batch(self, old: Lists | None) -> bytes:
-        parts, now = [], now_ms()
+    def _batches(self, old: Lists | None, *, anew: bool) -> Iterator[bytes]:
         for name in elements.live_sets():
             if old is None or old.get(name) != self._lists.get(name):
+                now = now_ms()
                 before, after = (
                     elements.in_kernel(self._config, name, lists.get(name, []), now)
                     for lists in (old or {}, self._lists)
                 )
-                parts.append(
-                    elements.difference(name, before, after, now)
-                    if before
-                    else elements.refill(name, after, now)
-                )
-        return b"".join(parts)
+                if anew:
+                    yield elements.refill(name, after, now)
+                    continue
+                if old is None:
+                    before = elements.read_set(name, after, now)
+                yield from elements.transactions(name, before, after, now)
 
 
 def _hash(lists: Lists, content: bytes) -> str:

@@ -38,6 +38,8 @@ from hafw.policy.loaded import send_ruleset
 from hafw.policy.sources import MAGIC
 from hafw.policy.stored.elements import filling
 
+HEAVY_BYTES = 1 << 18
+"""A smaller ruleset is put back without waiting for a long lease."""
 VERIFY_S_MAX = 60.0
 TURN_S_MAX = 5.0
 """So long a load by hand waits for one that is going on, before it is refused."""
@@ -288,7 +290,8 @@ class PolicyKeeper:
             if self._cluster is not None:
                 batch += await asyncio.to_thread(filling, self._paths, self._cluster, batch)
             try:
-                await asyncio.to_thread(send_ruleset, batch)
+                async with self._heavy.piece() if len(batch) > HEAVY_BYTES else nullcontext():
+                    await asyncio.to_thread(send_ruleset, batch)
             except KernelError:
                 return False
             self._present = True  # If somebody flushes them again, that is for `look` to find.

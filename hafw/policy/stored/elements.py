@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
+from itertools import pairwise
 
 import msgspec
 
@@ -19,18 +20,25 @@ from hafw.kernel.netlink import (
     attribute,
     attributes,
     dump_nftables,
+    each_attribute,
     message,
     messages,
     text,
 )
 from hafw.paths import NodePaths
 from hafw.policy.file.addresses import list_of
-from hafw.policy.stored.spans import BEYOND, FOREVER, Lists, Span, listed, spans_of, without
+from hafw.policy.stored.spans import BEYOND, FOREVER, Lists, Span, listed, spans_of, steps, without
 from hafw.policy.stored.store import LISTS, Store
 
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
+STEP_SPANS, STEPS_MAX = 1024, 64
+"""A transaction holds its CPU, and takes a page for each element to tell listeners of it
+(nf_tables_setelem_notify): 100,000 spans at once take longer than the longest lease. But each
+also walks the whole set, so very many spans make larger steps."""
+LATE_MS_MAX = 5000
+"""A timeout in the kernel that is off by no more is left as it is."""
 _INET = 1
-_NEWSET, _GETSET, _NEWSETELEM, _DELSETELEM = 9, 10, 12, 14
+_NEWSET, _GETSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 10, 12, 13, 14
 _REQUEST, _CREATE = 0x1, 0x400
 _INTERVAL_TIMEOUT = struct.pack("!I", 0x4 | 0x10)
 _END = attribute(3, struct.pack("!I", 1))
@@ -106,6 +114,31 @@ def difference(name: str, old: list[Span], new: list[Span], now: int) -> bytes:
     return _elements(_DELSETELEM, name, gone, now) + _elements(_NEWSETELEM, name, come, now)
 
 
+def transactions(name: str, old: list[Span], new: list[Span], now: int) -> Iterator[bytes]:
+    """`difference` in short steps."""
+    if not old:
+        yield refill(name, [], now)
+    for before, after in steps(old, new, max(STEP_SPANS, (len(old) + len(new)) // STEPS_MAX)):
+        yield difference(name, before, after, now)
+
+
+def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
+    """What the kernel has; what is as `wanted` has its words. Raises KernelError."""
+    edges = {(BEYOND, 0)}
+    for _, content in dump_nftables(_GETSETELEM, _INET, _named(name)):
+        for _, element in each_attribute(attributes(content).get(3, b"")):
+            fields = attributes(element)  # NFTA_SET_ELEM_*: 1 key, 3 flags, 5 expiration.
+            until = now + max(1, int.from_bytes(fields[5])) if 5 in fields else FOREVER
+            if 1 in fields:
+                edges.add((fields[1][4:], 0 if any(fields.get(3, b"")) else until))
+    words, found = {span[:2]: span[2] for span in wanted}, []
+    for (start, until), (end, _) in pairwise(sorted(edges)):
+        if until:
+            word = words.get((start, end), (0, 0))
+            found.append((start, end, word if abs(word[1] - until) <= LATE_MS_MAX else (0, until)))
+    return found
+
+
 def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
     found = []
     for start, end, (_, until) in spans:
@@ -124,10 +157,15 @@ def _element(key: bytes, more: bytes) -> bytes:
     return struct.pack("=6H", 12 + size + len(more), 1, 8 + size, 1, 4 + size, 1) + key + more
 
 
+def _named(name: str) -> bytes:
+    return attribute(1, _table(name).encode() + b"\0") + attribute(2, name.encode() + b"\0")
+
+
 def _message(kind: int, name: str, elements: bytes) -> bytes:
-    named = attribute(1, _table(name).encode() + b"\0") + attribute(2, name.encode() + b"\0")
     flags = _REQUEST | (_CREATE if kind == _NEWSETELEM else 0)
-    return message(NFTABLES | kind, flags, struct.pack("=BBH", _INET, 0, 0) + named + elements)
+    return message(
+        NFTABLES | kind, flags, struct.pack("=BBH", _INET, 0, 0) + _named(name) + elements
+    )
 
 
 def _table(name: str) -> str:

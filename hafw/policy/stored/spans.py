@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from operator import itemgetter
 
 Word = tuple[int, int]
@@ -77,6 +78,23 @@ def without(spans: list[Span], few: list[Span]) -> list[Span]:
             spans[near], [hole], lambda own, other: own if other == _NOTHING else _NOTHING
         )
     return spans
+
+
+def steps(old: list[Span], new: list[Span], size: int) -> Iterator[tuple[list[Span], list[Span]]]:
+    """A change as small ones, each of about `size` spans: what is there before, and after. A
+    border moves up through the addresses, with the new spans below it and the old ones above. So
+    an address that both list is listed all the time."""
+    both = set(old) & set(new)
+    old, new = ([span for span in spans if span not in both] for spans in (old, new))
+    starts = sorted(span[0] for span in (*old, *new))
+    for low, high in pairwise([*starts[::size], BEYOND]):
+        gone, come = (s[slice(*_window(s, [(low, high, _NOTHING)]))] for s in (old, new))
+        before, after = (
+            [(start, min(end, border), word) for start, end, word in come if start < border]
+            + [(max(start, border), end, word) for start, end, word in gone if end > border]
+            for border in (low, high)
+        )
+        yield before, after
 
 
 def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
