@@ -12,9 +12,10 @@ import errno
 import struct
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from functools import cache
 
 from hafw.errors import KernelError
-from hafw.kernel.netlink import attributes, dump_nftables, each_attribute, text
+from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 
 _GETCHAIN, _GETRULE = 4, 7
@@ -61,7 +62,7 @@ def foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
 
 
 def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
-    verdicts = _verdicts()
+    verdicts = cache(_verdicts)
     found = []
     for family, chain in _dump(_GETCHAIN):
         table, name = text(chain[1]), text(chain[3])
@@ -73,7 +74,7 @@ def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
             continue
         hook = attributes(chain[4])
         policy = "drop" if 5 in chain and _number(chain[5]) == 0 else "accept"
-        drops = policy == "drop" or _reaches_drop((family, table, name), verdicts)
+        drops = policy == "drop" or _reaches_drop((family, table, name), verdicts(chain[1]))
         found.append(
             ForeignChain(
                 family, table, name, _hook_name(family, _number(hook[1])), _number(hook[2]),
@@ -83,11 +84,11 @@ def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
     return sorted(found, key=str)
 
 
-def _verdicts() -> dict[_Chain, tuple[bool, set[_Chain]]]:
-    """By chain: whether a rule of it can drop, and the chains it jumps to."""
+def _verdicts(name: bytes) -> dict[_Chain, tuple[bool, set[_Chain]]]:
+    """By chain of the tables so named: whether a rule of it can drop, and where it jumps."""
     found: dict[_Chain, tuple[bool, set[_Chain]]] = {}
-    for family, rule in _dump(_GETRULE):
-        table = text(rule[1])
+    table = text(name)
+    for family, rule in _dump(_GETRULE, attribute(1, name)):
         chain = family, table, text(rule[2])
         drops, jumps = found.get(chain, (False, set()))
         for kind, element in each_attribute(rule.get(4, b"")):
@@ -136,9 +137,9 @@ def _hook_name(family: str, number: int) -> str:
     return names[number] if number < len(names) else str(number)
 
 
-def _dump(kind: int) -> Iterator[tuple[str, dict[int, bytes]]]:
+def _dump(kind: int, query: bytes = b"") -> Iterator[tuple[str, dict[int, bytes]]]:
     """Family and attributes of every object."""
-    for number, content in dump_nftables(kind):
+    for number, content in dump_nftables(kind, 0, query):
         if (family := FAMILIES.get(number)) is not None:
             yield family, attributes(content)
 

@@ -33,10 +33,8 @@ _OBJECT = (1, 2, 3, 4)
 _SET_ANONYMOUS, _SET_TIMEOUT, _SET_EVAL = 0x1, 0x10, 0x20
 _COUNTING_OBJECTS = (1, 2)
 """NFT_OBJECT_COUNTER and _QUOTA."""
-_COUNTING = re.compile(
-    b"(%s)"
-    % b"|".join(re.escape(attribute(1, name)) for name in (b"counter\0", b"quota\0", b"last\0"))
-)
+_COUNTERS = [attribute(1, name) for name in (b"counter\0", b"quota\0", b"last\0")]
+_COUNTING = re.compile(b"(%s)" % b"|".join(map(re.escape, _COUNTERS)))
 """NFTA_EXPR_NAME of what changes with packets. The attribute behind it has the numbers."""
 
 
@@ -63,16 +61,12 @@ class TableContents:
     def digest(self) -> str:
         """16 hex digits over all that does not change by itself, as counters do, and the elements
         of sets that have timeouts or take what packets add."""
-        changing = {
-            _named(made) for made in self.sets if _flags(made) & (_SET_TIMEOUT | _SET_EVAL)
-        }
-        # The kernel lists a hash as it lies.
-        elements = sorted(
-            name + _without_counters(element)
-            for listed in self.elements
-            if (name := _named(listed)) not in changing
-            for _, element in each_attribute(attributes(listed)[3])
-        )
+        changing = {_named(made) for made in self.sets if _is_changing(made)}
+        elements: list[bytes] = []
+        for listed in self.elements:
+            if (name := _named(listed)) not in changing:
+                elements += [name + element for element in _uncounted(attributes(listed)[3])]
+        elements.sort()  # The kernel lists a hash as it lies.
         digest = hashlib.sha256()
         for part in (
             *map(_without_count, self.objects),
@@ -103,17 +97,26 @@ def chain_names(tables: Collection[str]) -> dict[str, list[str]]:
     return found
 
 
-def read_tables(tables: Collection[str], family: int = INET) -> TableContents:
-    """Of those tables that the calling thread's network namespace has. Raises KernelError."""
+def read_tables(
+    tables: Collection[str],
+    family: int = INET,
+    *,
+    changing: bool = True,
+    unlisted: Collection[str] = (),
+) -> TableContents:
+    """Of those tables that the calling thread's network namespace has. Without the elements of
+    `unlisted` sets and, unless `changing`, those that no digest has. Raises KernelError."""
     tables = [name for name in tables if (family, name) in all_tables()]
     try:
         sets = list(_objects(_GETSET, tables, family))
         chains = list(_objects(_GETCHAIN, tables, family))
+        wanted = [made for made in sets if text(made[2]) not in unlisted]
+        wanted = [made for made in wanted if changing or not _is_changing(_chosen(made, _SET))]
         return TableContents(
             objects=[_chosen(made, _OBJECT) for made in _objects(_GETOBJ, tables, family)],
             sets=[_chosen(made, _SET) for made in sets],
             chains=[_chosen(made, _CHAIN) for made in chains],
-            elements=[listed for made in sets for listed in _elements(made, family)],
+            elements=[listed for made in wanted for listed in _elements(made, family)],
             rules=[rule for made in chains for rule in _rules(made, family)],
         )
     except (LookupError, struct.error) as error:
@@ -160,6 +163,19 @@ def _named(made: bytes) -> bytes:
 
 def _flags(made: bytes) -> int:
     return int(struct.unpack("!I", attributes(made).get(3, bytes(4)))[0])
+
+
+def _is_changing(made: bytes) -> bool:
+    return bool(_flags(made) & (_SET_TIMEOUT | _SET_EVAL))
+
+
+def _uncounted(elements: bytes) -> list[bytes]:
+    """Each of a list. Most often all are as long as the first, and nothing counts."""
+    size = int.from_bytes(elements[:2], sys.byteorder)
+    alike = all(len({*elements[at::size]}) == 1 for at in (0, 1)) and size % 4 == 0
+    if alike and not any(name in elements for name in _COUNTERS):
+        return [elements[at + 4 : at + size] for at in range(0, len(elements), size)]
+    return [_without_counters(element) for _, element in each_attribute(elements)]
 
 
 def _without_count(made: bytes) -> bytes:

@@ -61,7 +61,7 @@ def compile_policy(
 def policy_hash(policy: Policy) -> str:
     """16 hex digits over what the policy says: the same on every node with the same file, however
     it is laid out."""
-    said = json.loads(policy.model_dump_json(by_alias=True))
+    said = msgspec.json.decode(policy.model_dump_json(by_alias=True))
     for name, classifier in policy.classifiers.items():
         said["classifiers"][name]["code"] = classifier.code
     if policy.live_lists:

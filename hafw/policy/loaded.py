@@ -6,6 +6,7 @@ out; all else changes only by a load or by somebody else's hand: that is drift.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -18,10 +19,11 @@ _KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table":
 """By libnftables' word, the kernel's; everything else is an object."""
 
 
-def kernel_contents() -> TableContents:
-    """In the calling thread's network namespace. Raises KernelError."""
-    beside = {(family, name): read_tables([name], family) for family, name in file_tables()}
-    return replace(read_tables(TABLES), beside=beside)
+def kernel_contents(unlisted: Collection[str] = ()) -> TableContents:
+    """In the calling thread's network namespace, without what fills by itself and the elements of
+    hafw's `unlisted` sets. Raises KernelError."""
+    beside = {(f, name): read_tables([name], f, changing=False) for f, name in file_tables()}
+    return replace(read_tables(TABLES, changing=False, unlisted=unlisted), beside=beside)
 
 
 def send_ruleset(batch: bytes, *, commit: bool = True) -> None:

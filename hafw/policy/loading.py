@@ -29,6 +29,7 @@ from hafw.policy.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.door.entry import is_used
 from hafw.policy.load import read_policy
 from hafw.policy.loaded import kernel_contents, loaded_marker, send_ruleset
+from hafw.policy.long_lists import emptied, filled, shortened
 from hafw.policy.sources import Sources
 from hafw.policy.tables.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
 from hafw.policy.tables.wishes import least_packets, orders, queues
@@ -46,6 +47,9 @@ class Prepared(msgspec.Struct, frozen=True):
     """For libnftables, compressed; empty if the batch has more than it says."""
     queues: dict[str, tuple[int, bool]]
     pack: bytes
+    long_lists: tuple[str, ...] = ()
+    short_digest: str = ""
+    """Without their elements, which are not read back."""
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
@@ -68,7 +72,8 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
     document = compile_policy(policy, cluster, node, merged=merged)
-    wanted = Trial(source, policy, cluster, node).run(document)
+    short, keys = shortened(document)
+    wanted = filled(Trial(source, policy, cluster, node).run(short), keys)
     batch = make_batch(wanted, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES)
     if by_door := is_used(policy):
         send_ruleset(batch, commit=False)
@@ -84,7 +89,15 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
     )
     spare = b"" if by_door else zlib.compress(msgspec.json.encode(document), 1)
     return Prepared(
-        result, batch, wanted.digest(), wanted.counts, spare, queues(policy), sources.packed()
+        result,
+        batch,
+        wanted.digest(),
+        wanted.counts,
+        spare,
+        queues(policy),
+        sources.packed(),
+        tuple(keys),
+        emptied(wanted, keys).digest() if keys else "",
     )
 
 
@@ -96,7 +109,11 @@ def put(paths: NodePaths, prepared: Prepared, extra: bytes = b"") -> PolicyResul
         digest = None
         try:
             send_ruleset(batch + extra)
-            digest = (found := kernel_contents()).digest()
+            digest = (found := kernel_contents(prepared.long_lists)).digest()
+            if digest == prepared.short_digest:
+                digest = prepared.digest
+            elif prepared.long_lists:
+                digest = kernel_contents().digest()
         except KernelError:
             if not prepared.document:
                 raise

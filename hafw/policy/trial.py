@@ -21,19 +21,21 @@ from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.kernel.nft_dump import TableContents
+from hafw.kernel.nft_dump import TableContents, read_tables
 from hafw.kernel.nft_queue import write_queues
 from hafw.kernel.nftables import Nftables, NftError
 from hafw.policy.compile import compile_policy
 from hafw.policy.culprit import find_culprit
 from hafw.policy.door import entry, guards
 from hafw.policy.file.model import Nat, Policy
-from hafw.policy.loaded import kernel_contents
-from hafw.policy.tables.names import POLICY_TABLE
+from hafw.policy.tables.names import POLICY_TABLE, TABLES
 from hafw.policy.tables.site import Site
 from hafw.policy.tables.wishes import queues
 
 TRIAL_S_MAX = 20.0
+PIECE_COMMANDS, PIECES_MAX = 1000, 40
+"""libnftables takes 20 kB a rule until its transaction ends; but before each it lists all chains
+and sets."""
 _NOT_HERE = ("Interface does not exist", "Message too long", "Operation not permitted")
 """nft's words for what a gateway's root may well load."""
 
@@ -50,19 +52,22 @@ class Trial:
     def run(self, document: dict[str, Any]) -> TableContents:
         """What the kernel has of it. Raises ConfigError that names the part of the policy that nft
         refuses, or NftError if it is none."""
+        commands = document["nftables"]
+        size = max(PIECE_COMMANDS, len(commands) // PIECES_MAX)
         with empty_namespace() as apart:
             # Made inside, a context loads inside; device names it still looks up out here.
             with entered(apart):
                 nft = Nftables()
             with nft:
                 try:
-                    nft.json_cmd(document)
+                    for at in range(0, len(commands), size):
+                        nft.json_cmd({"nftables": commands[at : at + size]})
                 except NftError as error:
                     raise self._blamed(nft, error) from None
                 with entered(apart):
                     write_queues(POLICY_TABLE, queues(self.policy) if self.numbers is None else {})
                     if not entry.is_used(self.policy):
-                        return kernel_contents()
+                        return read_tables(TABLES)
                 site = Site(self.policy, self.cluster, self.node)
                 return entry.enter(nft, apart, site, self._of_rule)
 

@@ -9,6 +9,9 @@ import pytest
 
 from hafw.kernel.netlink import NETLINK_NETFILTER, attribute, message
 from hafw.kernel.netns import entered
+from hafw.paths import NodePaths
+from hafw.policy import long_lists
+from hafw.policy.apply import read_ruleset
 from tests.integration.policy_packets import arrived, load, passing, udp
 from tests.integration.policy_spaces import (
     CLIENT,
@@ -229,3 +232,16 @@ def test_nobody_is_told_to_take_out_the_rule_that_keeps_a_port_for_some(site):
     some = "- {source: 198.51.100.10, services: ssh, action: accept}\n"
     assert load(site, f"rules:\n{last}").warnings
     assert not load(site, f"rules:\n{some}{last}").warnings
+
+
+def test_a_long_list_that_goes_round_libnftables_is_what_that_would_make(site, monkeypatch):
+    hosts = [f"{net}{n >> 8}.{n & 255}" for net in ("10.0.", "::10.0.") for n in range(2500)]
+    hosts += ["0.0.0.0", "192.0.2.12", "2001:db8:1::12"]
+    text = f"addresses: {{many: {json.dumps(hosts)}}}\nrules: [{{source: many, action: accept}}]"
+    load(site, text)
+    assert passing(site, [udp(f, 1, host) for f in (4, 6) for host in (12, 13)]) == [0, 2]
+    short_way = site.digest()
+    assert read_ruleset(NodePaths("gw1")).kernel == short_way, "or it would be drift"
+    monkeypatch.setattr(long_lists, "LONG", len(hosts))
+    load(site, text)
+    assert site.digest() == short_way

@@ -66,6 +66,7 @@ class _Places:
             if not address.ip.is_link_local
         }
         self._lengths = sorted({(net.version, net.prefixlen) for net in self._segments})
+        self._firsts = {int(net.network_address) for net in self._segments}
         self._names = {net.network_address: net for net in self._segments}
         self._nodes = {address.ip for _, port in ports for address in port.addresses}
         self.vips = set()
@@ -79,7 +80,9 @@ class _Places:
     def segment(self, net: Net) -> str | None:
         """The segment whose network has all of this one. None of its broadcasts."""
         for version, length in self._lengths:
-            if version == net.version and length <= net.prefixlen:
+            if version != net.version or length > net.prefixlen:
+                continue
+            if int(net.network_address) & -1 << net.max_prefixlen - length in self._firsts:
                 around = net.supernet(new_prefix=length)
                 if around in self._segments and net.network_address != around.broadcast_address:
                     return self._segments[around]
@@ -110,8 +113,8 @@ def _no_source(places: _Places, rule: Rule | Masquerade, net: Net) -> str | None
         return None  # Who has no address yet asks as 0.0.0.0.
     if words := places.not_one(net):
         return words
-    segment, zones = places.segment(net), places.of(rule.from_)
-    if segment is None or zones is None or segment in zones:
+    segment = places.segment(net)
+    if segment is None or (zones := places.of(rule.from_)) is None or segment in zones:
         return None
     return f"{net} is on segment {segment}: what says so and comes from elsewhere is spoofed"
 

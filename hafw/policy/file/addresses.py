@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
+from itertools import groupby
 from typing import Annotated, Any
 
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
@@ -94,7 +95,7 @@ def _range(text: str) -> tuple[int, Range]:
 def _merged(ranges: list[Range]) -> tuple[Range, ...]:
     """Neighbours become one, but for plain addresses: these are looked up faster by themselves."""
     if all(first == last for first, last in ranges):
-        return tuple(sorted(set(ranges)))
+        return tuple(ends for ends, _ in groupby(sorted(ranges)))
     merged: list[Range] = []
     for first, last in sorted(ranges):
         if merged and first <= merged[-1][1] + 1:
@@ -146,7 +147,7 @@ def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
     ranges: dict[int, list[Range]] = {4: [], 6: []}
     problems: list[tuple[int, str, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
-        entry = _COMMENT.sub("", line).strip()
+        entry = (_COMMENT.sub("", line) if "#" in line or ";" in line else line).strip()
         if not entry:
             continue
         try:

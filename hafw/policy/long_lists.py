@@ -1,0 +1,62 @@
+"""Long lists of plain addresses go round libnftables and the trial. Pure.
+
+The kernel begins each datagram of a listing at the set's first element again, so a listing takes
+the square of its length. Hence only the first address is tried; the others are written as the
+kernel lists that one.
+"""
+
+from __future__ import annotations
+
+import socket  # noqa: TID251 - for inet_pton alone
+from dataclasses import replace
+from typing import Any
+
+from hafw.kernel.netlink import attribute, attributes, text
+from hafw.kernel.nft_dump import TableContents
+
+LONG = 1024
+"""Addresses. So many fit into one attribute, too."""
+_FAMILIES = {"ipv4_addr": socket.AF_INET, "ipv6_addr": socket.AF_INET6}
+Keys = dict[str, list[bytes]]
+"""By the name of their set."""
+
+
+def shortened(document: dict[str, Any]) -> tuple[dict[str, Any], Keys]:
+    commands, keys = list(document["nftables"]), {}
+    for at, command in enumerate(commands):
+        made = command.get("add", {}).get("set")
+        is_long = made and made.get("flags") == ["constant"] and len(made.get("elem", ())) > LONG
+        if is_long and (family := _FAMILIES.get(made["type"])):
+            listed = made["elem"]
+            keys[made["name"]] = [socket.inet_pton(family, address) for address in listed]
+            commands[at] = {"add": {"set": {**made, "elem": listed[:1]}}}
+    return {"nftables": commands}, keys
+
+
+def filled(tried: TableContents, keys: Keys) -> TableContents:
+    """As if the document had not been `shortened`."""
+    elements = []
+    for listed in tried.elements:
+        fields = attributes(listed)
+        if (own := keys.get(text(fields[2]))) is None:
+            elements.append(listed)
+            continue
+        named = attribute(1, fields[1]) + attribute(2, fields[2])
+        head, _, tail = fields[3].rpartition(own[0])
+        for at in range(0, len(own), LONG):
+            some = head + (tail + head).join(own[at : at + LONG]) + tail
+            elements.append(named + attribute(3, some))
+    return replace(tried, sets=[_sized(made, keys) for made in tried.sets], elements=elements)
+
+
+def _sized(made: bytes, keys: Keys) -> bytes:
+    """NFTA_SET_DESC: a constant set has room for just its elements."""
+    fields = attributes(made)
+    if own := keys.get(text(fields[2])):
+        fields[9] = attribute(1, len(own).to_bytes(4))
+    return b"".join(attribute(*each) for each in fields.items())
+
+
+def emptied(whole: TableContents, keys: Keys) -> TableContents:
+    others = [listed for listed in whole.elements if text(attributes(listed)[2]) not in keys]
+    return replace(whole, elements=others)
