@@ -9,7 +9,7 @@ from __future__ import annotations
 import glob
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePath
 
@@ -30,6 +30,11 @@ def _refused(file: str, message: str) -> ConfigError:
     return ConfigError(file, [ConfigProblem("", message)])
 
 
+def is_pattern(name: str) -> bool:
+    """Its text in a pack is the names that an `include` has found."""
+    return bool({*name} & {*"*?["})
+
+
 def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
     """Raises ConfigError."""
     version, content = packed[len(MAGIC) :][:1], packed[len(MAGIC) + 1 :]
@@ -45,10 +50,10 @@ def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
 class Sources:
     """Of a policy.yaml or a pack. Each file is read once. All methods raise ConfigError."""
 
-    def __init__(self, file: Path) -> None:
-        self._texts: dict[str, str] = {}
+    def __init__(self, file: Path, unpacked: Mapping[str, str] | None = None) -> None:
+        self._texts = dict(unpacked or {})
         with suppress(OSError, ValueError):  # `read_text` has the words.
-            if file.is_file():
+            if not unpacked and file.is_file():
                 with file.open("rb") as stream:
                     if stream.read(len(MAGIC)) == MAGIC:
                         self._texts = unpack(MAGIC + stream.read(), str(file))
@@ -90,7 +95,7 @@ class Sources:
 
     def _matching(self, pattern: str) -> list[str]:
         """What a pattern has found is kept under its name, for whoever has the pack alone."""
-        if not {*pattern} & {*"*?["}:
+        if not is_pattern(pattern):
             return [pattern]
         if not self._packed:
             found = sorted(glob.glob(pattern, root_dir=self._folder))

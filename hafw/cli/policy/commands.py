@@ -327,9 +327,11 @@ def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
 
 
 def _write(folder: Path, texts: list[tuple[str, str]]) -> None:
+    from hafw.policy.sources import is_pattern
+
     for name, text in texts:
-        if {*name} & {*"*?["}:
-            continue  # What a pattern of `include` has found.
+        if is_pattern(name):
+            continue
         file = folder / name
         if not file.resolve().is_relative_to(folder.resolve()):
             file = folder / "elsewhere" / file.resolve().relative_to("/")

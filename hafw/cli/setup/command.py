@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -180,17 +182,17 @@ def _files_that_are_here(
             f"{', '.join(config.nodes)} this is, or --force to begin anew"
         )
     if for_others or placing.has_policy():
-        policy = placing.file_here(placing.POLICY)
+        policy, named = placing.file_here(placing.POLICY), placing.named_here()
     else:
-        policy = _first_policy(config, node, yes=yes)
-    for warning in placing.check_texts(cluster, policy).warnings:
+        policy, named = _first_policy(config, node, yes=yes), {}
+    for warning in placing.check_texts(cluster, policy, named).warnings:
         say(f"warning: {warning}")
     role = config.nodes[node].role
     if for_others or with_keys:
         placing.require_keys(node, role)
     if not for_others:
         say(f"this is {node} of {config.name}, by {where}")
-    return placing.own_files(node, cluster, policy, role)
+    return replace(placing.own_files(node, cluster, policy, role), named=named)
 
 
 def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
@@ -286,22 +288,25 @@ def join(given: str, force: bool, no_start: bool) -> None:
     from hafw.cli.setup.token import decode_token
 
     def before(texts: Texts) -> None:
-        if placing.differences(texts.node, texts.cluster, texts.policy, texts.prints):
+        new = texts.node, texts.cluster, texts.policy, texts.prints, texts.named
+        if placing.differences(*new):
             if not force:
-                placing.refuse_to_overwrite(texts.node, texts.cluster, texts.policy, texts.prints)
+                placing.refuse_to_overwrite(*new)
             placing.refuse_beside_hafwd(texts.node)
-        placing.check_texts(texts.cluster, texts.policy)
+        for warning in placing.check_texts(texts.cluster, texts.policy, texts.named).warnings:
+            say(f"warning: {warning}")
 
+    place = partial(placing.place, with_named=True)
     if given == "-":
         from hafw.cli.setup.wire import Texts as Given
 
         files = unpack(read_machine())
         prints = placing.prints_of(files.keys)
-        before(Given(files.node, files.cluster, files.policy, prints))
-        placing.place(files)
+        before(Given(files.node, files.cluster, files.policy, prints, files.named))
+        place(files)
     else:
         token = decode_token(given)
-        files = fetch(token, read_machine(), before=before, say=say, place=placing.place)
+        files = fetch(token, read_machine(), before=before, say=say, place=place)
     say(f"{files.node} has its files, in {placing.config_folder()}")
     if not no_start:
         start_hafwd(files.node, say)

@@ -71,7 +71,7 @@ def fetch(
             if not isinstance(answer, Keys):
                 raise PeerError("the first node gave no keys")
             keys = {name: bytes.fromhex(key) for name, key in answer.keys.items()}
-            files = NodeFiles(texts.node, texts.cluster, texts.policy, keys)
+            files = NodeFiles(texts.node, texts.cluster, texts.policy, keys, texts.named)
             place(files)
             stream.sendall(encode(Done()))
         except (OSError, EOFError):
@@ -167,7 +167,10 @@ def pack(node: str, files: NodeFiles) -> bytes:
     if lacking := [name for name in KEY_NAMES[nodes[node].role] if name not in files.keys]:
         raise RefusedError(f"{files.node} has no {lacking[0]} to give: type this on a gateway")
     keys = {name: files.keys[name].hex() for name in KEY_NAMES[nodes[node].role]}
-    return msgspec.json.encode(Bundle(1, node, files.cluster, files.policy, keys)) + b"\n"
+    return (
+        msgspec.json.encode(Bundle(1, node, files.cluster, files.policy, keys, files.named))
+        + b"\n"
+    )
 
 
 def unpack(machine: Machine) -> NodeFiles:
@@ -187,4 +190,4 @@ def unpack(machine: Machine) -> NodeFiles:
         keys = {name: bytes.fromhex(key) for name, key in bundle.keys.items()}
     except (ValueError, binascii.Error):
         raise RefusedError("the keys that came on the input are damaged") from None
-    return NodeFiles(bundle.node, bundle.cluster, bundle.policy, keys)
+    return NodeFiles(bundle.node, bundle.cluster, bundle.policy, keys, bundle.named)

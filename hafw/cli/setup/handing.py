@@ -42,6 +42,8 @@ from hafw.node.keepers.keys import KEY_NAMES
 PORT = 7414
 ANSWER_S = 15.0
 """For each message of a node that joins, and for its first, with the handshake."""
+CHECK_S = 120.0
+"""More, to take and check the files that a policy names."""
 CLOSE_S = 1.0
 STRANGERS_MAX = 16
 """Connections at a time. More are closed at once."""
@@ -162,9 +164,9 @@ class Handing:
             self._connections -= 1
             self._tell()
 
-    async def _hear(self, reader: asyncio.StreamReader) -> Message:
+    async def _hear(self, reader: asyncio.StreamReader, more_s: float = 0.0) -> Message:
         """Raises TimeoutError, EOFError, PeerError."""
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(ANSWER_S + more_s):
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
             if length > HELLO_BYTES_MAX:
                 raise PeerError("too long")
@@ -209,7 +211,7 @@ class Handing:
                 return
             if self._handed_out:
                 raise RefusedError("; ".join(said) + ": other nodes have another cluster.yaml")
-            check_texts(cluster, policy)
+            check_texts(cluster, policy, self.files.named)
         except RefusedError:
             raise
         except HafwError as error:
@@ -246,8 +248,10 @@ class Handing:
         place(files)
         role = read_cluster(files.cluster).nodes[guest.name].role
         keys = {name: files.keys[name] for name in KEY_NAMES[role]}
-        writer.write(encode(Texts(guest.name, files.cluster, files.policy, prints_of(keys))))
-        answer = await self._hear(reader)
+        writer.write(
+            encode(Texts(guest.name, files.cluster, files.policy, prints_of(keys), files.named))
+        )
+        answer = await self._hear(reader, CHECK_S if files.named else 0.0)
         if isinstance(answer, Refused):
             self._say(f"{guest.name} did not take the files: {answer.reason}")
             return

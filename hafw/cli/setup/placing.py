@@ -13,21 +13,28 @@ import signal
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from hafw.cli.check_file import CheckReport, check_file
+from hafw.cli.setup.fitting import read_cluster
+from hafw.config.text_file import read_text
 from hafw.durable import sync_folder
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
 from hafw.instance import running_pid
 from hafw.keyring import KEY_BYTES, fingerprint
 from hafw.node.keepers.keys import KEY_NAMES
 from hafw.paths import NodePaths
+from hafw.policy.load import read_policy
+from hafw.policy.pack import pack
+from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.policy.trial import try_words
 
 CLUSTER, POLICY = "cluster.yaml", "policy.yaml"
 _LATER = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _DIFFERENCES_MAX = 40
 """Lines."""
+Named = Mapping[str, str] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,28 +45,61 @@ class NodeFiles:
     cluster: str
     policy: str
     keys: dict[str, bytes]
+    named: dict[str, str] = field(default_factory=dict)
+    """Files that the policy names, as in its pack."""
 
 
 def config_folder() -> Path:
     return NodePaths("node").etc.parent
 
 
-def check_texts(cluster: str, policy: str) -> CheckReport:
+def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
     """As `hafwctl check` does. Raises ConfigError, in the names that the files will have."""
     with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
         folder = Path(name)
         (folder / CLUSTER).write_text(cluster)
-        (folder / POLICY).write_text(policy)
+        if not named:
+            (folder / POLICY).write_text(policy)
         report = check_file(folder / CLUSTER)
     for part in (report, report.also):
         if part is not None and part.problems:
             if (name := Path(part.file).name) in (CLUSTER, POLICY):
                 raise ConfigError(name, part.problems)
-            report.warnings.append(
-                f"setup does not copy {name} or other files that {POLICY} names. A gateway gets "
-                "them from a cluster that has had `hafwctl policy apply`; else copy them by hand"
-            )
+            # From a release that sends none.
+            report.warnings.append(f"{POLICY} names {name}, which has not come: copy it by hand")
+    if named:
+        config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
+        try_words(*read_policy(Path(POLICY), config, sources), config)
+        report.warnings += [
+            f"{POLICY} names {name}, and setup writes nothing outside of {config_folder()}: "
+            "copy it to each gateway by hand"
+            for name in named
+            if not (is_pattern(name) or _place_of(name))
+        ]
     return report
+
+
+def named_here() -> dict[str, str]:
+    """Raises ConfigError."""
+    _, *named = unpack(pack(config_folder() / POLICY)).items()
+    return dict(named)
+
+
+def _place_of(name: str) -> Path | None:
+    """Another node does not choose where root writes."""
+    folder = config_folder()
+    path = Path(os.path.normpath(folder / name))
+    return path if folder in path.parents and not is_pattern(name) else None
+
+
+def _lacking(named: Named) -> dict[Path, str]:
+    """What is not here with this text, in whatever encoding."""
+    found = {path: text for name, text in (named or {}).items() if (path := _place_of(name))}
+    for path in list(found):
+        with suppress(ConfigError):
+            if read_text(path, fallback="latin-1") == found[path]:
+                del found[path]
+    return found
 
 
 def prints_of(keys: Mapping[str, bytes]) -> dict[str, int]:
@@ -67,7 +107,9 @@ def prints_of(keys: Mapping[str, bytes]) -> dict[str, int]:
     return {name: fingerprint(key) for name, key in keys.items()}
 
 
-def differences(node: str, cluster: str, policy: str, prints: Mapping[str, int]) -> list[str]:
+def differences(
+    node: str, cluster: str, policy: str, prints: Mapping[str, int], named: Named = None
+) -> list[str]:
     """Between these files and what is there already, in words and lines; empty if nothing would
     be overwritten."""
     found = []
@@ -78,6 +120,7 @@ def differences(node: str, cluster: str, policy: str, prints: Mapping[str, int])
             old = there.decode(errors="replace").splitlines()
             lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
             found += [f"{path} would change:", *list(lines)[2 : 2 + _DIFFERENCES_MAX]]
+    found += [f"{path} would change" for path in _lacking(named) if os.path.lexists(path)]
     for name, print_ in prints.items():
         path = NodePaths(node).etc / name
         if (there := _read(path)) is not None and fingerprint(there) != print_:
@@ -85,9 +128,11 @@ def differences(node: str, cluster: str, policy: str, prints: Mapping[str, int])
     return found
 
 
-def refuse_to_overwrite(node: str, cluster: str, policy: str, prints: Mapping[str, int]) -> None:
+def refuse_to_overwrite(
+    node: str, cluster: str, policy: str, prints: Mapping[str, int], named: Named = None
+) -> None:
     """Raises RefusedError that says what differs."""
-    if found := differences(node, cluster, policy, prints):
+    if found := differences(node, cluster, policy, prints, named):
         found.append("nothing was changed; --force replaces what is there")
         raise RefusedError("\n".join(found))
 
@@ -101,10 +146,12 @@ def refuse_beside_hafwd(node: str) -> None:
         )
 
 
-def place(files: NodeFiles) -> list[Path]:
+def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     """Write what is not there yet as it should be; all of it or nothing. Raises StateError."""
     folder, keys = config_folder(), NodePaths(files.node).etc
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
+    if with_named:  # Nobody knows here who may read them on the first node.
+        wanted += [(path, text.encode(), 0o600) for path, text in _lacking(files.named).items()]
     wanted.append((folder / POLICY, files.policy.encode(), 0o644))
     wanted.append((folder / CLUSTER, files.cluster.encode(), 0o644))
     new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
@@ -115,6 +162,7 @@ def place(files: NodeFiles) -> list[Path]:
         with _signals_wait():
             try:
                 for path, content, mode in new:
+                    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
                     beside = path.with_name(f".{path.name}.{os.getpid()}")
                     written.append((beside, path))
                     _write(beside, content, mode)

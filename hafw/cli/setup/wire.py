@@ -5,7 +5,7 @@
     the joining node                  the first node
     Hello (secret, what it has)  ->
                                  <-   Waiting (for whom), again when that changes
-                                 <-   Texts (cluster.yaml, policy.yaml), once all nodes are here
+                                 <-   Texts (cluster.yaml, the policy's files), once all are here
     Ready: they suit it          ->
                                  <-   Keys: from here on the secret is used up
     Done: all files are in place ->
@@ -25,8 +25,8 @@ from hafw.errors import PeerError
 LENGTH = struct.Struct(">I")
 HELLO_BYTES_MAX = 1 << 16
 """From whom nothing is known yet."""
-MESSAGE_BYTES_MAX = 64 << 20
-"""policy.yaml may have 32 MiB, and JSON writes some characters in two."""
+MESSAGE_BYTES_MAX = 192 << 20
+"""A policy with its files may have 128 MiB as JSON."""
 
 
 class Device(msgspec.Struct, frozen=True):
@@ -53,6 +53,7 @@ class Texts(msgspec.Struct, frozen=True, tag=True):
     cluster: str
     policy: str
     prints: dict[str, int]
+    named: dict[str, str] = {}
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
@@ -95,3 +96,4 @@ class Bundle(msgspec.Struct, frozen=True):
     cluster: str
     policy: str
     keys: dict[str, str]
+    named: dict[str, str] = {}

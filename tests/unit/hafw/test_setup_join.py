@@ -12,10 +12,12 @@ from ipaddress import IPv4Address, ip_interface
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
-from hafw.cli.setup import handing
+from hafw.cli.setup import command, handing, here
 from hafw.cli.setup.certificate import asking_context
 from hafw.cli.setup.fetching import fetch, pack
+from hafw.cli.setup.fitting import fit_cluster
 from hafw.cli.setup.handing import Handing
 from hafw.cli.setup.placing import (
     NodeFiles,
@@ -30,6 +32,8 @@ from hafw.cli.setup.plan import Found, Machine
 from hafw.cli.setup.token import SetupToken, decode_token, encode_token
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
+from hafw.policy.compile import policy_hash
+from hafw.policy.load import load_policy
 from tests.integration.waiting import wait_5s as wait_for
 
 CLUSTER = """\
@@ -89,11 +93,11 @@ def _etc(tmp_path, monkeypatch):
 class First:
     """The first node, which waits for others in a thread of its own."""
 
-    def __init__(self, *nodes, good_for_s=20.0):
+    def __init__(self, *nodes, good_for_s=20.0, files=None):
         self.said: list[str] = []
         self.tokens: dict[str, SetupToken] = {}
         self.error: HafwError | None = None
-        files = own_files("gw1", CLUSTER, POLICY, "gateway")
+        files = files or own_files("gw1", CLUSTER, POLICY, "gateway")
         self.handing = Handing(
             files, nodes, good_for_s=good_for_s, say=self.said.append, invite=self._invite
         )
@@ -292,3 +296,40 @@ def test_a_closed_terminal_leaves_all_or_nothing():
         for path in folder.rglob("*"):
             if path.is_file():
                 path.unlink()
+
+
+def test_the_files_that_a_policy_names_come_with_it(tmp_path, monkeypatch):
+    policy = """zones: {lan: [lan]}
+addresses: {bad: {file: lists/bad.txt}, far: {file: ../far.txt}}
+classifiers: {c: {file: c.py}}
+nft: own.nft
+"""
+    named = {
+        "lists/bad.txt": "198.18.0.0/24\r\n2001:db8::7\r\n",
+        "../far.txt": "198.19.0.1",
+        "c.py": "def classify(packet): ...",
+        "own.nft": 'include "nft.d/*.nft"',
+        "nft.d/a.nft": "table inet a {}  # B\xfcro",
+    }
+    place(own_files("gw1", fit_cluster(CLUSTER, "gw2", GW2.devices)[0], policy, "gateway"))
+    own, other = tmp_path / "etc", tmp_path / "gw2/etc"
+    for name, text in named.items():
+        (own / name).parent.mkdir(exist_ok=True)
+        (own / name).write_text(text, "utf-16")
+    monkeypatch.setattr(command, "require_root", lambda: None)
+    monkeypatch.setattr(here, "read_machine", lambda: GW2)
+    with first("gw2", files=command._files_that_are_here("gw1")) as one:
+        assert named.items() <= join(one.tokens["gw2"], GW2).named.items()
+    packed = CliRunner().invoke(command.pack, ["gw2"]).stdout_bytes
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(other))
+
+    def joined(*flags):
+        return CliRunner().invoke(command.join, ["-", "--no-start", *flags], packed)
+
+    assert "names ../far.txt, and setup writes nothing outside" in joined().stderr
+    assert not (other / "../far.txt").exists()
+    (other / "../far.txt").write_text(named["../far.txt"])
+    (other / "c.py").write_text("edited")
+    assert "c.py would change" in str(joined().exception)
+    assert (joined("--force").exit_code, joined().exit_code) == (0, 0)
+    assert len({policy_hash(load_policy(at / "policy.yaml")) for at in (own, other)}) == 1
