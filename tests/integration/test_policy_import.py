@@ -2,6 +2,7 @@
 verdict, reach the same host and port from the same source, and are answered alike."""
 
 import random
+import shutil
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.policy.importing.translate import import_policy
 from tests.integration import random_rulesets
-from tests.integration.same_packets import compare, drawn_packets
+from tests.integration.same_packets import compare, drawn_packets, fate
 from tests.integration.tap_routers import Packet, addresses_of, gateway, load, plain_router
 
 pytestmark = pytest.mark.integration
@@ -38,11 +39,18 @@ KINDS = {
         ("wan", FAR, PUBLIC, 6, 8080): ("dropped",),
         ("wan", FAR, "192.0.2.20", 6, 22): ("dropped",),
         ("vpn", "10.8.0.10", "10.8.0.1", 17, 53): ("dropped",),
+        ("vpn", "10.8.0.10", HOST, 6, 22): ("lan", "10.8.0.10", HOST, 22, True),
     },
     "lan-behind-nat": {("lan", HOST, FAR, 6, 80): ("wan", PUBLIC, FAR, 80, True)},
     "vlans": {
         ("wan", FAR, PUBLIC, 6, 80): ("dmz", FAR, "10.3.0.20", 8080, True),
         ("dmz", "2001:db8:3::a", "2001:db8:ff::9", 6, 25): ("rejected",),
+        ("vpn", "2001:db8:8::a", "2001:db8:1::a", 6, 22): ("lan",),
+        ("isp", "203.0.113.10", FAR, 6, 443): ("wan", PUBLIC),
+        ("isp", "2001:db8:4::a", "2001:db8:1::a", 6, 443): ("dropped",),
+        ("docker", "172.17.0.10", FAR, 17, 123): ("wan", PUBLIC),
+        ("docker", "172.17.0.10", FAR, 6, 443): ("dropped",),
+        ("lan", "2001:db8:1::a", "2001:db8:9::a", 6, 80): ("docker",),
     },
     "dmz": {("lan", HOST, FAR, 17, 53): ("dmz", HOST, "10.3.0.53", 53, True)},
     "shorewall": {
@@ -50,7 +58,11 @@ KINDS = {
         ("wan", FAR, "10.3.0.20", 6, 22): ("dropped",),
         ("lan", HOST, FAR, 6, 80): ("self", HOST, "", 3128),
     },
-    "open-gateway": {("wan", FAR, HOST, 17, 53): ("rejected",)},
+    "open-gateway": {
+        ("wan", FAR, HOST, 17, 53): ("rejected",),
+        ("wan", FAR, HOST, 6, 80): ("rejected",),
+        ("lan", HOST, "192.0.2.254", 6, 4444): ("self",),
+    },
     "hairpin": {
         ("lan", HOST, PUBLIC, 6, 443): ("lan", "192.0.2.254", "192.0.2.20", 8443, True),
         ("wan", FAR, PUBLIC, 6, 2222): ("self", FAR, "", 22),
@@ -193,3 +205,34 @@ def test_a_node_s_own_flows_keep_their_source(only_nft, tmp_path):
         load(new, CLUSTER, tmp_path / "policy.yaml")
         (seen,) = new.send(Packet("self", "198.51.100.1", FAR, 17, 53, 900))
         assert seen.packet.source == "198.51.100.1"
+
+
+@pytest.mark.parametrize(
+    ("policy", "fates"),
+    [
+        ("net all DROP", "dropped rejected dropped"),
+        ("all+ all+ ACCEPT", "dropped rejected dropped"),
+        ("all+ all+ DROP", "dropped rejected dropped"),
+        ("all $FW REJECT\n$FW all ACCEPT\nall all DROP", "rejected dropped isp"),
+        ("$FW all DROP\nall all ACCEPT", "self isp dropped"),
+    ],
+)
+def test_a_device_in_no_zone_of_shorewall(policy, fates, tmp_path):
+    """To the router, through it, from it: by the last rules that shorewall 5.2.8 makes."""
+    folder = shutil.copytree(RULESETS / "shorewall", tmp_path / "shorewall")
+    (folder / "policy").write_text(policy)
+    imported([folder], tmp_path)
+    own, there = "203.0.113.1", "203.0.113.9"
+    ways = ("isp", there, own), ("lan", HOST, there), ("self", own, there)
+    with routers([], tmp_path) as (_, new):
+        found = [fate(new, Packet(*way, 17, 7, 900)).place for way in ways]
+    assert found == fates.split()
+
+
+@pytest.mark.parametrize(("setting", "place"), [("Yes", "rejected"), ("No", "dropped")])
+def test_shorewall_s_route_filter_leaves_the_way_back_to_the_policy(setting, place, tmp_path):
+    folder = shutil.copytree(RULESETS / "shorewall", tmp_path / "shorewall")
+    (folder / "shorewall.conf").write_text(f"ROUTE_FILTER={setting}\n")
+    imported([folder], tmp_path)
+    with routers([], tmp_path) as (_, new):
+        assert fate(new, Packet("wan", FAR, "198.18.0.10", 17, 7, 900)).place == place

@@ -53,6 +53,11 @@ def read_shorewall(path: Path, sets: dict[str, Named | None], report: Report) ->
         "routeback) are not read: see `helpers` for FTP and SIP"
     )
     report.add(WHOLE, "differs", why)
+    why = (
+        "a device in no zone meets the policy for `all`, as in shorewall; but answers "
+        "pass there, and one that cluster.yaml lacks may get a drop for a reject"
+    )
+    report.add(WHOLE, "differs", why)
     return read_commands(setup.commands(), setup.family, sets, report)
 
 
@@ -72,9 +77,14 @@ class _Setup:
             self.family = 6 if kind == "ipv6" else self.family
             if kind == "firewall":
                 folder.variables["FW"] = name
-        for_all = (row for _, row in folder.rows("policy", 4) if {*row[:2]} <= {"all", "all+"})
-        self._last, self._last_level = next(for_all, ["", "", "REJECT", "info"])[2:]
-        """For what is between no two zones."""
+
+    def _last(self, chain: str) -> list[str]:
+        """Verdict and level for a device in no zone, as shorewall 5.2.8 was seen to treat it."""
+        own = {"all", self._folder.variables.get("FW")}
+        sources, destinations = (own if chain == c else {"all"} for c in ("OUTPUT", "INPUT"))
+        rows = (row for _, row in self._folder.rows("policy", 4))
+        found = (row[2:] for row in rows if row[0] in sources and row[1] in destinations)
+        return next(found, ["DROP" if chain == "INPUT" else "REJECT", "info"])
 
     def commands(self) -> Iterator[tuple[Origin, str]]:
         folder = self._folder
@@ -119,8 +129,9 @@ class _Setup:
             self._add(f"-A INPUT -i {device} -p udp --dport {ports} -j ACCEPT")
             self._add(f"-A OUTPUT -o {device} -p udp --dport {ports} -j ACCEPT")
         if not {"routeback", "routeback=1", "bridge"} & set(options) and "+" not in device:
-            is_filtered = {"routefilter", "routefilter=1", "rpfilter"} & set(options)
-            verdict = self._last if is_filtered and self._last != "ACCEPT" else "DROP"
+            asked = {"routefilter", "routefilter=1", "rpfilter"} & set(options)
+            is_filtered = asked or self._folder.is_on("ROUTE_FILTER")
+            verdict = self._last("FORWARD")[0] if is_filtered else "DROP"
             if alone or not is_filtered:  # Else it is traffic within its zone.
                 self._add(f"-A FORWARD -i {device} -o {device} -j {verdict}")
 
@@ -281,7 +292,7 @@ class _Setup:
             for way in self._ways(zone, zone):
                 self._judge(way, "ACCEPT", "")
         for chain in ("INPUT", "FORWARD", "OUTPUT"):
-            self._judge(f"-A {chain}", self._last, self._last_level)
+            self._judge(f"-A {chain}", *self._last(chain))
 
     def _snat(self, action: str, source: str, destination: str, protocol: str, ports: str) -> None:
         found = re.fullmatch(r"MASQUERADE|CONTINUE|SNAT\((NONAT|detect|[][\da-f.:-]+)\)", action)
