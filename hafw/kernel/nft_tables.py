@@ -48,6 +48,11 @@ def all_tables() -> list[tuple[int, str]]:
     return [(family, text(attributes(made)[1])) for family, made in dump_nftables(_GETTABLE)]
 
 
+def last_transaction() -> int:
+    """Its number, whoever made it (NFT_MSG_GETGEN, which has one answer). Raises KernelError."""
+    return int.from_bytes(attributes(next(dump_nftables(16))[1])[1])
+
+
 def file_tables() -> list[tuple[int, str]]:
     """Those that a policy's nft files have made."""
     return [table for table in all_tables() if table[1].startswith(FILE_TABLE_PREFIX)]

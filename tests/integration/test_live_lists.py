@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import subprocess
 from contextlib import nullcontext
@@ -14,6 +15,7 @@ import pytest
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft_batch import send_batch
 from hafw.node.generations import live_lists
+from hafw.node.keepers.policy import PolicyKeeper
 from hafw.paths import NodePaths
 from hafw.policy.stored import elements
 from hafw.policy.stored.spans import (
@@ -119,3 +121,18 @@ def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_dif
         nft(f"add table inet hafw_policy; add set inet hafw_policy {name} {{ {flags} }}")
         asyncio.run(run())
         assert in_kernel(name).keys() == {*range(18_001)} - {n for n, _ in hosts}
+
+
+def test_nothing_is_compared_until_a_transaction_has_come(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    runs = tmp_path / "runs"
+    keeper = PolicyKeeper(
+        NodePaths("gw1"), configured=runs, config_file=runs, in_kernel=lambda: True,
+        command=["sh", "-c", f"""echo '{{"ok": true}}' | tee -a {runs}"""],
+        cpus=frozenset(os.sched_getaffinity(0)),
+    )  # fmt: skip
+    with empty_namespace() as space, entered(space):
+        for words, wanted in (("list tables", 1), ("list tables", 1), ("add table t", 2)):
+            nft(words)
+            asyncio.run(keeper.verify(if_changed=True))
+            assert len(runs.read_text().splitlines()) == wanted

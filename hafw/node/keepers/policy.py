@@ -27,6 +27,7 @@ from hafw.classifier.terms import Order
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.instance import write_atomically
+from hafw.kernel.nft_tables import last_transaction
 from hafw.messages import PolicyFacts
 from hafw.node.keepers.long_lease import SharedWork
 from hafw.node.local.client import LocalClient
@@ -123,6 +124,7 @@ class PolicyKeeper:
             self._current = Path(self.record.file)
         self._turn, self._trying = asyncio.Lock(), asyncio.Lock()
         self._heavy = SharedWork(LocalClient(paths))
+        self._right_at: int | None = None
         self.changing = False
         """hafwd itself writes to a live list."""
         self.decided = False
@@ -189,12 +191,17 @@ class PolicyKeeper:
             return False
         return True
 
-    async def verify(self) -> None:
+    async def verify(self, *, if_changed: bool = False) -> None:
         """Compare what the kernel has with what was loaded; `drift` says what it found. Only a
-        comparison that was made counts: a worker that could not run says nothing."""
+        comparison that was made counts: a worker that could not run says nothing.
+        `if_changed`: not if nftables has had no transaction since all was found right."""
         if self.loading or not self._present:
             return
-        loads = self.loads
+        loads, transaction = self.loads, None
+        with suppress(KernelError):
+            transaction = await asyncio.to_thread(last_transaction)
+            if if_changed and transaction == self._right_at:
+                return
         result = await run_worker(
             [*self._command, "--verify"],
             timeout_s=VERIFY_S_MAX,
@@ -203,6 +210,7 @@ class PolicyKeeper:
         )
         report = parse_result(result.stdout)
         if report is not None and not self.loading and loads == self.loads:
+            self._right_at = transaction if report.ok else None
             self.drift = "" if report.ok else report.error
             self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
 

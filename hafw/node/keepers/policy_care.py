@@ -126,7 +126,7 @@ class PolicyCare:
             await (policy.check() if policy.only_checked else self._load(failed))
         elif now >= self._verify_at:
             self._verify_at = now + VERIFY_S
-            await policy.verify()
+            await policy.verify(if_changed=True)
             if policy.drift and self.repairs and now - self._repaired >= RETRY_S:
                 await self._repair()
             elif self._check_file:
