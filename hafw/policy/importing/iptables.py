@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from hafw.policy.importing.iptables_words import (
     MATCHES,
@@ -20,7 +20,15 @@ from hafw.policy.importing.iptables_words import (
     nft_name,
 )
 from hafw.policy.importing.report import Origin, Report
-from hafw.policy.importing.ruleset import Chain, Named, Table, parse_rule, written_sets
+from hafw.policy.importing.ruleset import (
+    Chain,
+    Named,
+    Rule,
+    Table,
+    parse_rule,
+    renamed,
+    written_sets,
+)
 
 PRIORITIES = {"raw": -300, "mangle": -150, "nat": -100, "filter": 0, "security": 50}
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
@@ -131,8 +139,36 @@ def read_commands(
     for (of, _), name in names.items():
         for line in read.get(name, []):
             _add(table.chains[name], of, line, speller)
+    _helpers_behind_conntrack(table)
     table.written = written_sets(map(str, table.rules()))
     return [table]
+
+
+def _helpers_behind_conntrack(table: Table) -> None:
+    """iptables names a helper before the flow has an entry, where nft's words do nothing. So
+    those rules move to copies of their chains, with what leads to them or past them."""
+    copies: dict[str, str] = {}
+
+    def helps(rule: Rule) -> bool:
+        return "ct helper set" in str(rule)
+
+    def copied(name: str) -> str:
+        if name not in copies:
+            old = table.chains[name]
+            new = Chain([], old.hook, priority=-199)
+            copies[name] = table.add_chain(f"{name}_helpers", new)
+            for rule in old.rules:
+                if rule.verb in ("jump", "goto"):
+                    new.rules.append(replace(rule, verdict=renamed(rule.verdict, copied)))
+                elif helps(rule) or rule.verb in ("accept", "return"):
+                    new.rules.append(rule)
+        return copies[name]
+
+    for name, chain in list(table.chains.items()):
+        if chain.priority == PRIORITIES["raw"] and any(map(helps, table.under([chain]))):
+            copied(name)
+    for name in copies:
+        table.chains[name].rules = [rule for rule in table.chains[name].rules if not helps(rule)]
 
 
 def _chain(table: str, name: str) -> Chain:
