@@ -17,6 +17,7 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import NamedTuple
 
+from hafw.kernel.netlink import NETLINK_NETFILTER, attribute, message
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nftables import Nftables
 from hafw.policy.loaded import send_ruleset
@@ -150,6 +151,20 @@ class Router:
 
     def ip(self, *lines):
         self.run("ip", "-b", "-", text="\n".join(lines) + "\n")
+
+    def listen_to_log(self):
+        """To group 2, each packet at once (nfnetlink_log.h), and to traces."""
+        with entered(self.space):
+            self._log = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
+        self.stack.enter_context(self._log).bind((0, 1 << 8))  # NFNLGRP_NFTRACE
+        bind = struct.pack("!xxH", 2) + attribute(1, b"\1") + attribute(5, (1).to_bytes(4))
+        self._log.send(message(0x401, 1, bind))
+
+    def logged(self):
+        found = False
+        while select.select([self._log], [], [], 0)[0]:
+            found = bool(self._log.recv(65536))
+        return found
 
     def counter(self, name):
         return int(re.search(r"packets (\d+)", self.nft.text_cmd(f"list counter {name}", name))[1])

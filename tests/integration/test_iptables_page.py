@@ -7,15 +7,19 @@ import select
 import socket
 import struct
 import time
-from itertools import count
+from contextlib import contextmanager, nullcontext
+from itertools import count, product
 from pathlib import Path
 
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.kernel.netlink import NETLINK_NETFILTER, attribute, message
+from hafw.kernel.netlink import NETLINK_NETFILTER, NFTABLES, attribute, message
 from hafw.kernel.netns import entered
+from hafw.kernel.nft_batch import send_batch
 from hafw.policy.importing.translate import import_policy
+from hafw.policy.load import load_policy
+from hafw.policy.tables.wishes import queues
 from tests.integration.policy_spaces import LAB, _sum, datagram, ip_frame
 from tests.integration.tap_routers import Packet, gateway, load
 
@@ -25,8 +29,12 @@ PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/iptables.md").read
 OPEN = "zones: {lan: lan, wan: wan}\nrules: [{to: [any, self], action: accept}]\nnft: row.nft\n"
 SOURCE_PORTS = count(2000)
 BESIDE = """table inet beside {
+  ct helper tftp { type "tftp" protocol udp; }
+  chain label { type filter hook prerouting priority -180; }
+  chain flows_label { type filter hook postrouting priority 499; }
   chain before {
     type filter hook prerouting priority -180
+    udp dport 69 ct helper set "tftp"
     udp dport 81 meta mark set 5 ct mark set ct mark | 5 ct label set 9
   }
   chain after { type filter hook postrouting priority 500; }
@@ -37,10 +45,11 @@ def rows(title):
     """By name: the example, the nft words, whether it is imported."""
     lines = PAGE.partition(f"## {title}\n")[2].partition("\n## ")[0].splitlines()
     cells = [[c.strip() for c in line.split("|")[1:-1]] for line in lines if line.startswith("|")]
+    assert {len(row) for row in cells} == {5}
     return {c[0]: (*(f"{c[n]}`".split("`")[1] for n in (1, 3)), c[4] == "yes") for c in cells[2:]}
 
 
-ROWS = rows("Matches") | rows("Targets") | rows("Others")
+ROWS = rows("Matches") | rows("Targets")
 
 
 def of_family(text, family):
@@ -70,6 +79,10 @@ def probe(router, family, source="192.0.2.10", to="198.51.100.10", protocol=17, 
         return router.arrived()
     if odd.get("answer"):
         router.send(packet._replace(place="wan").back())
+    if "tftp" in odd:  # This is the answer to a request for a file, from another port.
+        asked = datagram(family, *ends[::-1], packet.source_port, odd["tftp"], b"\0\1a\0octet\0")
+        router.send(packet._replace(place="wan"), ip_frame(family, *ends[::-1], 17, asked))
+        packet = packet._replace(port=packet.source_port)
     text = odd.get("text") or packet.frame()[34 if family == 4 else 54 :]
     if "size" in odd:
         text = datagram(family, *ends, packet.source_port, port, bytes(odd["size"]))
@@ -125,6 +138,7 @@ MATCHES = {
     "frag": [(n == 7, {"header": (44, struct.pack("!BxxxI", 17, n))}) for n in (7, 8)],
     "-f": only(offset=9),
     "hbh": only(header=(0, PADDING)),
+    "helper": [(n == 69, {"tftp": n}) for n in (69, 70)],
     "icmp": only(protocol=1),
     "icmp6": only(protocol=58),
     "ipcomp": raw(108, "!xxH8x", 81, 80),
@@ -137,6 +151,7 @@ MATCHES = {
     "rpfilter": only(source="198.18.0.10"),
     "sctp": raw(132, "!xxH16x", 81, 80),
     "socket": [(n == 3129, {"to": "192.0.2.254", "protocol": 6, "port": n}) for n in (3129, 80)],
+    "srh": [(n == 1, {"header": (43, struct.pack("!BBB3xH16x", 17, 2, 4, n))}) for n in (1, 2)],
     "state": only(answer=True),
     "tcp": [(n == 81, {"protocol": 6, "port": n}) for n in (81, 80)],
 }
@@ -148,6 +163,10 @@ TARGETS = {
     "DNAT": lambda seen: seen[0].packet.destination.endswith("11"),
     **dict.fromkeys(("DSCP", "TOS"), lambda seen: seen[0].changeable[:4] in ("45b8", "6b80")),
     **dict.fromkeys(("HL", "TTL"), lambda seen: seen[0].changeable[4:6] == "08"),
+    **dict.fromkeys(("ACCEPT", "RETURN"), bool),
+    "DNPT": lambda seen: seen[0].packet.destination == "2001:db8:ff::10",
+    "SNPT": lambda seen: seen[0].packet.source == "2001:db8:ff::10",
+    "TRACE": None,
     "HMARK": "meta mark 6-7",
     "MARK": "meta mark 6",
     **dict.fromkeys(
@@ -170,7 +189,21 @@ TARGETS = {
 FAMILIES = {
     **dict.fromkeys(("-f", "icmp", "ipv4options", "osf", "realm", "ttl", "TTL"), (4,)),
     **dict.fromkeys(
-        ("dst", "frag", "hbh", "hl", "icmp6", "ipv6header", "mh", "rt", "HL", "srh"), (6,)
+        (
+            "dst",
+            "frag",
+            "hbh",
+            "hl",
+            "icmp6",
+            "ipv6header",
+            "mh",
+            "rt",
+            "HL",
+            "srh",
+            "DNPT",
+            "SNPT",
+        ),
+        (6,),
     ),
 }
 CHAINS = {
@@ -178,9 +211,11 @@ CHAINS = {
         ("-i, -o", "devgroup", "realm", "CLASSIFY", "REJECT", "SYNPROXY"),
         ("filter", "forward", -1),
     ),
-    **dict.fromkeys(("owner", *rows("Others")), ("filter", "output", -1)),
-    **dict.fromkeys(("DNAT", "REDIRECT"), ("nat", "prerouting", -100)),
-    **dict.fromkeys(("MASQUERADE", "NETMAP", "SNAT"), ("nat", "postrouting", 100)),
+    "owner": ("filter", "output", -1),
+    "CT": ("raw", "prerouting", -150),
+    **dict.fromkeys(("cgroup", "policy"), ("mangle", "postrouting", -150)),
+    **dict.fromkeys(("DNAT", "DNPT", "REDIRECT"), ("nat", "prerouting", -100)),
+    **dict.fromkeys(("MASQUERADE", "NETMAP", "SNAT", "SNPT"), ("nat", "postrouting", 100)),
     **dict.fromkeys(("frag", "-f", "NOTRACK"), ("raw", "prerouting", -450)),
 }
 
@@ -205,22 +240,8 @@ def router():
                     proxy.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 proxy.bind(at)
                 proxy.listen()
-        with entered(made.space):
-            made.log = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
-        with made.log:
-            # nfnetlink_log.h: bind to group 2, and tell of each packet at once.
-            bind = (
-                struct.pack("!BBH", 0, 0, 2) + attribute(1, b"\1") + attribute(5, (1).to_bytes(4))
-            )
-            made.log.send(message(0x401, 1, bind))
-            yield made
-
-
-def logged(router):
-    found = False
-    while select.select([router.log], [], [], 0)[0]:
-        found = bool(router.log.recv(65536))
-    return found
+        made.listen_to_log()
+        yield made
 
 
 def by_door(name, rule, folder):
@@ -228,6 +249,7 @@ def by_door(name, rule, folder):
     listed = "elements = { 192.0.2.11 }" * (name == "set")
     text = f"""table ip row {{
         set hosts {{ type ipv4_addr; flags dynamic; size 65535; {listed} }}
+        ct helper files {{ type "tftp" protocol udp; }}
         chain row {{
             type {"nat" if table == "nat" else "filter"} hook {hook} priority {priority}
             {rule}
@@ -256,7 +278,12 @@ def by_import(name, rule, folder):
     return not any(note.outcome in ("left out", "more open") for note in made.notes)
 
 
+TESTED = {"NFQUEUE"}
+"""Rows that some test below sends packets for."""
+
+
 def both_ways(names):
+    TESTED.update(names)
     by_example = (
         pytest.param(n, 0, marks=pytest.mark.long, id=f"{n}-import") for n in names if ROWS[n][2]
     )
@@ -267,19 +294,20 @@ def both_ways(names):
 def put(router, name, column, rule, folder):
     (by_import, by_door)[column](name, rule, folder)
     load(router, CLUSTER, folder / "policy.yaml")
-    logged(router)
+    router.logged()
 
 
+PORT_81 = ("-p tcp --dport 81 ", "tcp dport 81 ")
 LOG = (" -j NFLOG --nflog-group 2", " log group 2")
 
 
-@both_ways([name for name in rows("Matches") if name != "time"])
+@both_ways(MATCHES)
 def test_a_match_tells_packets_apart(router, name, column, tmp_path):
     put(router, name, column, ROWS[name][column] + LOG[column], tmp_path)
     for family in FAMILIES.get(name, (4, 6)):
         for matches, odd in MATCHES[name]:
             probe(router, family, **odd)
-            assert logged(router) == matches, (family, odd)
+            assert router.logged() == matches, (family, odd)
 
 
 @both_ways(["time"])
@@ -294,42 +322,167 @@ def test_the_hour_counts(router, name, column, tmp_path):
         put(router, name, column, rule + LOG[column], tmp_path)
         for family in (4, 6):
             probe(router, family)
-            assert logged(router) == (matches != over_midnight), rule
+            assert router.logged() == (matches != over_midnight), rule
 
 
-@both_ways(rows("Targets"))
+@both_ways(TARGETS)
 def test_a_target_acts_on_its_packets_alone(router, name, column, tmp_path):
-    put(
-        router,
-        name,
-        column,
-        ("-p tcp --dport 81 ", "tcp dport 81 ")[column] + ROWS[name][column],
-        tmp_path,
-    )
+    rule = PORT_81[column] + ROWS[name][column]
+    if name in ("ACCEPT", "RETURN"):
+        rule += ("\n-A PREROUTING -j DROP", "\ndrop")[column]
+    put(router, name, column, rule, tmp_path)
     sign = TARGETS[name]
-    if isinstance(sign, str):
-        router.nft.text_cmd(
-            f"add rule inet beside after meta l4proto tcp {sign} log group 2", name
-        )
-    try:
+    with watching(router, sign) if isinstance(sign, str) else nullcontext():
         for family in FAMILIES.get(name, (4, 6)):
             for port in (80, 81):
                 seen = probe(router, family, protocol=6, port=port)
-                assert (sign(seen) if callable(sign) else logged(router)) == (port == 81), seen
+                assert (sign(seen) if callable(sign) else router.logged()) == (port == 81), seen
+
+
+@contextmanager
+def watching(router, condition):
+    """Packets that leave are logged if they meet it."""
+    ported = "meta l4proto { tcp, udp }"
+    router.nft.text_cmd(f"add rule inet beside after {ported} {condition} log group 2", "")
+    try:
+        yield
     finally:
-        router.nft.text_cmd("flush chain inet beside after", name)
+        for chain in ("after", "label", "flows_label"):
+            router.nft.text_cmd(f"flush chain inet beside {chain}", "")
 
 
-@both_ways([name for name, row in rows("Others").items() if row[1]])
-def test_the_other_words_are_loaded(router, name, column, tmp_path):
-    put(
-        router,
-        name,
-        column,
-        ROWS[name][column] + " -j DROP" * (name.islower() and not column),
-        tmp_path,
+def met(router, *packets):
+    """In each family, whether each is logged."""
+    return [[(probe(router, f, **odd), router.logged())[1] for odd in packets] for f in (4, 6)]
+
+
+def listing(router):
+    tables = re.findall(r"table \w+ hafw_nft_\w+", router.nft.text_cmd("list tables", ""))
+    return "".join(router.nft.text_cmd(f"list {table}", "") for table in tables)
+
+
+@both_ways(["cpu"])
+def test_the_cpu_counts(router, name, column, tmp_path):
+    cpus = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cpus)})
+    try:
+        for cpu in (min(cpus), min(cpus) + 1):
+            rule = ROWS[name][column].replace("0", str(cpu))
+            put(router, name, column, rule + LOG[column], tmp_path)
+            assert met(router, {}) == [[cpu == min(cpus)]] * 2
+    finally:
+        os.sched_setaffinity(0, cpus)
+
+
+@both_ways(["cgroup", "policy"])
+def test_plain_packets_have_no_class_and_no_ipsec(router, name, column, tmp_path):
+    rule = ROWS[name][column] + LOG[column]
+    plain = rule.replace("7", "0").replace("pol ipsec", "pol none").replace("exists", "missing")
+    for words, wanted in ((rule, [False, False]), (plain, [True, name == "policy"])):
+        put(router, name, column, ("-p udp ", "meta l4proto udp ")[column] + words, tmp_path)
+        assert met(router, {"user": 7}, {}) == [wanted] * 2
+
+
+@both_ways(["cluster"])
+def test_a_hash_takes_some_sources_and_always_the_same(router, name, column, tmp_path):
+    put(router, name, column, ROWS[name][column] + LOG[column], tmp_path)
+    for found in met(router, *[{"source": f"192.0.2.{n}"} for n in range(10, 26)] * 2):
+        assert found[:16] == found[16:]
+        assert 0 < sum(found) < len(found)
+
+
+@both_ways(["comment", "nfacct", "AUDIT", "LOG"])
+def test_packets_pass_the_words_and_go_on(router, name, column, tmp_path):
+    """A counter behind the words has seen just those packets."""
+    target = LOG[0] * (name == "comment" and not column)
+    (by_import, by_door)[column](name, PORT_81[column] + ROWS[name][column] + target, tmp_path)
+    (file,), words = tmp_path.glob("*.nft"), ROWS[name][1].removeprefix("counter ")
+    text = file.read_text()
+    if name != "nfacct":
+        counted = f"counter {words}" if name == "comment" else f"{words} counter"
+        file.write_text(text.replace("counter", "").replace(words, counted))
+    load(router, CLUSTER, tmp_path / "policy.yaml")
+    assert words in listing(router)
+    for family, port, total in ((4, 80, 0), (4, 81, 1), (6, 80, 1), (6, 81, 2)):
+        assert probe(router, family, protocol=6, port=port)
+        counts = re.findall(r"dport 81 .*packets (\d+)", listing(router))
+        assert sum(map(int, counts)) == total
+
+
+@both_ways(["SET"])
+def test_a_source_is_added(router, name, column, tmp_path):
+    put(router, name, column, PORT_81[column] + ROWS[name][column], tmp_path)
+    for family, port in product((4, 6), (80, 81)):
+        probe(router, family, protocol=6, port=port)
+        assert (of_family("192.0.2.10", family) in listing(router)) == (port == 81)
+
+
+@both_ways(["CT"])
+def test_a_flow_gets_its_helper(router, name, column, tmp_path):
+    put(router, name, column, ROWS[name][column], tmp_path)
+    with watching(router, "ct state related"):
+        assert met(router, {"tftp": 80}, {"tftp": 81}) == [[False, True]] * 2
+
+
+def test_an_imported_helper_keeps_its_way_through_chains(router, tmp_path):
+    rules = "-p udp --dport 79 -j ACCEPT\n-N own\n-A PREROUTING -p udp --dport 79:81 -j own\n"
+    rules += "-A own -p udp --dport 80 -j RETURN\n-A own -p udp -j CT --helper tftp"
+    put(router, "CT", 0, rules, tmp_path)
+    with watching(router, "ct state related"):
+        found = met(router, *({"tftp": port} for port in range(79, 83)))
+    assert found == [[False, False, True, False]] * 2
+
+
+def copy_rule(router, chain, of, key, meta_key):
+    """`meta KEY set OF KEY` by numbers: nft writes a label only by name, and compares none."""
+
+    def expression(name, *fields):
+        said = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in fields)
+        return attribute(1, attribute(1, name + b"\0") + attribute(2, said))
+
+    both = expression(of, (1, 1), (2, key)) + expression(b"meta", (2, meta_key), (3, 1))
+    rule = attribute(1, b"beside\0") + attribute(2, chain + b"\0") + attribute(4, both)
+    with entered(router.space):
+        send_batch(message(NFTABLES | 6, 0xC01, b"\1\0\0\0" + rule))
+
+
+@both_ways(["CONNSECMARK"])
+def test_a_flow_gets_its_packet_s_label(router, name, column, tmp_path):
+    put(router, name, column, "udp dport 82 " + ROWS[name][column], tmp_path)
+    with watching(router, "meta mark != 0"):
+        copy_rule(router, b"label", b"meta", 0, 14)  # Its length as its secmark.
+        copy_rule(router, b"flows_label", b"ct", 4, 3)  # The flow's secmark as its mark.
+        assert met(router, {}, {"port": 82}) == [[False, True]] * 2
+
+
+def test_what_a_rule_asks_about_is_queued(router, tmp_path):
+    (tmp_path / "c.py").write_text("def classify(packet): ...")
+    (file := tmp_path / "policy.yaml").write_text(
+        "zones: {lan: lan}\nclassifiers: {c: {file: c.py}}\n"
+        "rules: [{services: dns, action: accept, ask: c}, {action: accept}]"
     )
-    assert "hafw_nft_row" in router.nft.text_cmd("list tables", name) or not column
+    load(router, CLUSTER, file)
+    with entered(router.space):
+        queue = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
+    with queue:
+        ((number, _),) = queues(load_policy(file)).values()
+        # nfnetlink_queue.h: bind, and tell of packets without their content.
+        bind = attribute(1, b"\1\0\0\0") + attribute(2, bytes(4) + b"\1")
+        queue.send(message(0x302, 1, struct.pack("!xxH", number) + bind))
+        for family, port in product((4, 6), (80, 53)):
+            passed = probe(router, family, port=port)
+            queued = select.select([queue], [], [], 0)[0] and queue.recv(65536)
+            assert (bool(queued), bool(passed)) == (port == 53, port == 80)
+
+
+def test_no_row_is_without_packets_unless_the_page_says_so():
+    assert re.findall(r"(?m)^## (.*)", PAGE) == [
+        "Matches",
+        "Targets",
+        "Not tested in full",
+        "Neither door",
+    ]
+    assert [*ROWS.keys() - TESTED] == re.findall(r"(?m)^\| (\w+) \| nothing \| ", PAGE)
 
 
 def test_the_page_knows_what_is_imported(tmp_path):
