@@ -16,9 +16,9 @@ from hafw.flow import AF_INET, FlowEntry, Tuple
 from hafw.kernel.netlink import attributes, text
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.kernel.nftables import Nftables
-from hafw.policy.file.marks import mark_mask
 from hafw.policy.load import read_policy
 from hafw.policy.loading import prepare
+from hafw.policy.tables.rule_names import RuleNames
 from hafw.trace.dice import QUEUED, without_queues
 from hafw.trace.packets import tuple_of
 from hafw.trace.places import Place, Places
@@ -98,7 +98,8 @@ def follow(
         _note(journey, said, places, twin, way)
     with RequestSocket() as table:
         journey.entry = next((entry for chunk in table.dump() for entry in chunk), None)
-    journey.mark = journey.entry.mark & mark_mask(read) if journey.entry else 0
+    if journey.entry:
+        journey.mark = journey.entry.mark & RuleNames(read, twin.cluster).mark_mask
     if not journey.why:
         journey.why = _why_passed(journey) if journey.passes else _why_lost(twin, journey, packet)
         if refused and way == SELF:

@@ -106,7 +106,8 @@ def filter_part(table: TableWriter, site: Site, *, merged: bool = True) -> None:
     write_rules(table, site, merged=merged)
     accept_translated(table, site)
     if site.policy.log_refused:
-        _log_refused(table, site.policy.log_refused)
+        _log_refused(table, site, site.policy.log_refused)
+    site.names.declare(table)
     table.rule("forward", count("forward_refused"))
     table.rule("input", payload("ip", "daddr", "@vips4"), count("vip_refused"), DROP)
     table.rule("input", payload("ip6", "daddr", "@vips6"), count("vip_refused"), DROP)
@@ -123,10 +124,10 @@ def _clamp_mss(table: TableWriter) -> None:
     table.rule(TCP_ENDS, tcp_flags(("syn",), (), "!="), lowered, comment="clamp_mss")
 
 
-def _log_refused(table: TableWriter, log: Log | bool) -> None:
+def _log_refused(table: TableWriter, site: Site, log: Log | bool) -> None:
     """At the end of the chains, with one bucket."""
     table.chain("log_refused")
-    table.rule("log_refused", *logged(log, "refused"))
+    table.rule("log_refused", *site.names.logging("log_refused", logged(log, "refused")))
     for chain in ("forward", "input", ROUTED):
         table.rule(chain, jump("log_refused"), comment="log_refused")
 

@@ -99,7 +99,7 @@ def write_rules(table: TableWriter, site: Site, *, merged: bool) -> None:
     reader = _Entries(site)
     entries = [reader.of(rule) if merged and len(rules) >= ROW_MIN else [] for rule in rules]
     if any(found and rule.action == "reject" for rule, found in zip(rules, entries, strict=True)):
-        rejecting_chain(table, _REJECTED)
+        rejecting_chain(table, site, _REJECTED)
     before = table.rules
     for plain, found in groupby(range(len(rules)), key=lambda number: bool(entries[number])):
         row = list(found)
@@ -205,6 +205,8 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
     for key, number in made.entries.items():
         rule, values = rules[number], [value for value in key if value]
         verdict, comment = _verdict(rule), comment_of(number, rule)
+        if rule.action == "accept":
+            verdict = site.names.accepting(table, rule.comment or comment, verdict)
         if name is None:
             matches = [
                 {"match": {"op": "==", "left": left, "right": value}}

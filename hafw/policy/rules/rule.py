@@ -19,7 +19,6 @@ from __future__ import annotations
 from itertools import product
 
 from hafw.policy.file.fields import Rate
-from hafw.policy.file.marks import mark_mask
 from hafw.policy.file.model import Log, Rule, Synproxy
 from hafw.policy.tables.expressions import (
     ACCEPT,
@@ -60,7 +59,7 @@ def comment_of(number: int, rule: Rule) -> str:
 def write_rule(table: TableWriter, site: Site, number: int, rule: Rule) -> None:
     comment = comment_of(number, rule)
     shared = _own_chains(table, site, rule, f"rules_{number}", comment)
-    marked = [ct_mark_is(mark_mask(site.policy), rule.mark)] if rule.mark else []
+    marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
     conditions = list(rule_matches(site, rule))
     for chain, way, only in rule_ways(site, rule):
         for family, matches in conditions:
@@ -72,7 +71,7 @@ def write_rule(table: TableWriter, site: Site, number: int, rule: Rule) -> None:
             expressions = [*way, *matches, *marked, *_in_json(rule)]
             if rule.action == "reject" and chain == "input":
                 _no_reject_to_vips(table, chain, family or only, expressions, rule, comment)
-            _verdict(table, chain, expressions, rule, comment)
+            _verdict(table, site, chain, expressions, rule, comment)
 
 
 def _in_json(rule: Rule) -> list[Expression]:
@@ -113,29 +112,30 @@ def _own_chains(
         chain, conditions = f"{name}_then", []
         if rule.limit:
             table.rule(f"{name}_limit", _limit(rule.limit), jump(chain), comment=comment)
-    _acts(table, chain, rule, comment)
+    _acts(table, site, chain, rule, comment)
     if rule.action == "reject":
         _no_reject_to_vips(table, chain, None, conditions, rule, comment)
-    _verdict(table, chain, conditions, rule, comment)
+    _verdict(table, site, chain, conditions, rule, comment)
     return jump(name)
 
 
-def rejecting_chain(table: TableWriter, name: str) -> None:
+def rejecting_chain(table: TableWriter, site: Site, name: str) -> None:
     """For maps, which hold verdicts alone."""
     rule = Rule.model_validate({"action": "reject"})
     table.chain(name)
     _no_reject_to_vips(table, name, None, [], rule, "")
-    _verdict(table, name, [], rule, "")
+    _verdict(table, site, name, [], rule, "")
 
 
-def _acts(table: TableWriter, chain: str, rule: Rule, comment: str) -> None:
+def _acts(table: TableWriter, site: Site, chain: str, rule: Rule, comment: str) -> None:
     """What comes before the verdict."""
     if rate := rule.limit_per_source:
         _by_source(table, chain, "sources", _limit(rate, inv=True), rate.seconds, comment)
     if most := rule.connections_per_source:
         _by_source(table, chain, "open", {"ct count": {"val": most, "inv": True}}, None, comment)
     if rule.log:
-        table.rule(chain, *logged(rule.log, rule.comment or comment), comment=comment)
+        name = rule.comment or comment
+        table.rule(chain, *site.names.logging(name, logged(rule.log, name)), comment=comment)
     if rule.jump:
         table.users_chain(rule.jump)
         table.rule(chain, jump(rule.jump), comment=comment)
@@ -226,12 +226,14 @@ def _no_reject_to_vips(
 
 
 def _verdict(
-    table: TableWriter, chain: str, matches: list[Expression], rule: Rule, comment: str
+    table: TableWriter, site: Site, chain: str, matches: list[Expression], rule: Rule, comment: str
 ) -> None:
     counter = count() if rule.counter else None
     if rule.action == "accept":
         # For flows of the node itself the chains of classes do nothing but accept.
-        verdict = ACCEPT if chain in ("input", ROUTED, "output") else accept_by(rule)
+        verdict = ACCEPT
+        if chain not in ("input", ROUTED, "output"):
+            verdict = site.names.accepting(table, rule.comment or comment, accept_by(rule))
         table.rule(chain, *matches, counter, verdict, comment=comment)
     elif rule.action == "continue":
         table.rule(chain, *matches, counter, {"continue": None}, comment=comment)

@@ -98,7 +98,7 @@ def _first_packets(table: TableWriter, site: Site) -> None:
 def before_established(table: TableWriter, site: Site) -> None:
     """Rules of chain forward that every packet meets."""
     drop_shut(table, site, "forward")
-    mask_chain(table)
+    mask_chain(table, *site.told)
     table.rule("forward", *at_ends())
     table.rule("forward", *at_tags())
 
@@ -114,7 +114,7 @@ def not_established(table: TableWriter, site: Site) -> None:
         elsewhere = payload(protocol, "daddr", gateways, "!=")
         table.rule("forward", ct_state("invalid"), elsewhere, count("invalid"), DROP)
     table.rule("forward", iifname("@unforwarded"), ct_state("new"), count("other_way"), DROP)
-    table.rule("forward", *silence())
+    table.rule("forward", *silence(*site.told))
 
 
 def _input(table: TableWriter, site: Site) -> None:
@@ -147,5 +147,5 @@ def _proxied(table: TableWriter, site: Site) -> None:
                 oifname(one_of(sorted(devices))),
                 source_is_elsewhere(),
                 mark_set(USER_MARK_MASK, mark),
-                *first_mask(),
+                *first_mask(*site.told),
             )

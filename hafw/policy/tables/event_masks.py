@@ -29,7 +29,7 @@ is an event (`nft_ct_set_eval`), sent at the end of the packet's way.
 UDP, ICMP and the rest keep the mask that the kernel gives (everything: new, reply, assured,
 destroy). So do entries that were made by ctnetlink: an adopted TCP flow is assured already, has no
 event left but the closing states, marks and its end, and so needs no mask. Flows of the node
-itself are silent.
+itself are silent. With `accounting` the end of every forwarded flow is `told`.
 
 The mask belongs to this kernel's entry alone; it is not replicated. Related flows (data
 connections of helpers) begin `related`, not `new`. An ICMP error is `related` too, but to a
@@ -68,9 +68,9 @@ def at_ends() -> list[Expression]:
     return [tcp_flags(("fin", "syn", "rst"), (), "!="), jump(CHAIN)]
 
 
-def first_mask() -> list[Expression]:
+def first_mask(*told: str) -> list[Expression]:
     """Of a TCP flow that does not begin in chain first_packets."""
-    return [meta("l4proto", "tcp"), event_set("assured")]
+    return [meta("l4proto", "tcp"), event_set("assured", *told)]
 
 
 def at_tags() -> list[Expression]:
@@ -78,11 +78,11 @@ def at_tags() -> list[Expression]:
     return [meta("l4proto", "sctp"), jump(TAGS_CHAIN)]
 
 
-def mask_chain(table: TableWriter) -> None:
+def mask_chain(table: TableWriter, *told: str) -> None:
     """The chains for TCP packets with SYN, FIN or RST, and for SCTP."""
     table.chain(CHAIN)
     ours = ct_mark_is(GROUP_MASK, 0, "!=")
-    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured"))
+    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *told))
     table.rule(
         CHAIN,
         tcp_flags(("syn", "ack"), ("syn", "ack")),
@@ -99,6 +99,6 @@ def mask_chain(table: TableWriter) -> None:
         table.rule(TAGS_CHAIN, first, ct_status_has("assured"), ours, flipped, flipped)
 
 
-def silence() -> list[Expression]:
+def silence(*told: str) -> list[Expression]:
     """No event of a flow of the node itself."""
-    return [ct_state("new"), ct_mark_is(GROUP_MASK, 0), event_set()]
+    return [ct_state("new"), ct_mark_is(GROUP_MASK, 0), event_set(*told)]

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from hafw.flow import USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
-from hafw.policy.file.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, mark_mask, uplink_id
+from hafw.policy.file.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
 from hafw.policy.tables.expressions import (
     ACCEPT,
     Expression,
@@ -64,7 +64,7 @@ def marks_part(table: TableWriter, site: Site) -> None:
     table.rule("marks", meta("mark", SHUT_MARK), ACCEPT)
     table.rule("marks", ct_state("new"), ct_not_confirmed(), jump("mark_flow"))
     for mark in sorted({item.mark for item in policy.marks if item.mark}):
-        table.rule("marks", ct_mark_is(mark_mask(policy), mark), _write(USER_MARK_MASK, mark))
+        table.rule("marks", ct_mark_is(site.names.mark_mask, mark), _write(USER_MARK_MASK, mark))
     if uplinks:
         table.base_chain("uplinks_output", "output", -90, of="route")
         table.base_chain("uplinks_done", "postrouting", -200)
@@ -78,7 +78,7 @@ def marks_part(table: TableWriter, site: Site) -> None:
             came = by_zones(site, item.from_, "in")
             table.rule("mark_flow", *came, *matches, count(), goto(chain), comment=comment)
         if item.mark:
-            table.rule(chain, mark_set(_ALL ^ mark_mask(policy), item.mark), comment=comment)
+            table.rule(chain, mark_set(_ALL ^ site.names.mark_mask, item.mark), comment=comment)
         for conditions, name in _choices(item):
             if name in uplinks:
                 undecided = ct_mark_is(_OF_FLOW, 0)
@@ -124,7 +124,7 @@ def _uplink(table: TableWriter, site: Site, name: str) -> None:
     device, mark = site.way_out(place), uplink_mark(number)
     devices = [device, *site.virtual_devices(place)]
     take = mark_set(_ALL ^ _OF_FLOW, number << UPLINK_SHIFT)
-    taken = ct_mark_is(_OF_FLOW, number << UPLINK_SHIFT)
+    taken = ct_mark_is(site.names.uplink_mask, number << UPLINK_SHIFT)
     steer, unsteer = _write(UPLINK_BITS, mark), _write(UPLINK_BITS, 0)
 
     table.chain(f"take_{name}")

@@ -354,6 +354,7 @@ def accept_translated(table: TableWriter, site: Site) -> None:
 def _accept_translated(table: TableWriter, site: Site, path: str, dnat: Dnat | Redirect) -> None:
     """After the rules: a rule may drop some sources of a translated service first. A target that
     is a VIP is a service of the node itself."""
+    name = dnat.comment or path
     for part in destination_parts(site, dnat):
         target = part.target
         family = target.address.version
@@ -373,6 +374,6 @@ def _accept_translated(table: TableWriter, site: Site, path: str, dnat: Dnat | R
                 address_in("daddr", [target.address], family),
                 _service(protocol, ports, family),
                 count(),
-                ACCEPT if to_self else accept_as(dnat.sync),
+                ACCEPT if to_self else site.names.accepting(table, name, accept_as(dnat.sync)),
                 comment=titled(path, dnat.comment),
             )

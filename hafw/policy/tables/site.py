@@ -14,6 +14,7 @@ from hafw.errors import RefusedError
 from hafw.policy.file.model import Policy, Service
 from hafw.policy.file.services import BUILT_IN
 from hafw.policy.tables.address_sets import AddressSets
+from hafw.policy.tables.rule_names import RuleNames
 
 Ip = IPv4Address | IPv6Address
 Net = IPv4Network | IPv6Network
@@ -51,6 +52,9 @@ class Site:
         }
         self._services: dict[str, Service] = {}
         self.lists = AddressSets(policy)
+        self.names = RuleNames(policy, cluster)
+        self.told = ("destroy",) if cluster.accounting and cluster.accounting.flows else ()
+        """Events that no forwarded flow is without."""
         self.judged: dict[str, int] = judged_devices(cluster, node_name)
         """Devices beside the virtual ones that forward for a group, and its index."""
 

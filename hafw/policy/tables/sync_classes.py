@@ -96,7 +96,7 @@ def class_rules(table: TableWriter, site: Site, chain: str, sync: str) -> None:
     """Rules without a verdict that give a flow its class."""
     if sync == "never":
         never = mark_set(GROUP_MASK | USER_MARK_MASK, NEVER_MARK)
-        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(), never)
+        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(*site.told), never)
     elif sync == "delayed":
         _wait(table, site, chain)
 
@@ -144,7 +144,7 @@ def _wait(table: TableWriter, site: Site, chain: str) -> None:
                 meta("l4proto", one_of(["tcp", "udp"])),
                 # A full set ends the rule here.
                 set_add(_key(family), name, timeout_s=site.cluster.sync.delay_s),
-                event_set(),
+                event_set(*site.told),
                 mark_set(keep, delayed_mark(group.index)),
             )
 

@@ -1,0 +1,122 @@
+"""For `accounting`: a flow carries the number of the rule that accepted it. Part of table
+hafw_policy. Pure.
+
+The number is in bits of the user's half of the ct mark that the policy leaves free: nothing else
+is both replicated at no cost and told when an entry ends (ADR 0029). It comes from a hash of the
+rule's name, so that it mostly stays when other rules come and go.
+
+=========== ===============================================================================
+named_N...  in the place of a rule's verdict: the number, then the verdict. In one rule, a
+            packet without an entry would get neither
+rule_names  a set that no rule asks: hafw-acctd reads it (`hafw.accounting.terms`)
+=========== ===============================================================================
+"""
+
+from __future__ import annotations
+
+import re
+from zlib import crc32
+
+from hafw.accounting.terms import MASK_KEY, NAMES_SET, log_key
+from hafw.config.model import ClusterConfig
+from hafw.flow import USER_MARK_MASK
+from hafw.policy.file.marks import UPLINK_ID_MAX, UPLINK_SHIFT, mark_mask
+from hafw.policy.file.model import Policy
+from hafw.policy.tables.expressions import (
+    COMMENT_BYTES_MAX,
+    Expression,
+    TableWriter,
+    ct_not_confirmed,
+    cut_bytes,
+    goto,
+    mark_set,
+)
+
+_UPLINK, _NO_UPLINK = UPLINK_ID_MAX << UPLINK_SHIFT, 0x8000
+"""A number that lies where an uplink's would has the highest bit, too: or a later policy with
+uplinks would send the flow by one of them."""
+
+
+def _allowed(policy: Policy, cluster: ClusterConfig) -> int:
+    if cluster.accounting is None or not cluster.accounting.flows:
+        return 0
+    if cluster.accounting.rule_mask is not None:
+        return cluster.accounting.rule_mask
+    words = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
+    if policy.asked or re.search(r"\bct\W+(?:key\W+)?mark\b", words):
+        return 0
+    return USER_MARK_MASK if policy.uplinks else 0xFFF0  # Room for marks to come.
+
+
+class RuleNames:
+    """Without `accounting` it changes nothing."""
+
+    def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
+        self._accounting = cluster.accounting
+        allowed = _allowed(policy, cluster)
+        self.mask = allowed & mark_mask(policy)
+        for items in (policy.marks, policy.rules) if allowed else ():
+            self.mask &= -1 << max((item.mark or 0 for item in items), default=0).bit_length()
+        self.mark_mask = mark_mask(policy) & ~self.mask
+        """The bits that `mark` speaks of."""
+        self.uplink_mask = _UPLINK | allowed & _NO_UPLINK
+        self._numbers: dict[str, int] = {}
+        self._chains: set[str] = set()
+        self._logs: dict[int, set[str]] = {}
+        self._unnumbered = 0
+        if self._accounting and self._accounting.flows and self._accounting.rule_mask != 0:
+            self._give_numbers(policy)
+
+    def _give_numbers(self, policy: Policy) -> None:
+        """Rules with a comment first."""
+        named = [(dnat.comment, path) for path, dnat in policy.nat.destinations]
+        named += [
+            (rule.comment, f"rules.{number}")
+            for number, rule in enumerate(policy.rules)
+            if rule.action == "accept" and ["self"] not in (rule.from_, rule.to)
+        ]
+        named.sort(key=lambda one: not one[0])
+        names = list(dict.fromkeys(comment or path for comment, path in named))
+        free = [n for n in range(self.mask & _NO_UPLINK or 1, self.mask + 1) if not n & ~self.mask]
+        self._unnumbered = max(0, len(names) - len(free))
+        for name in names[: len(free)]:
+            at = crc32(name.encode()) % len(free)
+            while not free[at]:
+                at -= 1
+            self._numbers[name], free[at] = free[at], 0
+
+    def accepting(self, table: TableWriter, name: str, verdict: Expression) -> Expression:
+        """What a rule of this name does in the place of its accepting verdict."""
+        if (number := self._numbers.get(name)) is None:
+            return verdict
+        chain = f"named_{number:x}" + (
+            f"_{verdict['goto']['target']}" if "goto" in verdict else ""
+        )
+        if chain not in self._chains:
+            self._chains.add(chain)
+            table.chain(chain)
+            table.rule(chain, ct_not_confirmed(), mark_set(0xFFFFFFFF ^ self.mask, number))
+            table.rule(chain, verdict)
+        return goto(chain)
+
+    def logging(self, name: str, statements: list[Expression]) -> list[Expression]:
+        """Notes whose they are."""
+        if "group" in (log := statements[-1]["log"]):
+            self._logs.setdefault(log_key(log["group"], log["prefix"]), set()).add(name)
+        return statements
+
+    def declare(self, table: TableWriter) -> None:
+        """After all rules. A prefix that several rules have names none."""
+        if self._accounting is None:
+            return
+        names = {number: name for name, number in self._numbers.items()}
+        names |= {key: min(of) for key, of in self._logs.items() if len(of) == 1}
+        names[MASK_KEY + self.mask] = bool(self._unnumbered) * (
+            f"the ct mark has no room to name {self._unnumbered} of the rules; "
+            "give free bits as accounting.rule_mask, or 0"
+        )
+        elements = [
+            {"elem": {"val": key, "comment": cut_bytes(name, COMMENT_BYTES_MAX)}} if name else key
+            for key, name in names.items()
+        ]
+        table.set(NAMES_SET, "mark", elements)
