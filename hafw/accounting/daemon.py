@@ -1,0 +1,238 @@
+"""hafw-acctd: from the kernel's queues to files and collectors. Shell.
+
+It asks no other daemon and none waits for it: which groups the node holds is read from the gate.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import time
+from collections import Counter
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+
+import msgspec
+
+from cluster.gate.deadlines import GateReader
+from hafw.accounting import terms
+from hafw.accounting.files import VERSION, LineFile
+from hafw.accounting.flows import FlowReader, as_text
+from hafw.accounting.ipfix import Exporter, data_sets
+from hafw.accounting.listening import SLICE, Ends, LogGroup, take_counts
+from hafw.accounting.names import RuleNames
+from hafw.accounting.packets import read_packet
+from hafw.config.daemon_main import daemon_main
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, KernelError, RefusedError, StateError
+from hafw.instance import Instance, claim_instance, write_atomically
+from hafw.kernel import sysctl
+from hafw.logs import configure_logs
+from hafw.paths import NodePaths
+
+TICK_S = 1.0
+GATHER_S = 0.005
+"""After a turn that found little: so it is not woken for each flow."""
+ALARM_S = 60.0
+NICE = 10
+COUNTERS = (
+    "flows", "records", "filtered", "uncounted", "left_out", "file_left_out", "ipfix_left_out",
+    "packets", "packets_left_out", "gaps",
+)  # fmt: skip
+
+
+@cache
+def _device(index: int) -> str:
+    with suppress(OSError):
+        return os.fsencode(socket.if_indextoname(index)).decode(errors="replace")
+    return str(index)
+
+
+class Acctd:
+    def __init__(self, cluster: ClusterConfig, paths: NodePaths) -> None:
+        if (config := cluster.accounting) is None:
+            raise RefusedError("cluster.yaml has no section `accounting`")
+        node = paths.node
+        self._ends = Ends() if config.flows else None
+        self._cluster, self._config, self._paths = cluster, config, paths
+        self._log = configure_logs(terms.DAEMON, node)
+        before = terms.read_report(paths)
+        self._counters = Counter(dict.fromkeys(COUNTERS, 0) | before.counters)
+        self._counters["gaps"] += bool(before.at)
+        self._report = terms.Report(pid=os.getpid(), config=terms.config_id(cluster))
+        self._names = RuleNames(paths.run / "acctd.names")
+        self._reader = FlowReader(config, node, self._names.of_mark, self._counters)
+        self._exporters = [Exporter(one, cluster.nodes[node].id) for one in config.ipfix]
+        self._files = {
+            kind: LineFile(
+                Path(config.folder, f"{node}.{kind}.jsonl"), node, config.file_mb << 20,
+                config.files,
+            )
+            for kind, wanted in (("flows", config.flows), ("packets", config.log_groups))
+            if wanted and config.folder
+        }  # fmt: skip
+        gap_ms = round((time.monotonic() - before.at) * 1000) if before.at else None
+        for file in self._files.values():
+            file.notice("start", version=VERSION, gap_ms=gap_ms)
+        self._groups: dict[int, LogGroup] = {}
+        self._gate: GateReader | None = None
+        self._interim: Iterator[list[bytes]] | None = None
+        self._interim_at = time.monotonic() + (config.interim_s or 0)
+        self._lately: dict[str, float] = {}
+        """Alarms of what has happened, and until when they are shown."""
+        self._stopping = False
+
+    def run(self, own: Instance) -> None:
+        """Until SIGTERM."""
+        signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._stop)
+        tick_at = 0.0
+        while not self._stopping:
+            if time.monotonic() >= tick_at:
+                tick_at = time.monotonic() + TICK_S
+                self._tick(own)
+            if not self._turn():
+                time.sleep(GATHER_S)
+                heard = [
+                    one.socket.fileno() for one in (self._ends, *self._groups.values()) if one
+                ]
+                select.select([signals, *heard], [], [], max(0.0, tick_at - time.monotonic()))
+        # The machine may be going down, and the counts of its entries with it.
+        self._begin_interim(0)
+        until = time.monotonic() + terms.STOP_S
+        while (more := self._turn()) and time.monotonic() < until:
+            pass
+        for file in self._files.values():
+            file.notice("stop", complete=not more)
+        self._tick(own)
+
+    def _stop(self, *_: object) -> None:
+        self._stopping = True
+
+    def _turn(self) -> bool:
+        """Whether more waits. Ends come first."""
+        now_ns = time.time_ns()
+        ended = self._ends.read() if self._ends else []
+        # Without replicas each entry is a flow of its own.
+        held = self._held_by_gate() if self._cluster.sync.enabled else range(16)
+        self._names.look(now_ns=now_ns)
+        self._write(ended, held)
+        if len(ended) == SLICE:
+            return True
+        more = False
+        for number, group in self._groups.items():
+            read = partial(read_packet, self._paths.node, number, now_ns=now_ns)
+            if packets := [read(said, self._names.of_prefix, _device) for said in group.read()]:
+                self._counters["packets"] += len(packets)
+                self._counters["packets_left_out"] += self._files["packets"].write(packets)
+                more = True
+        try:
+            if self._interim is not None:
+                self._write(next(self._interim), None)
+                return True
+        except StopIteration:
+            pass
+        except OSError as error:
+            self._alarm(f"the table cannot be read for interim records: {error}")
+        self._interim = None
+        return more
+
+    def _held_by_gate(self) -> set[int]:
+        indexes = (group.index for group in self._cluster.groups.values())
+        return {index for index in indexes if self._gate and self._gate.left_s(index)}
+
+    def _write(self, messages: list[bytes], held: Container[int] | None) -> None:
+        if flows := self._reader.records(messages, held, now_ns=time.time_ns()):
+            for data_set, records in data_sets(flows) if self._exporters else ():
+                for exporter in self._exporters:
+                    exporter.send(data_set, records)
+            if "flows" in self._files:
+                self._counters["file_left_out"] += self._files["flows"].write(as_text(flows))
+
+    def _begin_interim(self, age_s: int) -> None:
+        if self._ends:
+            before_ns = time.time_ns() - age_s * 10**9
+            self._interim = take_counts(partial(self._reader.has_news, before_ns=before_ns))
+
+    def _alarm(self, text: str) -> None:
+        self._lately[text] = time.monotonic() + ALARM_S
+
+    def _tick(self, own: Instance) -> None:
+        now, each_s = time.monotonic(), self._config.interim_s
+        alarms = list(self._mend(own))
+        if each_s and self._interim is None and now >= self._interim_at:
+            self._interim_at = now + each_s
+            self._begin_interim(each_s)
+        self._count_losses()
+        for file in self._files.values():
+            file.close()
+        alarms += [one.problem for one in self._files.values() if one.problem]
+        alarms += [one.problem for one in self._exporters if one.problem]
+        alarms += [text for text, until in self._lately.items() if now < until]
+        report = self._report
+        if alarms != report.alarms:
+            self._log.warning("accounting_alarms_changed", alarms=alarms)
+        report.at, report.counters = now, dict(self._counters)
+        report.alarms, report.notes = alarms, self._names.notes
+        with suppress(StateError):
+            content = msgspec.json.encode(report)
+            write_atomically(self._paths.run / terms.REPORT_FILE, content, mode=0o600)
+
+    def _count_losses(self) -> None:
+        self._counters["ipfix_left_out"] += sum(one.tick() for one in self._exporters)
+        flows = self._ends.take_lost() if self._ends else 0
+        packets = sum(group.take_lost() for group in self._groups.values())
+        for kind, counter, lost in (
+            ("flows", "left_out", flows),
+            ("packets", "packets_left_out", packets),
+        ):
+            if lost:
+                self._counters[counter] += lost
+                self._alarm(f"{kind} came too fast, and were left out: see accounting_{counter}")
+                if kind in self._files:
+                    self._files[kind].left_out(lost, "queue")
+
+    def _mend(self, own: Instance) -> Iterator[str]:
+        """What others may have changed; says what cannot be had."""
+        _device.cache_clear()
+        with suppress(HafwError, OSError):
+            old, self._gate = self._gate, GateReader.open(self._paths)
+            if old is not None:
+                old.close()
+        with suppress(StateError, OSError):
+            if not own.in_place():
+                own.renew()
+        try:
+            sysctl.apply(terms.SYSCTLS if self._ends else ())
+        except KernelError as error:
+            yield str(error)
+        for number in sorted(set(self._config.log_groups) - set(self._groups)):
+            try:
+                self._groups[number] = LogGroup(number)
+            except OSError as error:
+                yield f"NFLOG group {number}: {error.strerror}"
+
+
+def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    paths = NodePaths(name)
+    with claim_instance(paths, terms.DAEMON) as own:
+        try:
+            acctd = Acctd(config, paths)
+        except OSError as error:
+            raise KernelError(error.errno or 0, "a socket", "conntrack's events") from None
+        os.nice(NICE)
+        # With a session of its own it may be a group of its own for the scheduler: sched(7).
+        with suppress(OSError):
+            if os.getsid(0) == os.getpid():
+                Path("/proc/self/autogroup").write_text(str(NICE))
+        acctd.run(own)
+
+
+if __name__ == "__main__":
+    daemon_main("hafw-acctd", "Writes records of flows and packets. Started by hafwd.", _run)

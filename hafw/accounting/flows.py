@@ -1,0 +1,243 @@
+"""Conntrack's messages as records. Pure.
+
+Theory of operation: an entry counts the packets that met it, and a packet meets one entry of the
+cluster. So each entry that ends with packets gives a record, on whatever node and for whatever
+reason, and sums of packets and bytes are right. The *flow* ends once, and that record has
+``flows`` 1, with packets or without:
+
+============================================= ==========================================
+an entry ends                                 the flow ends with it
+============================================= ==========================================
+that never had a replica                      yes
+by hafw-syncd (a replica, or to be made anew) no
+else                                          if this node holds the flow's group
+============================================= ==========================================
+
+Numbers are those of linux/netfilter/nfnetlink_conntrack.h.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from ipaddress import IPv4Network, IPv6Network
+from operator import itemgetter
+from socket import inet_ntop
+from typing import Any
+
+import msgspec
+
+from hafw.config.accounting import PROTOCOLS, AccountingConfig
+from hafw.flow import (
+    AF_INET,
+    AF_INET6,
+    GROUP_SHIFT,
+    IPPROTO_SCTP,
+    IPPROTO_TCP,
+    IPS_ASSURED,
+    MARK_MASK,
+    SYNCD_PORT,
+)
+
+PROTOCOL_NAMES = {n: str(n) for n in range(256)} | {n: name for name, n in PROTOCOLS.items()}
+BY_SYNCD = struct.pack("=I", SYNCD_PORT)
+ATTRIBUTES_AT = 20
+_Path = tuple[int, ...]
+_VALUES: dict[str, Sequence[_Path]] = {
+    "src": [(1, 1, 1), (1, 1, 3)],
+    "dst": [(1, 1, 2), (1, 1, 4)],
+    "nat_src": [(2, 1, 2), (2, 1, 4)],
+    "nat_dst": [(2, 1, 1), (2, 1, 3)],
+    "protocol": [(1, 2, 1)],
+    "mark": [(8,)],
+    "start": [(20, 1)],
+    "packets": [(9, 1)],
+    "reply_packets": [(10, 1)],
+    "bytes": [(9, 2)],
+    "reply_bytes": [(10, 2)],
+    "sport": [(1, 2, 2), (1, 2, 4), (1, 2, 7)],
+    "dport": [(1, 2, 3), (1, 2, 6), (1, 2, 9)],
+    "nat_sport": [(2, 2, 3), (2, 2, 4), (2, 2, 7)],
+    "nat_dport": [(2, 2, 2)],
+    "icmp_type": [(1, 2, 5), (1, 2, 8)],
+    "status": [(3,)],
+    "zone": [(18,), (1, 3)],
+    "stop": [(20, 2)],
+}
+"""In the order in which `_Layouts.read` gives them, and the attributes that may hold each. The
+ports of ICMP are its id and its code."""
+_NAMES = {path: name for name, paths in _VALUES.items() for path in paths}
+_NESTS = {path[:depth] for path in _NAMES for depth in range(1, len(path))}
+_NUMBERS = {1: "B", 2: "H", 4: "I", 8: "Q"}
+
+
+class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
+    """The keys are a contract. Addresses are packed and the protocol a number, until `as_text`."""
+
+    node: str
+    rule: str | None
+    start_ms: int | None
+    end_ms: int
+    protocol: Any
+    src: Any
+    sport: int
+    dst: Any
+    dport: int
+    nat_src: Any
+    nat_sport: int
+    nat_dst: Any
+    nat_dport: int
+    zone: int
+    packets: int | None
+    bytes: int | None
+    reply_packets: int | None
+    reply_bytes: int | None
+    flows: int
+
+
+def as_text(flows: list[Flow]) -> list[Flow]:
+    """In place."""
+    for flow in flows:
+        src, dst = flow.src, flow.dst
+        family = AF_INET if len(src) == 4 else AF_INET6
+        flow.src, flow.dst = inet_ntop(family, src), inet_ntop(family, dst)
+        flow.nat_src = flow.src if flow.nat_src == src else inet_ntop(family, flow.nat_src)
+        flow.nat_dst = flow.dst if flow.nat_dst == dst else inet_ntop(family, flow.nat_dst)
+        flow.protocol = PROTOCOL_NAMES[flow.protocol]
+    return flows
+
+
+def _walk(message: bytes, at: int, end: int, path: _Path) -> Iterator[tuple[_Path, int, int]]:
+    """Path, place and length of attributes."""
+    while at < end:
+        length, kind = struct.unpack_from("=HH", message, at)
+        assert length >= 4, message
+        yield (inner := (*path, kind & 0x3FFF)), at, length
+        if inner in _NESTS:
+            yield from _walk(message, at + 4, at + length, inner)
+        at += length + -length % 4
+
+
+class _Layouts:
+    """A kernel lays its messages out in a few dozen ways. Each is walked once; from then on one
+    struct tells it by the heads of its attributes, and another reads the values."""
+
+    def __init__(self) -> None:
+        self._by_length: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
+
+    def read(self, message: bytes) -> Any:
+        """What is missing is 0, but counters are None."""
+        for heads_of, heads, values_of, in_order in self._by_length[len(message)]:
+            if heads_of(message) == heads:
+                return in_order(values_of(message) + (0, None))  # noqa: RUF005 - faster
+        self._learn(message)
+        return self.read(message)
+
+    def _learn(self, message: bytes) -> None:
+        heads, values, names = "=", "!", []
+        for path, at, length in _walk(message, ATTRIBUTES_AT, len(message), ()):
+            heads += f"{at - struct.calcsize(heads)}xI"
+            if name := _NAMES.get(path):
+                form = f"{length - 4}s" if name.endswith(("src", "dst")) else _NUMBERS[length - 4]
+                values += f"{at + 4 - struct.calcsize(values)}x{form}"
+                names.append(name)
+        places = [
+            names.index(name) if name in names else name.endswith(("packets", "bytes")) - 2
+            for name in _VALUES
+        ]
+        heads_of, values_of = struct.Struct(heads).unpack_from, struct.Struct(values).unpack_from
+        layout = heads_of, heads_of(message), values_of, itemgetter(*places)
+        self._by_length[len(message)].append(layout)
+
+
+class _Networks:
+    """One look-up for each prefix length."""
+
+    def __init__(self, networks: Iterable[IPv4Network | IPv6Network]) -> None:
+        self._by_size: dict[int, dict[int, set[int]]] = {4: {}, 16: {}}
+        for net in networks:
+            shift = net.max_prefixlen - net.prefixlen
+            prefixes = self._by_size[net.max_prefixlen // 8].setdefault(shift, set())
+            prefixes.add(int(net.network_address) >> shift)
+
+    def have_any(self, addresses: Sequence[bytes]) -> bool:
+        for address in addresses:
+            number = int.from_bytes(address)
+            for shift, prefixes in self._by_size[len(address)].items():
+                if number >> shift in prefixes:
+                    return True
+        return False
+
+
+class FlowReader:
+    """`rule_of` names the rule of a mark, for an entry made at a time (ns)."""
+
+    def __init__(
+        self,
+        config: AccountingConfig,
+        node: str,
+        rule_of: Callable[[int, int], str | None],
+        counters: Counter[str],
+    ) -> None:
+        self._node, self._rule_of, self._counters = node, rule_of, counters
+        self._read = _Layouts().read
+        self._protocols = frozenset(config.protocols)
+        self._only = _Networks(config.networks) if config.networks else None
+        self._never = _Networks(config.except_networks) if config.except_networks else None
+        self._filters = bool(self._protocols or self._only or self._never)
+
+    def _is_wanted(self, values: Sequence[Any]) -> bool:
+        return (
+            (not self._protocols or values[4] in self._protocols)
+            and (self._only is None or self._only.have_any(values[:4]))
+            and (self._never is None or not self._never.have_any(values[:4]))
+        )
+
+    def has_news(self, message: bytes, before_ns: int) -> bool:
+        """Of an entry in a dump: a group's flow that is so old, and has counted packets."""
+        values = self._read(message)
+        mark, start, packets, replies = values[5:9]
+        old = mark & MARK_MASK and start < before_ns
+        return bool((packets or replies) and old and self._is_wanted(values))
+
+    def records(
+        self, messages: Iterable[bytes], held: Container[int] | None, *, now_ns: int
+    ) -> list[Flow]:
+        """`held`: the groups of this node; None: these entries go on."""
+        made, ended = [], 0
+        for message in messages:
+            values = self._read(message)
+            (src, dst, nat_src, nat_dst, protocol, mark, start, packets, replies, octets,
+             reply_octets, sport, dport, nat_sport, nat_dport, icmp_type, status, zone, stop,
+            ) = values  # fmt: skip
+            group = mark >> GROUP_SHIFT
+            if held is None:
+                ends = False
+            elif not group or (
+                not status & IPS_ASSURED and protocol in (IPPROTO_TCP, IPPROTO_SCTP)
+            ):
+                ends = bool(packets or replies or mark & MARK_MASK)  # Not hafw's own probes.
+            else:
+                ends = group in held and message[12:16] != BY_SYNCD
+            if not (ends or packets or replies):
+                continue
+            if self._filters and not self._is_wanted(values):
+                self._counters["filtered"] += 1
+                continue
+            if icmp_type:
+                dport = nat_dport = icmp_type << 8 | dport
+            if packets is None:
+                self._counters["uncounted"] += 1
+            ended += ends
+            made.append(
+                Flow(
+                    self._node, self._rule_of(mark, start), start // 1_000_000 or None,
+                    (stop or now_ns) // 1_000_000, protocol, src, sport, dst, dport, nat_src,
+                    nat_sport, nat_dst, nat_dport, zone, packets, octets, replies, reply_octets,
+                    +ends,
+                )
+            )  # fmt: skip
+        self._counters["records"] += len(made)
+        self._counters["flows"] += ended
+        return made

@@ -1,0 +1,83 @@
+"""The names of rules, as the kernel's ruleset has them now and had them before. Shell."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from hafw.accounting.listening import netfilter_socket
+from hafw.accounting.terms import MASK_KEY, NAMES_SET, log_key
+from hafw.errors import KernelError, StateError
+from hafw.instance import write_atomically
+from hafw.kernel import netlink
+from hafw.kernel.netlink import attribute, attributes
+
+POLICIES_MAX = 32
+_INET, _GETSETELEM, _GETGEN = 1, 13, 16
+
+
+class Naming(msgspec.Struct):
+    """Of one policy. `note` says which rules have no number."""
+
+    since_ns: int
+    mask: int
+    note: str
+    names: dict[int, str]
+
+
+class RuleNames:
+    """`file` keeps them over a restart."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self.socket = netfilter_socket()
+        self._generation = b""
+        self._known: list[Naming] = []
+        """The newest first."""
+        with suppress(OSError, msgspec.MsgspecError):
+            self._known = msgspec.json.decode(file.read_bytes(), type=list[Naming])
+
+    @property
+    def notes(self) -> list[str]:
+        return [one.note for one in self._known[:1] if one.note]
+
+    def of_mark(self, mark: int, start_ns: int) -> str | None:
+        """By the policy under which the entry was made; if that has no such rule, by another."""
+        found = None
+        for one in self._known:
+            found = one.names.get(mark & one.mask, found)
+            if found and one.since_ns <= start_ns:
+                break
+        return found
+
+    def of_prefix(self, group: int, prefix: str) -> str | None:
+        return self._known[0].names.get(log_key(group, prefix)) if self._known else None
+
+    def look(self, *, now_ns: int) -> None:
+        """Two system calls, unless the ruleset has changed."""
+        with suppress(OSError, KernelError, StateError):
+            self.socket.send(netlink.message(netlink.NFTABLES | _GETGEN, 1, bytes(4)))
+            if (generation := self.socket.recv(256)) == self._generation:
+                return
+            names = _in_kernel()
+            self._generation = generation
+            key = next((key for key in names if key >> 16 == MASK_KEY >> 16), MASK_KEY)
+            new = Naming(now_ns, key - MASK_KEY, names.get(key, ""), names)
+            if not self._known or self._known[0].names != names:
+                self._known = [new, *self._known][:POLICIES_MAX]
+                write_atomically(self._file, msgspec.json.encode(self._known), mode=0o600)
+
+
+def _in_kernel() -> dict[int, str]:
+    query = attribute(1, b"hafw_policy\0") + attribute(2, NAMES_SET.encode() + b"\0")
+    names = {}
+    for _, content in netlink.dump_nftables(_GETSETELEM, _INET, query):
+        for _, element in netlink.each_attribute(attributes(content).get(3, b"")):
+            said = attributes(element)
+            comment = said.get(6, bytes(2))  # Its type, its length, its text.
+            key = int.from_bytes(attributes(said[1])[1], sys.byteorder)
+            names[key] = netlink.text(comment[2 : 2 + comment[1]])
+    return names

@@ -1,0 +1,88 @@
+"""NFLOG's messages as records (linux/netfilter/nfnetlink_log.h). Pure.
+
+The packet is anybody's: what cannot be read of it is null.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from socket import inet_ntop
+
+import msgspec
+
+from hafw.accounting.flows import PROTOCOL_NAMES
+from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP
+from hafw.kernel.netlink import text
+
+_HEADER, _IN, _OUT, _MAC, _PAYLOAD, _PREFIX = 1, 4, 5, 8, 9, 10
+_WITH_PORTS = (6, 17, 33, 132, 136)
+_EXTENSIONS, _FRAGMENT = (0, 43, 44, 60), 44
+_TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
+
+
+class Packet(msgspec.Struct, tag="packet", tag_field="kind"):
+    """The keys are a contract."""
+
+    node: str
+    rule: str | None
+    time_ms: int
+    log_group: int
+    prefix: str
+    in_device: str | None
+    out_device: str | None
+    src_mac: str | None
+    protocol: str | None = None
+    src: str | None = None
+    sport: int | None = None
+    dst: str | None = None
+    dport: int | None = None
+    bytes: int | None = None
+    tcp_flags: list[str] | None = None
+
+
+def read_packet(
+    node: str,
+    group: int,
+    said: dict[int, bytes],
+    rule_of: Callable[[int, str], str | None],
+    device_of: Callable[[int], str],
+    *,
+    now_ns: int,
+) -> Packet:
+    prefix, mac = text(said.get(_PREFIX, b"")), said.get(_MAC, b"")
+    came, left = (device_of(int.from_bytes(said[k])) if k in said else None for k in (_IN, _OUT))
+    made = Packet(
+        node, rule_of(group, prefix), now_ns // 1_000_000, group, prefix.rstrip(), came, left,
+        mac[4 : 4 + int.from_bytes(mac[:2])].hex(":") or None,
+    )  # fmt: skip
+    if said.get(_HEADER, b"")[:2] in (b"\x08\x00", b"\x86\xdd", b"\0\0"):
+        with suppress(struct.error, IndexError):
+            _headers(made, said.get(_PAYLOAD, b""))
+    return made
+
+
+def _headers(made: Packet, packet: bytes) -> None:
+    if packet[0] >> 4 == 4:
+        made.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)
+        family, at, offset = AF_INET, (packet[0] & 15) * 4, offset & 0x1FFF
+    elif packet[0] >> 4 == 6:
+        length, protocol, src, dst = struct.unpack_from("!4xHBx16s16s", packet)
+        family, at, offset, made.bytes = AF_INET6, 40, 0, 40 + length
+    else:
+        return
+    made.src, made.dst = inet_ntop(family, src), inet_ntop(family, dst)
+    while family == AF_INET6 and protocol in _EXTENSIONS and not offset:
+        following, length, word = struct.unpack_from("!BBH", packet, at)
+        offset, length = (word >> 3, 0) if protocol == _FRAGMENT else (0, length)
+        protocol, at = following, at + 8 + 8 * length
+    made.protocol = PROTOCOL_NAMES[protocol]
+    if offset:
+        return
+    if protocol in _WITH_PORTS:
+        made.sport, made.dport = struct.unpack_from("!HH", packet, at)
+    elif protocol in (IPPROTO_ICMP, IPPROTO_ICMPV6):
+        made.dport, made.sport = struct.unpack_from("!H2xH", packet, at)
+    if protocol == IPPROTO_TCP:
+        made.tcp_flags = [name for n, name in enumerate(_TCP_FLAGS) if packet[at + 13] >> n & 1]
