@@ -54,10 +54,10 @@ def ended_by_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def check_writable(json_file: Path | None) -> None:
+def check_writable(json_file: Path | None, option: str = "--json") -> None:
     """Better now than after three minutes."""
     if json_file is not None and not json_file.resolve().parent.is_dir():
-        raise click.BadParameter(f"{json_file.parent} is not a folder", param_hint="--json")
+        raise click.BadParameter(f"{json_file.parent} is not a folder", param_hint=option)
 
 
 def write_json(json_file: Path | None, octets: bytes) -> None:

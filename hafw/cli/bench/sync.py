@@ -76,7 +76,7 @@ def churn(
 @click.option(
     "--parts",
     default="",
-    help="Of cpu, rate, wire, delay, packets, snapshot, takeover, successor, power-cut. "
+    help="Of cpu, rate, wire, delay, packets, snapshot, takeover, kinds, successor, power-cut. "
     "[default: all]",
 )
 @click.option("--flows", type=click.IntRange(100), help="For CPU and memory. [default: 300000]")

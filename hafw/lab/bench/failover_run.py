@@ -78,7 +78,7 @@ def run_failover(
                 share = share_s(plan, end - time.monotonic(), parts)
                 _, load = parts.pop(0)
                 say(f"{name}, {load}: at most {share:.0f} s of faults")
-                with _Part(plan, SYSTEMS[name], load, cluster, say) as part:
+                with Part(plan, SYSTEMS[name], load, cluster, say) as part:
                     try:
                         part.run(share)
                     finally:
@@ -102,7 +102,7 @@ def busy_loops(count: int) -> Iterator[list[int]]:
             loop.wait()
 
 
-class _Part:
+class Part:
     """One system under one load."""
 
     def __init__(
@@ -133,7 +133,7 @@ class _Part:
             self._judge.close()
             raise
 
-    def __enter__(self) -> _Part:
+    def __enter__(self) -> Part:
         return self
 
     def __exit__(self, *_error: object) -> None:

@@ -62,6 +62,7 @@ vrrp_sync_group main {{
     lan
     wan
   }}
+  {notify}
 }}
 {instances}"""
 INSTANCE = """vrrp_instance {segment} {{
@@ -160,6 +161,7 @@ class Keepalived:
     """Two keepalived, on gw1 and gw2."""
 
     kinds = frozenset({"snat udp"})
+    rules = SNAT.format(vip=WAN_VIP)
 
     def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
         self.lab = lab
@@ -171,13 +173,17 @@ class Keepalived:
         self._last: list[str] = []
         self._masters = 0
 
+    def prepare(self, node: str) -> str:  # noqa: ARG002 - alone it needs nothing
+        """Start what runs beside it on a node; a line for its sync group."""
+        return ""
+
     def start(self) -> None:
         """Until one of them is MASTER. Raises StateError."""
         for node, priority in zip(self.lab.gateways, PRIORITIES, strict=True):
             call_in(namespace_of(node), _make_router)
-            _run([*self.lab.nsenter(node), "nft", "-f", "-"], SNAT.format(vip=WAN_VIP))
+            _run([*self.lab.nsenter(node), "nft", "-f", "-"], self.rules)
             file = self._folder / f"{node}.conf"
-            file.write_text(keepalived_config(node, priority, self._advert_s))
+            file.write_text(keepalived_config(node, priority, self._advert_s, self.prepare(node)))
             pids = [f"--{kind}={self._folder}/{node}.{kind}" for kind in ("pid", "vrrp_pid")]
             words = ["--dont-fork", "--log-console", "--log-detail", "--vrrp", *pids]
             with self._log(node).open("wb") as log:
@@ -185,7 +191,7 @@ class Keepalived:
                     self.lab.spawn(
                         node, [str(self._program), *words, f"--use-file={file}"],
                         stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                        env={**os.environ, "LD_LIBRARY_PATH": _libraries(self._program)},
+                        env={**os.environ, "LD_LIBRARY_PATH": libraries(self._program)},
                     )
                 )  # fmt: skip
         if not wait_until(READY_BOUND_S, lambda: not self.missing(), poll_s=0.05):
@@ -211,7 +217,7 @@ class Keepalived:
         if dead := [d.pid for d in self._daemons if d.poll() is not None]:
             tails = [self._log(node).read_text()[-200:] for node in self.lab.gateways]
             words = " ".join(" ".join(tails).split())
-            raise StateError(f"{len(dead)} of 2 keepalived ended: {words}")
+            raise StateError(f"{len(dead)} of {len(self._daemons)} daemons ended: {words}")
         found = self.holders()
         if found != self._last or len(found) != 1:
             self._last = found
@@ -231,7 +237,7 @@ class Keepalived:
 
 
 @contextmanager
-def running(spec: SystemSpec, say: Say) -> Iterator[Cluster]:
+def running(spec: SystemSpec, say: Say, rival: type[Keepalived] = Keepalived) -> Iterator[Cluster]:
     """The system in a lab of its own, which goes with it. Raises HafwError; RefusedError if a lab
     is up."""
     lab = Lab()
@@ -255,7 +261,7 @@ def running(spec: SystemSpec, say: Say) -> Iterator[Cluster]:
     lab.up(bare=True)
     try:
         with tempfile.TemporaryDirectory(prefix="hafw-keepalived-") as folder:
-            pair = Keepalived(lab, spec.advert_ms, program, Path(folder))
+            pair = rival(lab, spec.advert_ms, program, Path(folder))
             try:
                 pair.start()
                 yield pair
@@ -267,13 +273,13 @@ def running(spec: SystemSpec, say: Say) -> Iterator[Cluster]:
         lab.close()
 
 
-def keepalived_config(node: str, priority: int, advert_s: float) -> str:
+def keepalived_config(node: str, priority: int, advert_s: float, notify: str = "") -> str:
     """keepalived.conf of one node."""
     instances = "".join(
         INSTANCE.format(segment=segment, priority=priority, advert_s=advert_s, vip=vip)
         for segment, vip in (("lan", LAN_VIP), ("wan", WAN_VIP))
     )
-    return CONFIG.format(node=node, instances=instances)
+    return CONFIG.format(node=node, instances=instances, notify=notify)
 
 
 def count_masters(log: str) -> int:
@@ -293,7 +299,7 @@ def find_keepalived() -> Path:
     return Path(installed)
 
 
-def _libraries(program: Path) -> str:
+def libraries(program: Path) -> str:
     """Folders of what was unpacked beside it; none for an installed one."""
     root = program.parents[2]
     return ":".join(map(str, sorted(root.glob("**/*-linux-gnu")))) if root != Path("/") else ""
