@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
+import shutil
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,19 +22,33 @@ from hafw.cli.bench.measuring import (
     progress,
     write_json,
 )
+from hafw.cli.bench.peers import bench_peers
 from hafw.cli.bench.policy import bench_policy
 from hafw.cli.bench.sync import bench_sync, churn
+from hafw.cli.bench.watching import bench_watching
 from hafw.cli.show.render import format_option, render
+from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.errors import RefusedError
+from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.lab.drills.report import DrillResult
+    from hafw.lab.drills.report import DrillReport, DrillResult
+
+REPORT_OPTION = click.option(
+    "--report",
+    "page_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE.html",
+    help="Write a page with timelines and what was lost, also if a drill fails.",
+)
 
 
 @click.group()
 def drill() -> None:
     """Faults on purpose in the lab, with real traffic, measured.
 
-    Takes the lab that is up, or builds one and removes it afterwards.
+    Takes the lab that is up, or builds one and removes it afterwards. Only `schedule` is for
+    real nodes.
     """
 
 
@@ -66,6 +83,7 @@ def list_drills(fmt: str) -> None:
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
 @click.option("--keep-lab", is_flag=True, help="Leave the lab up afterwards.")
 @JSON_OPTION
+@REPORT_OPTION
 def run(
     names: tuple[str, ...],
     variant: str | None,
@@ -75,6 +93,7 @@ def run(
     lease_ms: int | None,
     keep_lab: bool,
     json_file: Path | None,
+    page_file: Path | None,
 ) -> None:
     """Run drills by name, or `all` of them (about 8 minutes); `hafwctl drill list` has the names.
 
@@ -83,12 +102,13 @@ def run(
     throughout; else 1. The last lines sum up each row, however often it was run.
     """
     from hafw.lab.drills.catalogue import plan_drills
-    from hafw.lab.drills.report import render_drill, render_report, to_json
-    from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs
+    from hafw.lab.drills.report import render_drill, render_report
+    from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs, tell_gateways
     from hafw.lab.lab import Lab
 
     plan = plan_drills(names, variant, repeat)
     check_writable(json_file)
+    check_writable(page_file, "--report")
 
     def show(result: DrillResult) -> None:
         click.echo(render_drill(result))
@@ -101,8 +121,9 @@ def run(
             without=frozenset(without), keep=keep_lab,
         ) as lab,
     ):  # fmt: skip
-        report = run_drills(lab, plan, say, show)
-        write_json(json_file, to_json(report))
+        report = run_drills(lab, plan, say, show, timeline=bool(page_file))
+        _write(report, json_file, page_file)
+        tell_gateways(lab, report, page_file)
         if not report.passed:
             click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
     click.echo(render_report(report), nl=False)
@@ -124,6 +145,7 @@ def run(
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
 @JSON_OPTION
+@REPORT_OPTION
 def balance(
     names: tuple[str, ...],
     gateways: int | None,
@@ -132,6 +154,7 @@ def balance(
     heartbeat_ms: int | None,
     lease_ms: int | None,
     json_file: Path | None,
+    page_file: Path | None,
 ) -> None:
     """Drill a balanced group under a load of checked flows, with two gateways and with three.
 
@@ -139,10 +162,9 @@ def balance(
     one, all are run. Exit 0 only if all holds that `drill run` demands, the shares follow the
     weights, and no hand-off costs a packet. See docs/reference/balance-lab.md.
     """
-    from hafw.errors import RefusedError
     from hafw.lab.balance.drills import SCRIPTS, drills_under
     from hafw.lab.balance.watch import watched_load
-    from hafw.lab.drills.report import render_drill, render_report, to_json
+    from hafw.lab.drills.report import render_drill, render_report
     from hafw.lab.drills.run import joined, lab_for_drills, run_drills, save_logs
     from hafw.lab.lab import Lab
     from hafw.lab.recipe import balanced_config_file
@@ -153,6 +175,7 @@ def balance(
         # Flows of earlier runs would count for the shares, and the weights would stay changed.
         raise RefusedError("these drills build labs of their own; `hafwctl lab down` first")
     check_writable(json_file)
+    check_writable(page_file, "--report")
 
     def show(result: DrillResult) -> None:
         click.echo(render_drill(result))
@@ -167,8 +190,9 @@ def balance(
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
             watched_load(lab, flows) as watch,
         ):
-            reports.append(run_drills(lab, plan, say, show, drills_under(watch)))
-            write_json(json_file, to_json(joined(reports)))
+            drills = drills_under(watch)
+            reports.append(run_drills(lab, plan, say, show, drills, timeline=bool(page_file)))
+            _write(joined(reports), json_file, page_file)
             if not reports[-1].passed:
                 click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
     click.echo(render_report(joined(reports)), nl=False)
@@ -176,7 +200,159 @@ def balance(
         sys.exit(1)
 
 
+def _write(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
+    from hafw.lab.drills.page import drill_page
+    from hafw.lab.drills.report import to_json
+
+    write_json(json_file, to_json(report))
+    if page_file:
+        write_json(page_file, drill_page(report))
+        click.echo(f"the report is {page_file}", err=True)
+
+
+@drill.group()
+def schedule() -> None:
+    """Harmless drills on real nodes: on a date, a planned move there and back, with a report."""
+
+
+@schedule.command("add")
+@click.argument("when", nargs=-1, required=True)
+@click.option("--group", help="Needed if there are several.")
+@click.option(
+    "--stay", "stay_s", type=click.IntRange(1, 600), default=10, show_default=True,
+    metavar="SECONDS", help="How long the other gateway carries the group.",
+)  # fmt: skip
+@click.option(
+    "--late", "late_min", type=click.IntRange(1, 1440), default=15, show_default=True,
+    metavar="MINUTES", help="It does not begin later than this after WHEN.",
+)  # fmt: skip
+@click.option(
+    "--check", default="", metavar="COMMAND",
+    help="Exits with 0 if traffic passes. Run as root, without a shell, before the drill and "
+    "after each move; if it fails, the group goes back at once.",
+)  # fmt: skip
+@REPORT_OPTION
+@scope_options
+def add(
+    when: tuple[str, ...], group: str | None, stay_s: int, late_min: int, check: str,
+    page_file: Path | None, node: str | None, config_file: Path | None,
+) -> None:  # fmt: skip
+    """Plan a drill for WHEN: 2031-05-04 03:00, 03:00, +30m or now. Prints its id.
+
+    Run it on a gateway. If that is ACTIVE then, the group goes to the first other one of its order
+    and back; else it comes here and goes back. The drill does not begin unless the cluster is
+    healthy. The plan outlives restarts. See docs/reference/drills.md.
+    """
+    require_root()
+    from hafw.report.diary import Diary, Entry
+    from hafw.report.scheduled.moves import require_candidate
+    from hafw.report.words import local, parse_when
+
+    try:
+        at = parse_when(" ".join(when), datetime.now(UTC))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="WHEN") from None
+    check_writable(page_file, "--report")
+    scope = find_scope(node, config_file)
+    config, node = scope.config(), scope.nodes[0]
+    if group is None and len(config.groups) > 1:
+        raise click.UsageError(f"name one of {', '.join(config.groups)} with --group")
+    group = group or next(iter(config.groups))
+    require_candidate(config, node, group)
+    if not NodePaths(node).lib.is_dir():
+        raise RefusedError(f"{node} has never run on this machine: run this command there")
+    entry = Entry(
+        at, f"group {group} there and back", group=group, stay_s=stay_s, late_s=60 * late_min,
+        check=_command(check), report=str(page_file.resolve()) if page_file else "",
+    )  # fmt: skip
+    diary = Diary(NodePaths(node))
+    diary.plan(entry)
+    _tell_hafwd(node)
+    click.echo(
+        f"{node} moves {entry.what} at {local(at)}, if all is well then\n"
+        f"the report will be {entry.report or diary.file(entry, 'html')}\n"
+        f"to take it back: hafwctl drill schedule cancel {entry.id}",
+        err=True,
+    )
+    click.echo(entry.id)
+
+
+@schedule.command("list")
+@scope_options
+@format_option
+def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None:
+    """This machine's drills, past and to come, with verdicts and reports."""
+    require_root()
+    from hafw.report.diary import STAGES, Diary
+    from hafw.report.words import local
+
+    rows = [
+        {
+            "id": entry.id, "node": name,
+            "at": local(entry.at) if fmt == "pretty" else entry.at.isoformat(timespec="seconds"),
+            "what": entry.what, "state": entry.state, "why": entry.why, "report": entry.report,
+        }
+        for name in find_scope(node, config_file).nodes
+        for stage in STAGES
+        for entry in Diary(NodePaths(name)).entries(stage)
+    ]  # fmt: skip
+    if fmt != "pretty":
+        click.echo(render(rows, fmt), nl=False)
+        return
+    for row in rows:  # No table: it would cut reasons and paths to pieces.
+        line = "{id}  {at}  {state:7}  {node}: {what}".format_map(row)
+        click.echo("\n        ".join(filter(None, (line, row["why"], row["report"]))))
+    if not rows:
+        click.echo("no drill yet; to plan one: hafwctl drill schedule add 03:00", err=True)
+
+
+@schedule.command()
+@click.argument("wanted", metavar="ID")
+@scope_options
+def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
+    """Take back a drill that has not begun, on the node where it was planned."""
+    require_root()
+    from hafw.report.diary import Diary
+
+    for name in find_scope(node, config_file).nodes:
+        diary = Diary(NodePaths(name))
+        for entry in diary.entries("planned") + diary.entries("running"):
+            if entry.id == wanted:
+                diary.cancel(entry)
+                _tell_hafwd(name)
+                click.echo(f"drill {wanted} is cancelled", err=True)
+                return
+    raise RefusedError(f"no drill {wanted} is planned here; see: hafwctl drill schedule list")
+
+
+def _command(text: str) -> tuple[str, ...]:
+    """With the program's whole path: hafwd has another PATH and folder."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--check") from None
+    if not words:
+        return ()
+    if {"|", "||", "&&", ";", ">"}.intersection(words):
+        raise click.BadParameter("no shell reads it; write sh -c '...'", param_hint="--check")
+    if (program := shutil.which(words[0])) is None:
+        raise click.BadParameter(f"there is no program {words[0]}", param_hint="--check")
+    return (str(Path(program).absolute()), *words[1:])
+
+
+def _tell_hafwd(node: str) -> None:
+    from hafw.node.local import api
+    from hafw.node.local.client import Unavailable, ask_hafwd
+
+    reply = ask_hafwd(NodePaths(node), api.DrillsChanged(), 10.0)
+    if isinstance(reply, Unavailable) or not reply.ok:
+        why = reply.reason if isinstance(reply, Unavailable) else "hafwd is of an older release"
+        click.echo(f"hafwctl: {why}; no drill runs before: systemctl restart hafwd", err=True)
+
+
 drill.add_command(bench_failover)
+drill.add_command(bench_peers)
+drill.add_command(bench_watching)
 drill.add_command(churn)
 drill.add_command(bench_sync)
 drill.add_command(bench_rest)

@@ -16,9 +16,12 @@ from __future__ import annotations
 
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Self
+
+from msgspec import UNSET
 
 from hafw.errors import StateError
 from hafw.flow import IPPROTO_ICMP, Tuple
@@ -38,13 +41,15 @@ from hafw.lab.drills.steps import (
     step_result,
     worst_udp_ms,
 )
-from hafw.lab.judges.overlap import MoveWindow
-from hafw.lab.judges.processes import FrameJudge, GateJudge
+from hafw.lab.judges.overlap import MoveWindow, open_spans
+from hafw.lab.judges.processes import FrameJudge, GateJudge, GateRecord
 from hafw.lab.lab import Lab
 from hafw.lab.patience import wait_until
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Probe, ProbeSet, Snapshot, lab_addresses, plan_probes, tuple_of
 from hafw.lab.probes.record import lost_reason
+from hafw.report.charts import Timeline
+from hafw.report.lag import watched_lag
 
 ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_BEFORE_S = 1.2
@@ -76,14 +81,16 @@ class Conductor:
         kinds: frozenset[str] | None = None,
         families: tuple[int, ...] = (4, 6),
         lossless: bool = False,
+        timeline: bool = False,
     ) -> None:
-        """`lossless`: a drill in which every packet must arrive and be answered."""
+        """`lossless`: a drill in which every packet must arrive and be answered. `timeline`:
+        the result is to have one."""
         self.lab = lab
         self.sight = Sight(lab)
         self.faults = Faults(lab)
         self.machine = MachineFaults(lab)
         self._say = say
-        self._frames, self._lossless = frames, lossless
+        self._frames, self._lossless, self._with_timeline = frames, lossless, timeline
         self._addresses = tuple(a for a in lab_addresses(lab.config) if a.family in families)
         self._plan = plan_probes(self._addresses, octets_s=octets_s, kinds=kinds)
         self._stack = ExitStack()
@@ -113,6 +120,9 @@ class Conductor:
                 self._stack.callback(self.frame_judge.close)
             self.probes = ProbeSet(self._spawn, self._addresses, self._plan)
             self._stack.callback(self.probes.close)
+            watched = self.lab.gateways if self._with_timeline else ()
+            group = self.lab.config.groups[DRILL_GROUP].index
+            self._lag = self._stack.enter_context(watched_lag(watched, group, self._began_ns))
         except BaseException:
             self._stack.close()
             raise
@@ -379,8 +389,32 @@ class Conductor:
             frames=frames,
             strict=self._strict,
             agent_late_ms=last.late_ms,
+            timeline=self._timeline(record, last) if self._with_timeline else UNSET,
         )
         return judge_drill(result, [problem, *self._problems] if problem else self._problems)
+
+    def _timeline(self, record: GateRecord, last: Snapshot) -> Timeline:
+        def ms(at_ns: int) -> float:
+            return (at_ns - self._began_ns) / 1e6
+
+        end_ns = record.deadlines.end_ns
+        answers = Counter(
+            int(ms(at_ns))
+            for probe in self._plan
+            if probe.spec.kind == "udp" and probe.spec.flow in last.flows
+            for at_ns in last.flows[probe.spec.flow].answers_ns
+        )
+        active = {}
+        for node in self.lab.gateways:
+            proved, _ = open_spans(record.changes(node), end_ns, "announce")
+            active[node] = [(ms(span.start_ns), ms(span.end_ns)) for span in proved]
+        return Timeline(
+            counted="answers",
+            counts=[answers[at] for at in range(int(ms(end_ns)))],
+            marks=[ms(step.fault_ns) for step in self._steps],
+            active=active,
+            lag={node: list(lags) for node, lags in self._lag.items()},
+        )
 
     def _probe_result(
         self, probe: Probe, last: Snapshot, windows: Sequence[tuple[int, int]]

@@ -12,7 +12,14 @@ import msgspec
 
 from hafw.human import format_epoch
 from hafw.lab.judges.overlap import NO_SAMPLE, FrameVerdict, GateVerdict, percentile
+from hafw.report.charts import Timeline
 
+PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
+STEP_HEAD = ("fault", "at s", "ACTIVE", "epoch", "takeover ms", "outage ms", "ready again s")
+SUMMARY_HEAD = (
+    "drill", "runs", "verdict", "moves", "outage ms", "packets", "unanswered", "flows lost",
+    "dual (a)", "dual (b)", "seconds",
+)  # fmt: skip
 _NO_VERDICT = "judge (a) could not judge"
 _TOO_LONG = "too long"
 
@@ -80,6 +87,8 @@ class DrillResult(msgspec.Struct, frozen=True):
     agent_late_ms: float
     passed: bool = False
     reasons: list[str] = []
+    timeline: Timeline | msgspec.UnsetType = msgspec.UNSET
+    """Only if a page is to be made of it."""
 
     @property
     def title(self) -> str:
@@ -129,11 +138,11 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
     elif result.gate.problem:
         reasons.append(f"{_NO_VERDICT}: {result.gate.problem}")
     if result.gate is not None and result.gate.dual_ms > 0:
-        reasons.append(f"dual-ACTIVE for {_ms(result.gate.dual_ms)} by the gates' deadlines")
+        reasons.append(f"dual-ACTIVE for {in_ms(result.gate.dual_ms)} by the gates' deadlines")
     if result.frames is not None and result.frames.problem:
         reasons.append(f"judge (b) could not judge: {result.frames.problem}")
     if result.frames is not None and result.frames.dual_ms > 0:
-        reasons.append(f"dual-ACTIVE for {_ms(result.frames.dual_ms)} by forwarded frames")
+        reasons.append(f"dual-ACTIVE for {in_ms(result.frames.dual_ms)} by forwarded frames")
     reasons += [
         f"TCP is not strict on {reading.node} ({reading.when}): "
         f"tcp_loose={reading.tcp_loose} tcp_be_liberal={reading.tcp_be_liberal}"
@@ -198,9 +207,12 @@ def render_drill(result: DrillResult) -> str:
     lines = [
         f"{result.title}: {'passed' if result.passed else 'FAILED'} in {result.seconds:.1f} s"
     ]
-    lines += _indent(_probe_table(result.probes))
-    lines += _indent(_step_table(result.steps))
-    lines += _indent(_judge_lines(result))
+    if result.probes:
+        lines += _indent(table(PROBE_HEAD, probe_rows(result.probes)))
+    if result.steps:
+        lines += _indent(table(STEP_HEAD, step_rows(result.steps)))
+    lines += [f"  {step.what}: {step.note}" for step in result.steps if step.note]
+    lines += _indent(judge_lines(result))
     if result.strict:
         ok = not any(r.tcp_loose or r.tcp_be_liberal for r in result.strict)
         words = "tcp_loose=0, be_liberal=0 on every gateway" if ok else "NOT STRICT"
@@ -212,14 +224,7 @@ def render_drill(result: DrillResult) -> str:
 def render_report(report: DrillReport) -> str:
     """The last lines of a run: one for each row, however often it was run, and the verdict.
     `packets` are the UDP probes', a thousand a second each."""
-    runs: dict[str, list[DrillResult]] = {}
-    for result in report.drills:
-        runs.setdefault(result.title, []).append(result)
-    head = (
-        "drill", "runs", "verdict", "moves", "outage ms", "packets", "unanswered", "flows lost",
-        "dual (a)", "dual (b)", "seconds",
-    )  # fmt: skip
-    lines = table(head, [_summary(title, results) for title, results in runs.items()])
+    lines = table(SUMMARY_HEAD, [summary(*runs) for runs in by_title(report).items()])
     without = f", without {', '.join(report.without)}" if report.without else ""
     failed = sum(not result.passed for result in report.drills)
     drills = "1 drill" if len(report.drills) == 1 else f"{len(report.drills)} drills"
@@ -236,7 +241,14 @@ def render_report(report: DrillReport) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
+def by_title(report: DrillReport) -> dict[str, list[DrillResult]]:
+    runs: dict[str, list[DrillResult]] = {}
+    for result in report.drills:
+        runs.setdefault(result.title, []).append(result)
+    return runs
+
+
+def summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
     probes = [probe for result in results for probe in result.probes]
     steps = [step for result in results for step in result.steps]
     udp = [probe for probe in probes if probe.name.endswith(" udp")]
@@ -253,8 +265,8 @@ def _summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
         str(sum(probe.before + probe.after + probe.missing for probe in udp)),
         str(sum(probe.missing for probe in udp)),
         str(sum(bool(probe.lost) for probe in probes)),
-        _ms(sum(gate.dual_ms for gate in gates)) if gates else "?",
-        _ms(sum(frame.dual_ms for frame in frames)) if frames else "-",
+        in_ms(sum(gate.dual_ms for gate in gates)) if gates else "?",
+        in_ms(sum(frame.dual_ms for frame in frames)) if frames else "-",
         f"{sum(result.seconds for result in results):.1f}",
     )
 
@@ -274,9 +286,8 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     return [line(head), *(line(row) for row in rows)]
 
 
-def _probe_table(probes: Sequence[ProbeResult]) -> list[str]:
-    head = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
-    rows = [
+def probe_rows(probes: Sequence[ProbeResult]) -> list[tuple[str, ...]]:
+    return [
         (
             probe.name,
             f"v{probe.family}",
@@ -289,12 +300,10 @@ def _probe_table(probes: Sequence[ProbeResult]) -> list[str]:
         )
         for probe in probes
     ]
-    return table(head, rows) if rows else []
 
 
-def _step_table(steps: Sequence[StepResult]) -> list[str]:
-    head = ("fault", "at s", "ACTIVE", "epoch", "takeover ms", "outage ms", "ready again s")
-    rows = [
+def step_rows(steps: Sequence[StepResult]) -> list[tuple[str, ...]]:
+    return [
         (
             step.what,
             f"{step.at_s:.1f}",
@@ -306,22 +315,20 @@ def _step_table(steps: Sequence[StepResult]) -> list[str]:
         )
         for step in steps
     ]
-    notes = [f"{step.what}: {step.note}" for step in steps if step.note]
-    return [*table(head, rows), *notes] if rows else []
 
 
-def _judge_lines(result: DrillResult) -> list[str]:
+def judge_lines(result: DrillResult) -> list[str]:
     lines = []
     gate = result.gate
     if gate is not None:
         line = (
-            f"dual-ACTIVE (a) gates' deadlines: {_ms(gate.dual_ms)} "
-            f"(+ {_ms(gate.possible_ms)} within resolution; {gate.samples} samples, gap p99 "
+            f"dual-ACTIVE (a) gates' deadlines: {in_ms(gate.dual_ms)} "
+            f"(+ {in_ms(gate.possible_ms)} within resolution; {gate.samples} samples, gap p99 "
             f"{gate.sample_gap_p99_ms:.2f} ms, max {gate.sample_gap_max_ms:.2f} ms; "
             f"devices at least every {gate.look_gap_max_ms:.0f} ms)"
         )
         if gate.allowed_ms:
-            line += f"; accept overlap in commanded moves {_ms(gate.allowed_ms)} (allowed)"
+            line += f"; accept overlap in commanded moves {in_ms(gate.allowed_ms)} (allowed)"
         if gate.unguarded_ms:
             line += f"; virtual MAC devices up without the gate for {gate.unguarded_ms:.0f} ms"
         lines.append(line)
@@ -329,11 +336,11 @@ def _judge_lines(result: DrillResult) -> list[str]:
     if frames is not None:
         counts = ", ".join(f"{name} {count}" for name, count in sorted(frames.forwarded.items()))
         line = (
-            f"dual-ACTIVE (b) forwarded frames: {_ms(frames.dual_ms)} "
+            f"dual-ACTIVE (b) forwarded frames: {in_ms(frames.dual_ms)} "
             f"({frames.injected} injected into each; forwarded by {counts})"
         )
         if frames.allowed_ms:
-            line += f"; in commanded moves {_ms(frames.allowed_ms)} (allowed)"
+            line += f"; in commanded moves {in_ms(frames.allowed_ms)} (allowed)"
         if frames.apart:
             line += f"; {frames.apart} forwarded twice at different moments (allowed)"
         lines.append(line)
@@ -358,7 +365,7 @@ def _outage(probe: ProbeResult) -> str:
     return f"{probe.outage_ms:.0f}"
 
 
-def _ms(milliseconds: float) -> str:
+def in_ms(milliseconds: float) -> str:
     """Never rounded to 0 unless it is."""
     if milliseconds == 0:
         return "0 ms"

@@ -17,15 +17,20 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from msgspec import json
 from msgspec.structs import replace
 
 from hafw.errors import HafwError, RefusedError
+from hafw.human import first_few
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
 from hafw.lab.drills.conductor import Conductor, Say
 from hafw.lab.drills.report import DrillReport, DrillResult, judge_failed, unjudged
 from hafw.lab.files import lab_folder
 from hafw.lab.lab import Lab
+from hafw.node.local import api
+from hafw.node.local.client import ask_hafwd
 from hafw.paths import NodePaths
+from hafw.report.diary import Entry
 
 READY_BOUND_S = 30.0
 
@@ -94,6 +99,8 @@ def run_drills(
     say: Say,
     show: Callable[[DrillResult], None],
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
+    *,
+    timeline: bool = False,
 ) -> DrillReport:
     """Run them one after another in a ready lab; `show` gets each result as it comes, of a run
     that had no verdict too. Raises RefusedError for what this lab cannot do."""
@@ -109,7 +116,7 @@ def run_drills(
     count = 0
     for number, (drill, variant) in enumerate(plan, 1):
         prefix = f"{number}/{len(plan)} {drill} {variant}".strip()
-        for result in run_judged(lab, drill, variant, _prefixed(say, prefix), drills):
+        for result in run_judged(lab, drill, variant, _prefixed(say, prefix), drills, timeline):
             show(result)
             count += 1
         results.append(result)
@@ -128,6 +135,19 @@ def run_drills(
     )
 
 
+def tell_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None:
+    """For `hafwctl status`, while this lab is up."""
+    entry = Entry(
+        at=datetime.now(UTC),
+        what=first_few(list(dict.fromkeys(result.drill for result in report.drills)), 4),
+        state="passed" if report.passed else "failed",
+        why=next((reason for result in report.drills for reason in result.reasons), ""),
+        report=str(page_file.resolve()) if page_file else "",
+    )
+    for node in lab.gateways:
+        ask_hafwd(NodePaths(node), api.DrillsChanged(json.encode(entry)))
+
+
 def joined(reports: Sequence[DrillReport]) -> DrillReport:
     """Runs in several labs with the same timers, as one."""
     return replace(
@@ -144,19 +164,21 @@ def _prefixed(say: Say, prefix: str) -> Say:
 
 
 def run_judged(
-    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME
-) -> Iterator[DrillResult]:
+    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
+    timeline: bool = False,
+) -> Iterator[DrillResult]:  # fmt: skip
     """`run_drill`, and once more if that gave no verdict (`unjudged`). The last result counts."""
-    result = run_drill(lab, drill, variant, say, drills)
+    result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
     if unjudged(result):
         say("no verdict: this machine stood still; once more")
-        yield run_drill(lab, drill, variant, say, drills)
+        yield run_drill(lab, drill, variant, say, drills, timeline)
 
 
 def run_drill(
-    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME
-) -> DrillResult:
+    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
+    timeline: bool = False,
+) -> DrillResult:  # fmt: skip
     """One drill. An error that ends it early is its first reason; what was measured so far is
     still reported."""
     began = time.monotonic()
@@ -169,6 +191,7 @@ def run_drill(
             octets_s=wanted.octets_s,
             frames=True,
             lossless=wanted.lossless,
+            timeline=timeline,
         ) as conductor:
             problem = ""
             try:

@@ -38,6 +38,7 @@ class DatagramFlow(BaseFlow):
         super().__init__(loop, spec, sock, max(RESOLUTION_NS, 3 * spec.interval_ms * MS // 2))
         self._answered = bytearray()
         self._sent_ns = array("q")
+        self._answers_ns = array("q")
         self._quiet = False
         self._state = "open"
         loop.watch(self._fd, self._on_event)
@@ -61,11 +62,13 @@ class DatagramFlow(BaseFlow):
     def report(self) -> FlowReport:
         """While it still sends, what is under way is not missing."""
         report = super().report()
-        if not self._quiet or report.sent == report.exchanges:
+        if not self._quiet:
             return report
         sent = zip(self._sent_ns, self._answered, strict=True)
         missing = [at_ns for at_ns, answered in sent if not answered]
-        return msgspec.structs.replace(report, missing_ns=missing[:MISSING_MAX])
+        return msgspec.structs.replace(
+            report, missing_ns=missing[:MISSING_MAX], answers_ns=self._answers_ns.tolist()
+        )
 
     def _send(self, frame: bytes) -> None:
         self._socket.send(frame)
@@ -86,6 +89,7 @@ class DatagramFlow(BaseFlow):
             self._record.mark_wrong(f"answer {frame.seq} came twice")
         else:
             self._answered[frame.seq] = 1
+            self._answers_ns.append(now)
             if not self._opened_ns:
                 self._opened_ns = now
             self._record.right(now, len(octets))

@@ -40,6 +40,8 @@ class FlowReport(msgspec.Struct, frozen=True):
     gaps: list[tuple[int, int]]
     arrived: int = 0
     missing_ns: list[int] = []
+    answers_ns: list[int] = []
+    """When each answer came; also only once it is quiet."""
 
 
 class Record:
