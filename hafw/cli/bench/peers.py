@@ -19,14 +19,14 @@ from hafw.cli.bench.measuring import (
 @click.command("bench-peers")
 @click.option(
     "--setups", default="",
-    help="Of hafw-default, hafw-best, peer-default, peer-best. [default: all]",
+    help="Of hafw-default, hafw-best, peer-default, peer-tuned, peer-best. [default: all]",
 )  # fmt: skip
 @click.option(
     "--rounds", type=click.IntRange(1), default=2, show_default=True,
     help="Cuts under 50 new NAT and FTP sessions, for each setup.",
 )  # fmt: skip
 @click.option(
-    "--cuts-s", type=click.IntRange(1), default=20, show_default=True,
+    "--cuts-s", type=click.IntRange(1), default=15, show_default=True,
     help="Seconds of timed cuts, for each setup.",
 )  # fmt: skip
 @click.option(

@@ -232,6 +232,10 @@ class Keepalived:
         new, self._masters = count - self._masters, count
         return Verdict(takeovers=new)
 
+    def restarts(self) -> int:
+        """Of its VRRP processes, by their parents."""
+        return sum(self._log(node).read_text().count("Respawning") for node in self.lab.gateways)
+
     def _log(self, node: str) -> Path:
         return self._folder / f"{node}.log"
 

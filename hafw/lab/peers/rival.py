@@ -143,8 +143,8 @@ class DefaultPair(Keepalived):
 
 
 class TunedPair(DefaultPair):
-    """There is nothing to commit, and a purge would take the replicas. Only a state that has lasted
-    is acted on: to send a table takes longer than three adverts, and would cause the next change."""
+    """There is nothing to commit, and a purge would take the replicas. Only a state that has
+    lasted is acted on: to send a table may delay adverts, and so cause the next change."""
 
     rules = RULES + FEW_EVENTS
     mode = "DisableExternalCache yes"

@@ -46,6 +46,7 @@ SETUPS: dict[str, tuple[SystemSpec, type[Keepalived]]] = {
     "hafw-default": (SYSTEMS["hafw-default"], Keepalived),
     "hafw-best": (SYSTEMS["hafw-fast"], Keepalived),
     "peer-default": (SYSTEMS["keepalived-1s"], DefaultPair),
+    "peer-tuned": (SYSTEMS["keepalived-100ms"], TunedPair),
     "peer-best": (SYSTEMS["keepalived-10ms"], TunedPair),
 }
 EACH_KIND = 5
@@ -102,6 +103,8 @@ def measure(name: str, say: Say, *, rounds: int, cuts_s: float, cost_s: float) -
                 column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
         with part("under load"):
             column.load = _cost(cluster, RATE, cost_s)
+        if isinstance(cluster, Keepalived):
+            column.restarts = cluster.restarts()
     return column
 
 

@@ -33,7 +33,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 class Column(msgspec.Struct):
-    """One setup. `problems`: what could not be measured, and why."""
+    """One setup. `problems`: what could not be measured, and why. `restarts`: keepalived's."""
 
     name: str
     system: str
@@ -43,6 +43,7 @@ class Column(msgspec.Struct):
     rest: Cost | None = None
     load: Cost | None = None
     problems: list[str] = []
+    restarts: int = 0
 
     @property
     def failed(self) -> bool:
@@ -83,15 +84,21 @@ def as_markdown(report: PeersReport) -> str:
 def _notes(report: PeersReport) -> list[str]:
     return [
         f"{report.versions}; Linux {report.kernel}, {report.cpus} CPUs; IPv4, strict TCP.",
-        "A cut takes all links of the master until the other has taken over; then it is back.",
+        "A cut takes all links of the master until the other has taken over; then it is back, "
+        "not restarted.",
         "Costs are of all nodes together: hafw has three, and encrypts over two links.",
+        *(
+            f"At {at.timers} ms keepalived's VRRP process died and was restarted ({at.restarts}x)."
+            for at in report.columns
+            if at.restarts
+        ),
         *(f"NOT MEASURED, {at.name}: {text}" for at in report.columns for text in at.problems),
     ]
 
 
 def _rows(report: PeersReport) -> list[list[str]]:
     columns = [_cells(column) for column in report.columns]
-    names = max(columns, key=len, default={}) | {k: "" for cells in columns for k in cells}
+    names = dict.fromkeys(name for cells in columns for name in cells)
     return [[name, *(cells.get(name, "-") for cells in columns)] for name in names]
 
 
