@@ -2,8 +2,8 @@
 
 A rule is named by its comment, and is a rule or an element of a map there
 (`hafw.policy.rules.merged`). One walk over all of a policy finds the chains and maps that have
-any; later ones read only those. A walk pauses often, and the next one waits until the last has
-cost `SHARE` of the time. Nobody waits long for it: who asks gets what was read last, and its age.
+any; later ones read only those. A walk pauses often, and the next one waits so long that they
+take `SHARE` of the time. Nobody waits long for it: who asks gets what was read last, and its age.
 """
 
 from __future__ import annotations
@@ -77,8 +77,9 @@ class RuleCounters:
         policy, known = self._policy, self._places
         counts: dict[Key, tuple[int, int]] = {}
         places: dict[Place, None] = {}
-        left_out = set()
+        left_out, next_s = set(), 0.0
         for place in known or sorted([at async for at in self._all_places()], key=_in_order):
+            before_s = self._cost_s
             async for said in self._dump(*place):
                 for key, counter in _counters(place, said):
                     if key in counts or len(counts) < self._most:
@@ -88,12 +89,12 @@ class RuleCounters:
                         places[place] = None
                     else:
                         left_out.add(hash(key))
+            next_s += self._cost_s - before_s if place in places else 0
         if policy != self._policy:
             return
         self._read_at, self._tables = time.monotonic(), {"rules": [], "named": []}
-        if known:
-            self._due = self._read_at + self._cost_s / SHARE
-        else:
+        self._due = self._read_at + next_s / SHARE
+        if not known:
             self._places, self._left_out = list(places), len(left_out)
         for (named, where, name), (size, packets) in counts.items():
             row = {"table": where, "counter": name} if named else {"section": where, "rule": name}

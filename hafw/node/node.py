@@ -43,7 +43,7 @@ from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.keepers.programs import Parts
 from hafw.node.keepers.raft_relay import RaftRelay
 from hafw.node.lasting_logs import LastingLogs, keep_logs
-from hafw.node.local.beat import BEAT_S, beat_or
+from hafw.node.local.beat import BEAT_S, beat
 from hafw.node.local.client import LocalClient
 from hafw.node.local.raft import RaftClient
 from hafw.node.local.server import ApiServer
@@ -411,10 +411,17 @@ class Node:
             took_s = time.monotonic() - begun
             rest_s = min(max(DEVICES_REST_S, 5 * took_s), BEAT_S)
             await asyncio.sleep(rest_s)
-            while not await beat_or(self._devices_changed):
-                if changed() or time.monotonic() - begun >= LOOK_S_MAX:
-                    break
+            async with asyncio.TaskGroup() as group:
+                glancing = group.create_task(self._glance(changed, begun + LOOK_S_MAX))
+                await self._devices_changed.wait()
+                glancing.cancel()
             self._devices_changed.clear()
+
+    async def _glance(self, changed: Callable[[], bool], until: float) -> None:
+        await beat()
+        while time.monotonic() < until and not changed():
+            await beat()
+        self._devices_changed.set()
 
     # ---- for status ------------------------------------------------------------------------
 

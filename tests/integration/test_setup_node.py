@@ -18,6 +18,7 @@ from hafw.instance import claim_instance
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.features import missing_features
 from hafw.node.machine.setup import check_node, find_problems, prepare_node, teardown_node
+from hafw.node.machine.signs import SETTINGS_EACH, Signs
 from tests.integration.gate_env import (
     CONFIG_TEXT,
     GROUP,
@@ -76,6 +77,24 @@ def cli(net, *words, command=()):
 
 
 # ---- once and again ----------------------------------------------------------------------------
+
+
+def test_what_no_event_tells_of_leaves_a_sign(node):
+    def detach():
+        pin = next(node.paths("gw1").bpf.glob(f"link*{DEVICE}*"))
+        with bpf.closing(bpf.open_pin(pin)) as fd:
+            bpf.detach_link(fd)
+
+    for harm, glances in (
+        (detach, 1),
+        (lambda: next(node.paths("gw1").bpf.glob("prog*")).unlink(), 1),
+        (lambda: sysctl.write(f"net/ipv4/conf/{DEVICE}/arp_ignore", "0"), SETTINGS_EACH),
+    ):
+        signs = Signs(node.config, "gw1")
+        assert not any(signs.changed() for _ in range(SETTINGS_EACH))
+        harm()
+        assert any(signs.changed() for _ in range(glances))
+        assert prepare_node(node.config, "gw1")
 
 
 def forwards():

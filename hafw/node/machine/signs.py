@@ -5,6 +5,8 @@ While they stay the same, the dear look of `hafw.node.machine.setup` would find 
 
 from __future__ import annotations
 
+import os  # noqa: TID251 a shell
+import weakref
 from contextlib import suppress
 
 from cluster.gate.own_packets import own_gate_is_right, why_no_own_gate
@@ -20,6 +22,8 @@ from hafw.paths import NodePaths
 
 SETTINGS_EACH = 4
 """Sysctls are read at every fourth glance; the gate's programs and pins at each."""
+OPEN_MAX = 100
+"""So many of them are kept open: to find one costs several times as much as to read it."""
 _HOOKS = [hook.value for hook in Hook]
 
 
@@ -31,12 +35,17 @@ class Signs:
         self._is_gateway = config.nodes[node].role == "gateway"
         devices = virtual_devices(config, node)
         self._indexes = [index_of(device.name) for device in devices]
-        self._settings = node_sysctls(config.nodes[node])
+        self._settings = node_sysctls(config.nodes[node]) if self._is_gateway else []
         self._settings += [setting for device in devices for setting in virtual_sysctls(device)]
+        self._open: dict[int, bytes] = {}
+        weakref.finalize(self, _close, self._open)
         self._vips = vips_of(config, node) if self._is_gateway and not why_no_own_gate() else None
         self._gate: object = None
         with suppress(HafwError, OSError):
             self._gate = self._read_gate()
+            while self._settings and len(self._open) < OPEN_MAX:
+                fd = os.open(f"/proc/sys/{self._settings[-1].key}", os.O_RDONLY)
+                self._open[fd] = f"{self._settings.pop().value}\n".encode()
 
     def changed(self) -> bool:
         """Or cannot be read."""
@@ -51,8 +60,14 @@ class Signs:
 
     def _settings_are_right(self) -> bool:
         gated = self._vips is None or own_gate_is_right(self._paths, self._vips)
-        return gated and not sysctl.differences(self._settings)
+        kept = all(os.pread(fd, 32, 0) == value for fd, value in self._open.items())
+        return gated and kept and not sysctl.differences(self._settings)
 
     def _read_gate(self) -> object:
         hooks = [bpf.query_tcx(index, hook, "") for index in self._indexes for hook in _HOOKS]
-        return hooks, self._paths.bpf.stat().st_mtime_ns
+        return hooks, os.listdir(self._paths.bpf)
+
+
+def _close(descriptors: dict[int, bytes]) -> None:
+    for fd in descriptors:
+        os.close(fd)
