@@ -85,14 +85,7 @@ class Rounds:
             self._last = begun + RECENT_S, said
             node.classifiers.policy_changed()
             await node.reporter.look()
-            policy = node.generations.facts() if node.is_gateway else None
-            signs = (
-                *map(said_by, said),
-                node.alarms(),
-                policy,
-                node.reporter.host,
-                [*node.drills.told],
-            )
+            signs = (*map(said_by, said), self._own_signs())
             if eager or signs != self._reported or begun >= self._judge_at:
                 self._judged = build_report(node.config, node.answers.facts_of(*said))
                 # The end of a problem is to be known at once, whatever it came of.
@@ -103,6 +96,13 @@ class Rounds:
                 traffic = read_traffic(node.config, node.name)
                 await self._report(replace(self._judged, traffic=traffic), said[2])
             await beat()
+
+    def _own_signs(self) -> object:
+        node, policy = self._node, self._node.policy
+        return (
+            node.alarms(), node.reporter.host, [*node.drills.told], node.generations.gateway.error,
+            policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
+        )  # fmt: skip
 
     async def _ask(self) -> Said:
         node = self._node

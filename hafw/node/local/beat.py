@@ -9,18 +9,18 @@ BEAT_S = 1.0
 _FIRST = time.monotonic()
 
 
-def _left_s() -> float:
+def until_beat_s() -> float:
     return BEAT_S - (time.monotonic() - _FIRST) % BEAT_S
 
 
 async def beat() -> None:
-    await asyncio.sleep(_left_s())
+    await asyncio.sleep(until_beat_s())
 
 
 async def beat_or(event: asyncio.Event) -> bool:
     """Whether the event came first."""
     try:
-        async with asyncio.timeout(_left_s()):
+        async with asyncio.timeout(until_beat_s()):
             return await event.wait()
     except TimeoutError:
         return False
