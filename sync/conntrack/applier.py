@@ -30,7 +30,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, assert_never
 
 from hafw.errors import KernelError
-from hafw.flow import IPPROTO_TCP, IPS_EXPECTED, MARK_MASK, Expectation, FlowEntry, FlowKey
+from hafw.flow import (
+    IPPROTO_TCP,
+    IPS_EXPECTED,
+    MARK_MASK,
+    SYNCD_PORT,
+    Expectation,
+    FlowEntry,
+    FlowKey,
+)
 from sync.conntrack.expectations import build_expect_create, build_expect_delete
 from sync.conntrack.labels import probe_labels
 from sync.conntrack.operations import (
@@ -80,7 +88,7 @@ class Applier:
     ) -> None:
         """`expectations_of`: what a flow expects, to be made again when it is replaced (the
         kernel deletes a master's expectations with it)."""
-        self._socket = RequestSocket() if requests is None else requests
+        self._socket = RequestSocket(port=SYNCD_PORT) if requests is None else requests
         self._hold_s = hold_s
         self._expectations_of = expectations_of
         self.counters: Counter[str] = Counter()

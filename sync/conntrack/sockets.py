@@ -100,7 +100,7 @@ class Overrun(KernelError):  # noqa: N818 - the kernel's word for it, and not a 
         )
 
 
-def _open(groups: Sequence[int], rcvbuf_bytes: int) -> socket.socket:
+def _open(groups: Sequence[int], rcvbuf_bytes: int, port: int = 0) -> socket.socket:
     try:
         sock = socket.socket(
             socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER
@@ -109,9 +109,11 @@ def _open(groups: Sequence[int], rcvbuf_bytes: int) -> socket.socket:
         raise KernelError(error.errno or 0, "a socket", "NETLINK_NETFILTER") from error
     try:
         sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, rcvbuf_bytes)
-        sock.bind((0, sum(1 << (group - 1) for group in groups)))
+        sock.bind((port, sum(1 << (group - 1) for group in groups)))
     except OSError as error:
         sock.close()
+        if port and error.errno == errno.EADDRINUSE:
+            return _open(groups, rcvbuf_bytes)
         raise KernelError(
             error.errno or 0, "a conntrack socket", "NETLINK_NETFILTER", "it needs CAP_NET_ADMIN"
         ) from error
@@ -237,8 +239,9 @@ class EventSocket(_Socket):
 class RequestSocket(_Socket):
     """Makes requests. Not safe for two threads; a dump runs on a socket of its own."""
 
-    def __init__(self, *, rcvbuf_bytes: int = 1 << 20) -> None:
-        super().__init__(_open((), rcvbuf_bytes))
+    def __init__(self, *, rcvbuf_bytes: int = 1 << 20, port: int = 0) -> None:
+        """It gets `port` if that is free."""
+        super().__init__(_open((), rcvbuf_bytes, port))
         # Errors then carry the header of the request, not all of it.
         self._sock.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
         self._sock.setblocking(False)
