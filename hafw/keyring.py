@@ -22,6 +22,7 @@ import stat
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -36,6 +37,7 @@ MEND = "copy it from another node, or replace the keys of all nodes with: hafwct
 FLOW_HASH_LABEL = b"hafw flow hash 1"
 
 
+@lru_cache(maxsize=4)  # Each beacon says them.
 def fingerprint(key: bytes) -> int:
     """32 bits by which a key is told from another, and that tell nothing of it."""
     return int.from_bytes(hashlib.sha256(b"hafw key fingerprint 1" + key).digest()[:4], "big")

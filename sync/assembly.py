@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from sync.handoff.balance import Balance
 
 EVENTS_RCVBUF_BYTES = 64 << 20
+FIND_BLANK_S = 1.0
 
 
 class Parts:
@@ -158,7 +159,7 @@ class Parts:
             upkeep=self.follower.upkeep,
             outbox=self.outbox,
             publisher=self.publisher,
-            pump=native.make_pump(self.registry, random, own_port=self.applier.port_id),
+            pump=native.make_pump(self.registry, random, self.applier),
             sent=native.sending_by_itself(self.outbox),
             balanced=balanced,
         )
@@ -231,6 +232,15 @@ class Parts:
         except KernelError as error:
             return [f"{error}: the echo of every replica is read"]
         return []
+
+    def find_blank(self) -> None:
+        """Before the first replica is made."""
+        until = time.monotonic() + FIND_BLANK_S
+        for number in self.groups:
+            if (left_s := until - time.monotonic()) > 0 and self._start_dump(number).shows_nothing(
+                left_s
+            ):
+                self.follower.upkeep.blank.add(number)
 
     def whole(self, sender_id: int) -> bool:
         """Is everything here that this sender has said of the groups it holds? Not as long as

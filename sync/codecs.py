@@ -11,6 +11,7 @@ from random import SystemRandom
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from sync.conntrack.applier import Applier
 from sync.conntrack.sockets import Gather
 from sync.flows.registry import OF_HANDOFF, Flag, FlowRegistry, Registry
 from sync.groups.publisher import RandomBits
@@ -133,7 +134,7 @@ def make_registry(hashes: FlowHash) -> tuple[FlowRegistry, RandomBits]:
     return NativeRegistry(hashes), Incarnations(secrets.randbits(64))
 
 
-def make_pump(registry: FlowRegistry, random: RandomBits, *, own_port: int) -> EventPump | None:
+def make_pump(registry: FlowRegistry, random: RandomBits, applier: Applier) -> EventPump | None:
     """What publishes plain events into this registry; None for a registry of Python objects."""
     if load()[0] is None:
         return None
@@ -149,7 +150,8 @@ def make_pump(registry: FlowRegistry, random: RandomBits, *, own_port: int) -> E
         slow_flags=Flag.ADOPTED | Flag.LIBERAL | Flag.HANDED,
         passed_by=Flag.PASSED_BY,
         unpassed=Flag.UNPASSED,
-        own_port=own_port,
+        own_port=applier.port_id,
+        kernel=applier.fileno(),
     )
 
 

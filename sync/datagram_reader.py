@@ -45,6 +45,8 @@ class Reception:
         self._follower = follower
         self._arrivals = arrivals
         self._copies = 0
+        self.unusual = 0
+        """How often the follower was told anything."""
         self.has_more = False
         """`wait` may have left something to `deliver`."""
         self.applied_at: float | None = None
@@ -80,15 +82,17 @@ class Reception:
         while True:
             while self._waiting:
                 self.applied_at = None
+                self.unusual += 1
                 stopped = self._follower.on_incoming(self._waiting.popleft(), now=now)
                 if stopped is not None:
                     self._waiting.appendleft(stopped.rest)
                     return stopped.newer
-            if self._arrivals is None or not self._run(self._arrivals, now):
+            if self._arrivals is None or not self._arrivals.pending:
                 return None
+            self._run(self._arrivals, now)
 
-    def _run(self, arrivals: Arrivals, now: float) -> bool:
-        """What is loaded, up to what is for the reference; False at the end."""
+    def _run(self, arrivals: Arrivals, now: float) -> None:
+        """What is loaded, up to what is for the reference."""
         follower = self._follower
         follower.intake.apply_asked()
         self._stand(arrivals)
@@ -105,7 +109,6 @@ class Reception:
             self._open(datagram, now)
             if why == arrivals.UNKEYED:
                 self._teach(arrivals, datagram)
-        return why != arrivals.EMPTY
 
     def _stand(self, arrivals: Arrivals) -> None:
         for sender_id, session, delivered, plain in self._inbox.stream.standings():
@@ -125,21 +128,22 @@ class Reception:
         follower.count_deltas()
         return bool(moved)
 
-    def wait(self, others: list[int], applier: Applier, until: float) -> bool:
+    def wait(
+        self, peers: dict[int, socket.socket], others: list[int], applier: Applier, until: float
+    ) -> bool:
         """Apply what comes, as it comes, until one of these descriptors is readable, it is
         `until`, or something is for the reference. Then `deliver`. False if it cannot wait."""
-        arrivals, sockets = self._arrivals, self._transport.sockets()
-        if arrivals is None or not 0 < len(sockets) <= arrivals.DESCRIPTORS_MAX - len(others):
+        arrivals, ours = self._arrivals, list(peers)
+        if arrivals is None or not 0 < len(ours) <= arrivals.DESCRIPTORS_MAX - len(others):
             return False
         self._follower.intake.apply_asked()
         self._stand(arrivals)
-        ours = [sock.fileno() for sock in sockets]
         try:
             last, *done = arrivals.turns(ours, others, applier.fileno(), until, DATAGRAMS_NATIVELY)
         except OSError as error:
             self._transport.receive_failed(error)
         else:
-            self._way = self._transport.way(sockets[last])
+            self._way = self._transport.way(peers[ours[last]])
             applier.note_done(*done)
         self._follower.intake.send()
         if self._account(arrivals, time.monotonic()):

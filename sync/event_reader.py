@@ -58,6 +58,8 @@ class EventReader:
         self._sent = sent
         self._balanced = balanced
         self._echoes = 0
+        self.unusual = 0
+        """How often the Python classes were told anything."""
         if pump is not None and sent is not None:
             pump.connect(sent.sender)
 
@@ -86,6 +88,7 @@ class EventReader:
                 if others:
                     self._upkeep.on_events(others, now=time.monotonic())
         except Overrun:
+            self.unusual += 1
             self._holder.on_overrun()
             self._upkeep.on_overrun(now=time.monotonic())
             for balance in self._balanced:
@@ -94,6 +97,7 @@ class EventReader:
 
     def _deliver(self, events: list[CtEvent | ExpectEvent]) -> list[CtEvent]:
         now = time.monotonic()
+        self.unusual += 1
         others = self._holder.on_events(events, now=now)
         for balance in self._balanced:
             for event in events:
@@ -127,6 +131,7 @@ class EventReader:
             self._hold(pump)
             events, limit = self._events.fileno(), EVENTS_PER_TURN * PLAIN_PER_EVENT
             self._after(pump, pump.turns(events, others, until, BURST_PAUSE_S, limit), passed_on)
+            self._outbox.flush()
             return True
 
         self._passing_on(turns)
@@ -159,6 +164,8 @@ class EventReader:
         if any(drained.counts):
             for name, by in zip(("first", "updates", "destroys"), drained.counts, strict=True):
                 self._publisher.counters[name] += by
+        if drained.lookups:
+            self._publisher.counters["lookups"] += drained.lookups
         for epoch, deltas, count in drained.runs:
             self._outbox.put_encoded(epoch, deltas, count)
         if self._sent is not None:

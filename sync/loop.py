@@ -3,6 +3,7 @@
 One loop, bounded turns. Each turn takes, in this order and each within a bound: words of leased
 (who holds what), datagrams of peers, conntrack events, snapshot traffic, one slice of a pass. The
 beacon is looked at between all of them, because leased takes three missed beacons for "unsynced".
+A turn that brought only beacons and plain flows ends after the events.
 Long walks through the conntrack table run in threads (`sync.conntrack.dumper`).
 
 The decisions are elsewhere: `sync.groups.roles` who holds, `sync.groups.publisher` and
@@ -12,6 +13,7 @@ counts, `sync.groups.synced` whether this node is synced.
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import math
 import socket
@@ -61,11 +63,15 @@ DRAIN_BEFORE_HOLDING_S = 0.1
 """Before this node speaks for a group, what its holder had sent is applied, at most so long."""
 DRAIN_POSITION_S = 0.02
 IDLE_S_MAX = 0.1
+IN_STEP = 1.15
+"""Of a beacon's period: how long the next one of the peer is waited for."""
+TRIM_FLOWS = 5_000
 COLLECT_OBJECTS_MAX = 20_000
 """Objects since the last collection that may be looked through within a turn."""
 JUDGE_EVERY_S = 0.001  # Whether this node is synced is judged anew no more often.
 APPLIED_NEWS_S = 0.005
 """A new applied position is told to leased at once, but not more often than this."""
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)  # Only glibc has it.
 
 
 class Syncd:
@@ -106,7 +112,8 @@ class Syncd:
         self._waiting = Waiting(parts)
         self._read_from = 0
         self._beacon_s = config.sync.beacon_ms / 1e3
-        self._beacon_at = 0.0
+        self._beacon_at = self._beacon_sent_at = self._work_at = 0.0
+        self._unusual = self._trimmed = 0
         self._told: SyncBeacon | None = None
         self._told_at = self._judged_at = 0.0
         self._second_at = 0.0
@@ -127,6 +134,7 @@ class Syncd:
 
     def run(self) -> None:
         self._log.info("syncd_started", session=f"{self._outbox.session:016x}")
+        self._parts.find_blank()
         # Hundreds of thousands of records make a full collection take half a second, and the
         # beacon must not wait for it. Records have no cycles; references are counted.
         gc.collect()
@@ -145,22 +153,32 @@ class Syncd:
         ready = self._wait()
         if self._reception.has_more:
             self._deliver(time.monotonic())
-            self._flush(time.monotonic())
             self._judged_at = 0.0
         if self._parts.waker.fileno() in ready:
             self._parts.waker.clear()
         if self._reloading:
             self._reload_keys()
-        self._beacons()
-        for message, sender in self._bus.receive() if self._bus.socket.fileno() in ready else ():
-            self._on_local(message, sender)
-        heard = [sock for sock in self._transport.sockets() if sock.fileno() in ready]
-        self._receive(heard, time.monotonic() + RECEIVE_SLICE_S)
+        if self._bus.socket.fileno() in ready:
+            self._flush(time.monotonic())
+            for message, sender in self._bus.receive():
+                self._on_local(message, sender)
+        peers = self._waiting.peers
+        self._receive([peers[n] for n in peers if n in ready], time.monotonic() + RECEIVE_SLICE_S)
+        self._fall_in_step()
         self._beacons()
         if self._events.fileno() in ready or self._reader.pending:
             self._read_events()
+            self._outbox.flush()
         else:
             self._holder.on_drained()
+        unusual = self._reader.unusual + self._reception.unusual
+        stirred = unusual != self._unusual or not ready <= self._waiting.usual
+        if stirred or self._balanced or time.monotonic() >= self._work_at:
+            self._unusual = unusual
+            self._work(ready)
+            self._work_at = self._next_work(time.monotonic())
+
+    def _work(self, ready: set[object]) -> None:
         self._outbox.flush()
         self._beacons()
         now = time.monotonic()
@@ -193,19 +211,25 @@ class Syncd:
 
     def _wait(self) -> set[object]:
         """Until something is to be done. What is readable."""
+        until = min(
+            self._work_at, self._beacon_at, self._news_at, self._inbox.deadline() or math.inf
+        )
         try:
-            return self._waiting.ready(self._wait_until(time.monotonic()))
+            return self._waiting.ready(until)
         except Overrun:
             self._log.warning("event_overrun")
             return {self._events.fileno()}
 
-    def _wait_until(self, now: float) -> float:
+    def _next_work(self, now: float) -> float:
         parts = (self._server, self._follower, self._parts.verifier)
         if any(part.busy for part in parts) or self._holder.busy(now=now):
             return now
-        times = [now + IDLE_S_MAX, self._beacon_at, *(b.next_at for b in self._balanced.values())]
-        times += [t for t in (self._inbox.deadline(), self._holder.next_at()) if t is not None]
-        return min(*times, self._news_at)
+        unsynced = self._told is None or bool(self._told.reasons)
+        return min(
+            self._beacon_at if unsynced else now + IDLE_S_MAX,
+            math.inf if (at := self._holder.next_at()) is None else at,
+            *(balance.next_at for balance in self._balanced.values()),
+        )
 
     def _reload_keys(self) -> None:
         self._reloading = False
@@ -219,6 +243,8 @@ class Syncd:
     # -- leased and hafwd
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
+        if not isinstance(message, RoleChange):
+            self._work_at = 0.0
         match message:
             case RoleChange():
                 now = time.monotonic()
@@ -258,6 +284,7 @@ class Syncd:
             group.epoch, group.active = state.epoch, state.active
         now = time.monotonic()
         for effect in effects:
+            self._work_at = 0.0
             name = self._names[effect.group]
             if (balance := self._balanced.get(effect.group)) is not None:
                 balance.on_role(effect, now=now)
@@ -364,12 +391,23 @@ class Syncd:
 
     # -- clocks
 
+    def _fall_in_step(self) -> None:
+        """Beacons follow those of peers with lower ids: to be woken costs more than to send."""
+        if self._inbox.pace_heard:
+            self._inbox.pace_heard = False
+            now = time.monotonic()
+            if now - self._beacon_sent_at > self._beacon_s / 4 or now >= self._beacon_at:
+                self._beacon_at = now
+                self._beacons()
+            self._beacon_at = now + self._beacon_s * IN_STEP
+
     def _beacons(self) -> None:
         """The peers' beacon and leased's, when due; leased's also when something changed."""
         now = time.monotonic()
         due = now >= self._beacon_at
         if due:
             self._beacon_at = max(self._beacon_at + self._beacon_s, now + self._beacon_s / 2)
+            self._beacon_sent_at = now
             self._outbox.flush()
             epochs = {n: s.epoch for n, s in self._roles.states.items() if s.epoch}
             self._parts.prober.work(now=now)
@@ -379,7 +417,8 @@ class Syncd:
                 self._parts.ring.fingerprints,
                 self._parts.reach.detour.deaf,
             )
-            self._on_roles(self._roles.tick(now=now))
+            if effects := self._roles.tick(now=now):
+                self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
             self._parts.prober.detour(now=now)
         if not due and now - self._judged_at < JUDGE_EVERY_S:
@@ -398,6 +437,7 @@ class Syncd:
             self._told_at + APPLIED_NEWS_S if moved and self._told is not news else math.inf
         )
         if changed:
+            self._work_at = 0.0
             self._log_standing(news)
 
     def _log_standing(self, news: SyncBeacon) -> None:
@@ -421,6 +461,10 @@ class Syncd:
         self._server_problems = self._server.bind()
         if flows := self._holder.deleted.take_news():
             self._log.warning("table_flushed", flows_put_back=flows)
+        if abs(len(self._parts.registry) - self._trimmed) >= TRIM_FLOWS:
+            # The registry's segments leave holes in the heap as they grow: a fifth of their size.
+            self._trimmed = len(self._parts.registry)
+            _malloc_trim(0)
         # What little garbage has cycles (tracebacks) goes while it is little.
         if gc.get_count()[0] < COLLECT_OBJECTS_MAX:
             gc.collect(0)

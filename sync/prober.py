@@ -45,6 +45,9 @@ class Prober:
         self.detour(now=now)
         for probe in self._paths.due(now=now):
             self._probe(probe, now)
+        if not self._paths.probed:
+            return
+        self._paths.probed = False
         self._transport.direct(self._paths.by_unicast)
         fits = self._paths.datagram_bytes
         if fits != self._datagram_bytes:

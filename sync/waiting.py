@@ -12,6 +12,7 @@ one last asked. So it is asked first, each time, and only then its descriptor is
 from __future__ import annotations
 
 import math
+import socket
 import time
 
 import zmq
@@ -27,25 +28,27 @@ class Waiting:
         self._parts = parts
         self._reader: EventReader = parts.reader
         self._poller = zmq.Poller()
-        self._polled: tuple[object, ...] = ()
+        self._polled: tuple[int, object] | None = None
         self._others: list[int] = []
-        """The descriptors of all but the event socket and `_peers`."""
-        self._peers: list[int] = []
-        self._queues: list[zmq.Socket[bytes]] = []
+        """The descriptors of all but the event socket and `peers`."""
+        self.peers: dict[int, socket.socket] = {}
+        self.usual: set[object] = set()
+        """These, the event socket and leased's."""
+        self._queues: list[tuple[zmq.Socket[bytes], int]] = []
 
     def ready(self, until: float) -> set[object]:
         """What is readable, once something is or it is `until`: descriptors and ZeroMQ sockets.
         Raises Overrun and KernelError, as reading events does."""
         self._watch()
         left = until - time.monotonic()
-        if left > 0 and not any(int(one.get(zmq.EVENTS)) & zmq.POLLIN for one in self._queues):
+        if left > 0 and not zmq.zmq_poll(self._queues, 0):
             parts = self._parts
             if parts.holder.held or self._reader.pending:
                 if self._reader.waits:
-                    self._reader.wait([*self._others, *self._peers], until)
+                    self._reader.wait([*self._others, *self.peers], until)
                     left = 0.0
             elif parts.reception.wait(
-                [*self._others, parts.events.fileno()], parts.applier, until
+                self.peers, [*self._others, parts.events.fileno()], parts.applier, until
             ):
                 left = 0.0
         # Rounded up: a millisecond late is harmless, a busy loop is not.
@@ -53,6 +56,9 @@ class Waiting:
 
     def _watch(self) -> None:
         parts = self._parts
+        polled = parts.transport.generation, parts.client.socket
+        if polled == self._polled:
+            return
         wanted: tuple[object, ...] = (
             parts.bus.socket,
             parts.events,
@@ -61,17 +67,16 @@ class Waiting:
             *parts.server.sockets,
             *((parts.client.socket,) if parts.client.socket is not None else ()),
         )
-        if wanted == self._polled:
-            return
         self._poller = zmq.Poller()
         self._others = []
-        self._peers = [sock.fileno() for sock in parts.transport.sockets()]
-        self._queues = [one for one in wanted if isinstance(one, zmq.Socket)]
+        self.peers = {sock.fileno(): sock for sock in parts.transport.sockets()}
+        self.usual = {*self.peers, parts.events.fileno(), parts.bus.socket.fileno()}
+        self._queues = [(one, int(zmq.POLLIN)) for one in wanted if isinstance(one, zmq.Socket)]
         for one in wanted:
             # What is no ZeroMQ socket is polled by its descriptor.
             by_itself = isinstance(one, zmq.Socket)
             number: int = one.FD if by_itself else one.fileno()  # type: ignore[attr-defined]
-            self._poller.register(one if by_itself else number, zmq.POLLIN)
-            if one is not parts.events and number not in self._peers:
+            self._poller.register(one if by_itself else number, int(zmq.POLLIN))
+            if one is not parts.events and number not in self.peers:
                 self._others.append(number)
-        self._polled = wanted
+        self._polled = polled

@@ -114,6 +114,15 @@ class Dumper:
         """Something can be taken."""
         return not self.done and not self._queue.empty()
 
+    def shows_nothing(self, wait_s: float) -> bool:
+        """Instead of `take`; False also if that is not known in time."""
+        try:
+            return self._queue.get(timeout=wait_s) is None
+        except queue.Empty:
+            return False
+        finally:
+            self.cancel()
+
     def cancel(self) -> None:
         """Stop early; the thread ends by itself."""
         self.done = True

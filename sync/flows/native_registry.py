@@ -1,8 +1,9 @@
-"""The registry over the native table: 28 bytes a flow, and a Python object for few. Pure.
+"""The registry over the native table: 26 bytes a flow, and a Python object for few. Pure.
 
-The table knows what every flow has. What it has no room for is in a side table: helper, master
-and sequence adjustment, and a version that does not fit its numbers. Such flows, and the masters
-of expectations, are marked rich, and whoever works on the table itself leaves them to this class.
+The table knows what every flow has, and labels, master and SCTP's state in an annex. What it has
+no room for is in a side table: helper, sequence adjustment, SYNPROXY, and a version with a count,
+which no release sends. Such flows, and the masters of expectations, are marked rich, and whoever
+works on the table itself leaves them to this class.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from sync.native._codec import FlowTable
 from sync.wire.delta import Version
 from sync.wire.flow_hash import FlowHash
 
-_COUNT_MAX = 0xFFFF
 _TCP_STATE_MAX = 14
 """The kernel has 10; the slot keeps four bits, 15 for none."""
 
@@ -72,21 +72,17 @@ class NativeRegistry:
 
     def get(self, key: FlowKey) -> Record | None:
         flow = self._flow(key)
-        return self._record(flow, self.table.get(flow))
-
-    def _record(
-        self,
-        flow: int,
-        known: tuple[int, int, int, int, int, int, int, int, int, bool] | None,
-    ) -> Record | None:
+        known = self.table.get(flow)
         if known is None:
             return None
-        group, incarnation, epoch, count, stored, status, tcp_state, mark, flags, rich = known
+        group, incarnation, epoch, stored, status, tcp_state, mark, flags, rich = known
         more, version = self._side.get(flow, (PLAIN, None)) if rich else (PLAIN, None)
+        if (annex := self.table.annex(flow)) is not None:
+            more = Rich(master=annex[0], labels=annex[1], sctp=annex[2])
         return Record(
             group,
             incarnation,
-            Version(epoch, count) if version is None else version,
+            Version(epoch, 0) if version is None else version,
             stored,
             status,
             tcp_state,
@@ -114,7 +110,9 @@ class NativeRegistry:
             old = table.get(flow)
             if old is not None and old[1] != incarnation:
                 self.expectations.remove_master(key)
-        rich = rich_of(entry)
+        rich, annexed = rich_of(entry), None
+        if rich is not PLAIN and table.has_room_for(entry):
+            rich, annexed = PLAIN, entry
         expects = len(self.expectations) > 0 and bool(self.expectations.of(key))
         state = -1 if entry.tcp is None else min(entry.tcp.state, _TCP_STATE_MAX)
         if stored is None:
@@ -126,7 +124,6 @@ class NativeRegistry:
                 mark_group(entry.mark),
                 incarnation,
                 at.epoch,
-                at.count,
                 stored,
                 entry.status & PUBLISHED_STATUS,
                 state,
@@ -134,10 +131,11 @@ class NativeRegistry:
                 is_rich,
                 add,
                 clear,
+                annexed,
             )
 
         kept: Version | None = None
-        if version.count > _COUNT_MAX or not put(version, is_rich=expects or rich is not PLAIN):
+        if version.count or not put(version, is_rich=expects or rich is not PLAIN):
             kept = version
             put(Version(0, 0), is_rich=True)
         if kept is not None or rich is not PLAIN:
@@ -147,8 +145,9 @@ class NativeRegistry:
 
     def remove(self, key: FlowKey) -> Record | None:
         flow = self._flow(key)
-        record = self._record(flow, self.table.remove(flow))
+        record = self.get(key)
         if record is not None:
+            self.table.remove(flow)
             self._side.pop(flow, None)
             self.expectations.remove_master(key)
         return record

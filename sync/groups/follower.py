@@ -12,6 +12,7 @@ somebody else. One is fetched at a time::
 
 A follower that had all of the last holder needs none of the next, if it has missed nothing of that
 one's stream since: the new holder says each flow once, and its first digest shows what differs.
+The first snapshot into a table that was empty needs no sweep.
 
 After a failure the next request waits, longer each time, and goes over the next link; a refusal by
 the server is asked again soon. While this kernel's table is full, and after it refused replicas,
@@ -250,6 +251,7 @@ class Follower:
         """Apply what was collected; then the stream's position is the applied position."""
         if self.intake.flush():
             for key, code in self._applier.take_refused().items():
+                self.upkeep.blank.clear()
                 record = self._registry.get(key)
                 if record is not None and not self._groups[record.group].active:
                     self.counters["replicas_refused"] += 1
@@ -335,6 +337,7 @@ class Follower:
             self._abort("held_here", now)
         self.upkeep.stop(group)
         self.sources.pop(group, None)
+        self.upkeep.blank.discard(group)
         self.retries.held(group)
         self.refusals.pop(group, None)
 
@@ -474,10 +477,14 @@ class Follower:
                 self.flush(now=now)
                 self._applier.apply(self.table.end_snapshot(fetch.group))
                 fetch.end_seq = message.seq
-                fetch.phase = Phase.SWEEPING
-                fetch.sweep = self._start_sweep(fetch.group)
                 self._client.credit(fetch.chunks, done=True)
                 self._client.close()
+                unseen = self._registry.count_flag(fetch.group, Flag.UNSEEN)
+                if fetch.group in self.upkeep.blank and not unseen:
+                    self.counters["sweeps_spared"] += 1
+                    self._done(fetch, fetch.head)
+                else:
+                    fetch.phase, fetch.sweep = Phase.SWEEPING, self._start_sweep(fetch.group)
 
     def _on_chunk(self, fetch: Fetch, chunk: SnapshotChunk, now: float) -> None:
         if fetch.head is None or chunk.index != fetch.chunks:
@@ -514,13 +521,14 @@ class Follower:
             found = fetch.sweep.expectations
             self.flush(now=now)
             self._applier.apply(self.table.expected_orphans(found, fetch.group))
-            if self._groups[fetch.group].dead_unknown:
-                self.counters["snapshot_too_many_deaths"] += 1
-                fetch.incomplete = True
-            self.table.snapshot_swept(fetch.group)
             self._done(fetch, fetch.head)
 
     def _done(self, fetch: Fetch, head: SnapshotHead) -> None:
+        if self._groups[fetch.group].dead_unknown:
+            self.counters["snapshot_too_many_deaths"] += 1
+            fetch.incomplete = True
+        self.table.snapshot_swept(fetch.group)
+        self.upkeep.blank.discard(fetch.group)
         watch, group = self.upkeep.watches[fetch.group], fetch.group
         if fetch.buckets is not None:
             watch.repair_ends(fetch.buckets, self._groups[group].repaired, seq=fetch.end_seq)

@@ -116,6 +116,14 @@ class Holder:
         else:
             held.recovering = old is not None and old.recovering
             held.want_take = True
+            if self.facts(effect.group) == HoldFacts():
+                # The successor first: who has the same flows is synced now, not after adoption.
+                self._say_digest(effect.group, held, now)
+
+    def _say_digest(self, group: int, held: Held, now: float) -> None:
+        held.digest_at = now + DIGEST_S
+        for said in say_digest(self._registry, group, held.epoch):
+            self._outbox.put(said)
 
     def stop(self, group: int) -> None:
         held = self.held.pop(group, None)
@@ -260,9 +268,7 @@ class Holder:
                 held.adopted_until = 0.0
                 self._registry.clear_all(group, Flag.ADOPTED)
             if held.ready and now >= held.digest_at:
-                held.digest_at = now + DIGEST_S
-                for said in say_digest(self._registry, group, held.epoch):
-                    self._outbox.put(said)
+                self._say_digest(group, held, now)
         self.expectations.work(self.epochs, now=now)
         for check in self.end_checks:
             check.work(self.held, now=now)

@@ -92,12 +92,15 @@ class Upkeep:
         self._sweep: _Sweep | None = None
         self._lookups_left, self._lookups_at = GONE_LOOKUPS_PER_S, 0.0
         self.marks = MarksRestored()
+        self.blank: set[int] = set()
+        """Groups of which this kernel had nothing at the start, and nothing but replicas since."""
         self.counters: Counter[str] = Counter()
 
     # -- events of groups that are not held
 
     def on_events(self, events: list[CtEvent], *, now: float) -> None:
         for event in events:
+            self.blank.discard(mark_group(event.entry.mark))
             record = self._registry.get(event.entry.key)
             if record is None:
                 self._on_unknown(event, now)
@@ -158,6 +161,7 @@ class Upkeep:
 
     def on_overrun(self, *, now: float) -> None:
         """Events were lost, and perhaps those of replicas that went."""
+        self.blank.clear()
         for group in self._roles:
             self._sweep_at[group] = now + SWEEP_AFTER_S
 

@@ -3,7 +3,7 @@
 def decode_deltas(bytes payload not None, header_epoch):
     """The deltas of `payload` as tuples (destroy, entry or key, incarnation, epoch, count,
     contribution, refresh, rich), or the reason of the refusal as `check_deltas` gives it. Of rich
-    flows the entry has neither master nor sequence adjustment."""
+    flows the entry has no sequence adjustment."""
     cdef NativeDelta d
     cdef uint64_t epoch = 0
     cdef const uint64_t* stated = NULL
@@ -30,9 +30,7 @@ def decode_deltas(bytes payload not None, header_epoch):
 cdef Flow plain_flow(object entry) except *:
     cdef Flow flow
     flow_from(entry, &flow)
-    if entry.sctp is not None or entry.synproxy is not None:
-        flow.rich |= RICH_ODD
-    if flow.rich & (RICH_MASTER | RICH_SEQADJ | RICH_ODD):
+    if flow.rich & ~<uint32_t>RICH_HELPER:
         raise ValueError(f"the reference builds what {entry.key} asks for")
     return flow
 
@@ -50,7 +48,7 @@ cdef bytes message_of(const uint8_t* room, uint32_t length):
 
 
 def build_create(entry, *, hold_s=None, bint pristine=True):
-    """As the reference's, of flows without master and sequence adjustment."""
+    """As the reference's, of flows without sequence adjustment."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = plain_flow(entry)
     return message_of(room, write_create(room, &flow, hold_s or 0, pristine))

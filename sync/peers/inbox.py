@@ -117,6 +117,10 @@ class Inbox:
         self.peer_keys = PeerKeys()
         self.beacon_at: dict[int, float] = {}
         """When a peer's last authentic beacon of an accepted session came."""
+        self._beacon: tuple[bytes | None, int] = None, 0
+        """The last of these, and its sender."""
+        self.pace_heard = False
+        """One of a peer with a lower id has come. The loop resets it."""
         self.epochs: dict[int, int] = {}
         """Group -> the newest epoch that any peer's beacon named."""
         self._applied: dict[int, tuple[int, int, float]] = {}
@@ -127,6 +131,10 @@ class Inbox:
         self, datagram: bytes, *, now: float, way: Way | None = None
     ) -> list[Incoming]:
         """`way`: how it came, if that is known."""
+        if datagram == self._beacon[0]:  # Each link brings one, and the first was proved.
+            self.counters["control_repeated"] += 1
+            self._reach.on_beacon(self._beacon[1], way, deaf=None, now=now)
+            return []
         try:
             header = parse_header(datagram, cluster_id=self._cluster_id, senders=self._peers)
             if header.type is MessageType.DELTAS and self._is_copy(header):
@@ -149,7 +157,7 @@ class Inbox:
             )
             return self._carry_out(effects, now)
         try:
-            return self._on_control(header, payload, now, way)
+            return self._on_control(datagram, header, payload, now, way)
         except WireError as error:
             self.counters[f"refused_{error.reason}"] += 1
             return []
@@ -192,7 +200,7 @@ class Inbox:
     # -- control
 
     def _on_control(
-        self, header: Header, payload: bytes, now: float, way: Way | None
+        self, datagram: bytes, header: Header, payload: bytes, now: float, way: Way | None
     ) -> list[Incoming]:
         control = decode_control(header.type, payload)
         sender_id, session = header.sender_id, header.session
@@ -213,6 +221,8 @@ class Inbox:
                     if not fresh:
                         return []
                     self.beacon_at[sender_id] = now
+                    self._beacon = datagram, sender_id
+                    self.pace_heard |= sender_id < self._node_id
                     self._boots[sender_id] = control.boot
                     for group, epoch in control.epochs.items():
                         self.epochs[group] = max(epoch, self.epochs.get(group, 0))
@@ -253,7 +263,9 @@ class Inbox:
             self.counters["session_set_back"] += 1
             outbox.begin_session()
             return
-        outbox.ledger.on_ack(peer_id, ack.seq, ack.age_us / 1e6, now=now)
+        if ack.seq != outbox.ledger.acked(peer_id):
+            outbox.ledger.on_ack(peer_id, ack.seq, ack.age_us / 1e6, now=now)
+            outbox.ring.release(min(outbox.ledger.acked(peer) or 0 for peer in self._peers))
 
     def _is_copy(self, header: Header) -> bool:
         view = self.stream.view(header.sender_id)
@@ -329,6 +341,7 @@ class Inbox:
                     self._transport.unicast(sender_id, datagram, attempt=attempt)
                 case SessionAccepted(sender_id):
                     self.beacon_at[sender_id] = now
+                    self._beacon = None, 0
                     for key in [k for k in self._windows if k[0] == sender_id]:
                         del self._windows[key]
                     incoming.append(effect)

@@ -92,6 +92,8 @@ class Paths:
         self._ways = {where: _Way() for where in sorted(of_links | self._segments)}
         self._unicast = unicast
         self._probe_at = 0.0
+        self.probed = False
+        """A probe has come, so what follows may have changed. Its reader resets it."""
         self._named_at: dict[int, float] = {}
         """Peer -> when it named any way last."""
 
@@ -107,6 +109,7 @@ class Paths:
         self, peer_id: int, link: str, size: int, heard: Mapping[str, Heard], *, now: float
     ) -> None:
         """In an authentic datagram of this size. `heard`: what the peer hears of us."""
+        self.probed = True
         way = self._ways.get((peer_id, link))
         if way is not None:
             size = min((whole for whole in SIZES if whole >= size), default=SIZES[0])

@@ -45,6 +45,8 @@ class KeptDatagrams(Protocol):
     @property
     def high_water(self) -> int: ...
     def get(self, seq: int) -> bytes | None: ...
+    def release(self, until: int) -> None:
+        """Nobody will ask for these any more."""
 
 
 class SendRing:
@@ -54,13 +56,19 @@ class SendRing:
         assert size > 0, size
         self._size = size
         self._slots: list[bytes] = []
+        self._released = 0
         self.high_water = 0
         """The newest seq sent; 0 = nothing yet."""
 
     @property
     def low_water(self) -> int:
         """The oldest seq that can still be repaired; high_water + 1 if there is none."""
-        return max(1, self.high_water - min(len(self._slots), self._size) + 1)
+        return max(self._released, self.high_water - len(self._slots)) + 1
+
+    def release(self, until: int) -> None:
+        for seq in range(self.low_water, min(until, self.high_water) + 1):
+            self._slots[(seq - 1) % self._size] = b""
+            self._released = seq
 
     def push(self, seq: int, datagram: bytes) -> None:
         assert seq == self.high_water + 1, (seq, self.high_water)

@@ -101,7 +101,7 @@ class Transport:
         self.generation = 0
         """Changes whenever the set of sockets does."""
         self._aim: Callable[[list[tuple[int, bytes, int]]], None] | None = None
-        self._aimed: list[_Link] = []
+        self._aimed: list[tuple[_Link, str]] = []
 
     @property
     def peer_ids(self) -> list[int]:
@@ -165,13 +165,12 @@ class Transport:
         self._tell_aim()
 
     def _tell_aim(self) -> None:
+        self._aimed = self._targets()
         if self._aim is None:
             return
-        targets = self._targets()
-        self._aimed = [link for link, _ in targets]
         self._aim([
             (link.own.fileno(), ip_address(address).packed, self._port)
-            for link, address in targets if link.own is not None
+            for link, address in self._aimed if link.own is not None
         ])  # fmt: skip
 
     def _targets(self) -> list[tuple[_Link, str]]:
@@ -194,7 +193,7 @@ class Transport:
         """Of what somebody else sent there: its place, errno, datagrams."""
         for place, code, count in failures:
             name = errno.errorcode.get(code, "E?")
-            self.counters[f"send_{self._aimed[place].name.replace(' ', '_')}_{name}"] += count
+            self.counters[f"send_{self._aimed[place][0].name.replace(' ', '_')}_{name}"] += count
 
     def sockets(self) -> list[socket.socket]:
         return [s for link in self._links for s in (link.own, link.group) if s is not None]
@@ -274,7 +273,7 @@ class Transport:
 
     def to_all(self, datagram: bytes) -> None:
         """Over every link, and to whom they do not reach: a receiver drops the copies by seq."""
-        for link, address in self._targets():
+        for link, address in self._aimed:
             self._send(link, datagram, address)
 
     def over(self, peer_id: int, link_name: str, datagram: bytes) -> None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import random
 import socket
+import struct
+import time
 from contextlib import suppress
 
 from hafw.human import make_epoch
@@ -126,7 +128,7 @@ def adopting(data):
             group = entry.mark >> 28 or 1
             with suppress(AssertionError, ValueError):
                 life = registry.table.contribution(entry, 7)
-                registry.table.put(entry.key, group, 7, EPOCH, 0, life, 0, 3, 0, False)
+                registry.table.put(entry.key, group, 7, EPOCH, life, 0, 3, 0, False)
     adopter = _codec.Adopter(
         registry.table, group=group, epoch=EPOCH + 1, node_id=2, refresh=True,
         tcp_timeouts_s=range(10), udp_timeouts_s=(1, 2), slow_flags=1, adopted=2, liberal=4,
@@ -142,12 +144,20 @@ def messages(data):
         return
 
 
+def empty(*sockets):
+    for one in sockets:
+        with suppress(BlockingIOError):
+            while True:
+                one.recv(1, socket.MSG_DONTWAIT)
+
+
 class Pumping:
     """The event socket, which is not the kernel's, and one datagram handed in."""
 
     def __init__(self):
         self.ours, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.ours.setblocking(False)
+        self.asks, self.kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.registry = NativeRegistry(FlowHash(bytes(range(1, 33))))
         self.pump = _codec.EventPump(
             self.registry.table,
@@ -157,6 +167,7 @@ class Pumping:
             passed_by=Flag.PASSED_BY,
             unpassed=Flag.UNPASSED,
             own_port=77,
+            kernel=self.asks.fileno(),
         )
         self.pump.hold(dict.fromkeys(range(1, 16), EPOCH), (2,))
 
@@ -164,7 +175,10 @@ class Pumping:
         self.pump.feed(data)
         if data:
             self.theirs.send(data[:60_000])
+            self.kernel.send(data[:60_000])
+            self.pump.look_up_first(len(data) % 8 == 0)
             self.pump.drain(self.ours.fileno(), 64)
+        empty(self.asks, self.kernel)
 
 
 class Arriving:
@@ -196,8 +210,8 @@ class Arriving:
     def hear(self, datagrams, delivered):
         """As `Reception` does, but for what the reference would do."""
         arrivals, batch = self.arrivals, self.applying.receiver.batch
-        arrivals.feed(datagrams)
         arrivals.stand(1, self.SESSION, delivered, True)
+        self.bring(datagrams)
         while (why := arrivals.run()) != arrivals.EMPTY:
             arrivals.moved()
             if why == arrivals.REST:
@@ -208,6 +222,33 @@ class Arriving:
                 batch.request(index)
             batch.clear()
         arrivals.moved()
+
+    def bring(self, datagrams):
+        self.arrivals.feed(datagrams)
+
+
+class Waiting(Arriving):
+    """The same by `Arrivals.turns`, behind a stamp, with a kernel that refuses now and then."""
+
+    def __init__(self):
+        super().__init__()
+        self.ours, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.asks, self.kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+
+    def __call__(self, data):
+        super().__call__(bytes(8) + data * (1 + self.seq % 4 * 10))
+
+    def bring(self, datagrams):
+        for one in (*datagrams, b"ends the wait"):
+            self.theirs.send(one[:4000])
+        if self.seq % 3 == 0:
+            self.kernel.send(struct.pack("=IHHIIi", 20, 2, 0, 0, 0, -17))
+        self.arrivals.turns(
+            [self.ours.fileno()], [], self.asks.fileno(), time.monotonic() + 60, 16
+        )
+        self.applying.receiver.batch.clear()
+        self.arrivals.moved()
+        empty(self.asks, self.kernel)
 
 
 GOOD = bytes.fromhex(
@@ -225,5 +266,6 @@ NATIVE_TARGETS: dict[str, tuple[str, Target]] = {
     "native_pump": (MESSAGES, Pumping()),
     "native_arriving": (DATAGRAMS, Arriving()),
     "native_opened": (PAYLOADS, Arriving()),
+    "native_waiting": (PAYLOADS, Waiting()),
 }
 """With the name of the corpus that each begins with."""

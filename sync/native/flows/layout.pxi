@@ -4,7 +4,7 @@ from libc.stdint cimport int16_t, int32_t, int64_t, uint8_t, uint16_t, uint32_t,
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
-from hafw.flow import FlowEntry, FlowKey, TcpState, Tuple
+from hafw.flow import FlowEntry, FlowKey, SctpState, TcpState, Tuple
 
 cdef enum:
     FAMILY_V4 = 2
@@ -24,18 +24,32 @@ cdef enum:
     TCP_TIME_WAIT = 7
     TCP_CLOSE = 8
     TCP_STATE_NONE = 15
+    SCTP_STATE_MAX = 8
     HELPER_BYTES_MAX = 16
     LABELS_BYTES_MAX = 16
 
 cdef enum:
     # What the reference must handle: `Flow.rich`.
-    RICH_MASTER = 1 << 0
+    RICH_MASTER = 1 << 0  # Of another family.
     RICH_SEQADJ = 1 << 1
-    RICH_EXPECTED = 1 << 2
     RICH_SYNPROXY = 1 << 3
     RICH_HELPER = 1 << 4
     RICH_ODD = 1 << 5
-    RICH_SCTP = 1 << 6
+    RICH_SCTP = 1 << 6  # Or another protocol's state, in a shape that is not known here.
+
+cdef struct OneTuple:
+    uint8_t src[16]
+    uint8_t dst[16]
+    uint16_t sport
+    uint16_t dport
+    uint16_t zone
+    uint8_t family
+    uint8_t proto
+
+cdef packed struct Sctp:
+    uint32_t vtag_orig
+    uint32_t vtag_reply
+    uint8_t state
 
 cdef struct Flow:
     # hafw.flow.FlowEntry. Addresses as on the wire, keys (ports; ICMP id, type << 8 | code) in
@@ -68,6 +82,10 @@ cdef struct Flow:
     uint8_t labels_len
     uint8_t helper[16]
     uint8_t labels[16]
+    uint8_t has_sctp
+    uint8_t has_master
+    Sctp sctp
+    OneTuple master  # Zero in its zone, and behind an IPv4 address.
 
 
 cdef inline size_t address_bytes(const Flow* flow) noexcept nogil:
@@ -158,13 +176,16 @@ cdef int flow_from(object entry, Flow* flow) except -1:
     if entry.seqadj is not None:
         flow.rich |= RICH_SEQADJ
     if entry.master is not None:
-        flow.rich |= RICH_MASTER
+        flow.has_master = 1
+        tuple_from(entry.master, flow.master.src, flow.master.dst, &flow.master.sport, &flow.master.dport,
+                   &flow.master.family, &flow.master.proto)
+        if flow.master.family != flow.family:
+            flow.rich |= RICH_MASTER
     if entry.synproxy is not None:
         flow.rich |= RICH_SYNPROXY
     if entry.sctp is not None:
-        flow.rich |= RICH_SCTP
-    if flow.status & STATUS_EXPECTED:
-        flow.rich |= RICH_EXPECTED
+        flow.has_sctp = 1
+        flow.sctp = Sctp(entry.sctp.vtag_orig, entry.sctp.vtag_reply, entry.sctp.state)
     return 0
 
 
@@ -191,8 +212,20 @@ cdef object key_of(const Flow* flow):
     return FlowKey(flow.zone, tuple_of(flow, False))
 
 
+cdef object master_of(const Flow* flow):
+    cdef const OneTuple* one = &flow.master
+    cdef size_t size = 16 if one.family == FAMILY_V6 else 4
+    if not flow.has_master:
+        return None
+    return Tuple(one.family, one.proto, one.src[:size], one.dst[:size], one.sport, one.dport)
+
+
+cdef object sctp_of(const Flow* flow):
+    return SctpState(flow.sctp.state, flow.sctp.vtag_orig, flow.sctp.vtag_reply) if flow.has_sctp else None
+
+
 cdef object entry_of(const Flow* flow):
-    """A `FlowEntry`, without what is not here: master, sequence adjustment, SYNPROXY, SCTP."""
+    """A `FlowEntry`, without what is not here: sequence adjustment, SYNPROXY."""
     tcp = None
     if flow.has_tcp:
         tcp = TcpState(flow.tcp_state, flow.flags_orig, flow.flags_reply,
@@ -207,4 +240,6 @@ cdef object entry_of(const Flow* flow):
         flow.helper[:flow.helper_len].decode("ascii", "replace") if flow.helper_len else None,
         flow.labels[:flow.labels_len] if flow.labels_len else None,
         flow.kernel_id if flow.has_kernel_id else None,
+        master=master_of(flow),
+        sctp=sctp_of(flow),
     )

@@ -5,7 +5,7 @@
 # shortest chain of moves, and makes them only when it ends at an empty slot, so nothing is in the
 # air if there is none: the segment grows by a tenth instead. Both buckets are a multiply-shift of
 # the hash, so a segment may have any number of them; it grows at load 0.97, which keeps a flow
-# below 28 / 0.88 bytes.
+# below 26 / 0.88 bytes.
 
 cdef enum:
     SLOT_FLAGS = 10
@@ -14,6 +14,7 @@ cdef enum:
     SLOT_ASSURED = 1 << 1
     SLOT_SEQ_ADJUST = 1 << 2
     SLOT_RICH = 1 << 3
+    SLOT_ANNEX = 1 << 4
     SEGMENT_BITS = 10
     SEGMENTS = 1 << 10
     BUCKET_SLOTS = 8
@@ -27,7 +28,6 @@ cdef packed struct Slot:
     uint64_t contribution
     uint32_t incarnation
     uint16_t epoch
-    uint16_t count
     uint16_t user_mark
     uint8_t group_tcp
     uint8_t status

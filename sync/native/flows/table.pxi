@@ -12,7 +12,6 @@ cdef struct Value:
     uint64_t contribution
     uint64_t epoch
     uint32_t incarnation
-    uint16_t count
     uint16_t user_mark
     uint8_t group
     uint8_t tcp_state
@@ -35,7 +34,7 @@ cdef inline uint8_t status_bits(uint32_t status) noexcept nogil:
 
 
 cdef class FlowTable:
-    """What one node knows of every flow: 28 bytes each, found by the flow hash. Of one thread."""
+    """What one node knows of every flow: 26 bytes each, found by the flow hash. Of one thread."""
 
     cdef HashSecret secret
     cdef Segment segments[1024]
@@ -46,9 +45,12 @@ cdef class FlowTable:
     cdef uint32_t epoch_last
     cdef uint64_t flows
     cdef int64_t allocated
+    cdef dict annexes  # Flow hash -> `annex_of`, of the slots that have SLOT_ANNEX.
+    cdef bytes newest_annex  # Most labelled flows share theirs.
 
     def __cinit__(self, bytes secret):
         self.secret = secret_from(secret)
+        self.annexes = {}
         self.allocated = sizeof(self.segments) + sizeof(self.groups)
         if self.epoch_index(0) < 0:
             raise MemoryError
@@ -133,8 +135,25 @@ cdef class FlowTable:
                 if flags >> i & 1:
                     group.flags[i] += sign
 
-    cdef int put_value(self, uint64_t h, const Value* value) noexcept nogil:
-        """Remember a flow. In one group its flags stay, in one incarnation its TCP state if none
+    cdef bint keep_annex(self, uint64_t h, const Flow* flow) noexcept with gil:
+        """False without memory."""
+        annex = annex_of(flow)
+        if annex != self.newest_annex:
+            self.newest_annex = annex
+        self.annexes[h] = self.newest_annex
+        return True
+
+    cdef void drop_annex(self, uint64_t h) noexcept with gil:
+        del self.annexes[h]
+
+    cdef bint complete(self, uint64_t h, Flow* flow) noexcept with gil:
+        """`complete_by` the annex of a flow that has one; whether it says the same then."""
+        cdef bytes annex = self.annexes[h]
+        complete_by(flow, annex)
+        return annex_of(flow) == annex
+
+    cdef int put_value(self, uint64_t h, const Value* value, const Flow* flow) noexcept nogil:
+        """Remember a flow, with the annex of `flow`. In one group its flags stay, in one incarnation its TCP state if none
         is said. 0, or PUT_NO_... and nothing has changed."""
         cdef uint8_t tcp_state
         cdef int epoch = self.epoch_index(value.epoch)
@@ -154,10 +173,15 @@ cdef class FlowTable:
         item.contribution = value.contribution
         item.incarnation = value.incarnation
         item.epoch = <uint16_t>epoch
-        item.count = value.count
         item.user_mark = value.user_mark
         item.group_tcp = <uint8_t>(value.group << 4 | tcp_state)
         item.status = value.status
+        if annex_parts(flow):
+            item.status |= SLOT_ANNEX
+            if not self.keep_annex(h, flow):
+                return PUT_NO_MEMORY
+        elif slot != NULL and slot.status & SLOT_ANNEX:
+            self.drop_annex(h)
         if slot != NULL:
             self.count_in(slot, h, -1)
             slot[0] = item
@@ -167,6 +191,8 @@ cdef class FlowTable:
         return 0
 
     cdef void remove_slot(self, uint64_t h, Slot* slot) noexcept nogil:
+        if slot.status & SLOT_ANNEX:
+            self.drop_annex(h)
         self.count_in(slot, h, -1)
         segment_remove(self.segment_of(h), slot, &self.allocated)
 
@@ -212,7 +238,7 @@ cdef class FlowTable:
         return flow_hash(&self.secret, &flow)
 
     def get(self, key):
-        """(group, incarnation, epoch, count, contribution, status, TCP state, user's mark bits,
+        """(group, incarnation, epoch, contribution, status, TCP state, user's mark bits,
         flags, is rich) or None."""
         cdef Slot* slot = self.find(self.hash_of(key))
         if slot == NULL:
@@ -220,18 +246,35 @@ cdef class FlowTable:
         cdef int tcp = slot.group_tcp & 15
         cdef int status = (slot.status & 3) << 1 | (slot.status & SLOT_SEQ_ADJUST) << 4
         return (
-            slot.group_tcp >> 4, slot.incarnation, self.epoch_of(slot), slot.count,
+            slot.group_tcp >> 4, slot.incarnation, self.epoch_of(slot),
             slot.contribution, status, -1 if tcp == TCP_STATE_NONE else tcp, slot.user_mark,
             slot.hashed & SLOT_FLAG_MASK, bool(slot.status & SLOT_RICH),
         )
 
-    def put(self, key, int group, uint32_t incarnation, uint64_t epoch, uint16_t count,
+    def annex(self, uint64_t h):
+        """(master, labels, SCTP's state), or None."""
+        cdef Flow flow
+        if h not in self.annexes:
+            return None
+        memset(&flow, 0, sizeof(Flow))
+        self.complete(h, &flow)
+        return master_of(&flow), flow.labels[:flow.labels_len] or None, sctp_of(&flow)
+
+    def has_room_for(self, entry):
+        """Do slot and annex hold all that the registry keeps of it?"""
+        cdef Flow flow
+        flow_from(entry, &flow)
+        return not flow.rich
+
+    def put(self, key, int group, uint32_t incarnation, uint64_t epoch,
             uint64_t contribution, uint32_t status, int tcp_state, uint16_t user_mark, bint rich,
-            unsigned int add=0, unsigned int clear=0):
-        """Remember a flow as of a version, by the rules of `put_value`; flags that it had are
+            unsigned int add=0, unsigned int clear=0, entry=None):
+        """Remember a flow as of a version, by the rules of `put_value`, with the annex of `entry`;
+        flags that it had are
         cleared if they are among `clear`, then those of `add` are set. False if more epochs are in use than
-        have a number. Raises OverflowError where a count has more than 16 bits."""
+        have a number."""
         cdef Value value
+        cdef Flow flow
         cdef uint64_t h
         cdef int done
         assert 1 <= group < GROUPS, group
@@ -239,13 +282,15 @@ cdef class FlowTable:
         value.group = <uint8_t>group
         value.incarnation = incarnation
         value.epoch = epoch
-        value.count = count
         value.contribution = contribution
         value.status = status_bits(status) | (SLOT_RICH if rich else 0)
         value.tcp_state = TCP_STATE_NONE if tcp_state < 0 else <uint8_t>tcp_state
         value.user_mark = user_mark
         h = self.hash_of(key)
-        done = self.put_value(h, &value)
+        memset(&flow, 0, sizeof(Flow))
+        if entry is not None:
+            flow_from(entry, &flow)
+        done = self.put_value(h, &value, &flow)
         if done == PUT_NO_MEMORY:
             raise MemoryError
         if done == 0 and (add or clear):

@@ -224,15 +224,14 @@ cdef class Receiver:
 
     cdef inline bint authorized(self, const ReplicaView* group, const Slot* slot, const NativeDelta* d, int sender_id) noexcept nogil:
         """Its word counts and is not special. Else the reference says what comes of it."""
-        if not group.known or group.active or d.epoch != group.epoch or d.count > 0xFFFF:
+        if not group.known or group.active or d.epoch != group.epoch or d.count:
             return False
         if <int>(d.epoch & 0xFF) != sender_id:
             return False
         return slot == NULL or not self.is_older(d, slot)
 
     cdef inline bint is_older(self, const NativeDelta* d, const Slot* slot) noexcept nogil:
-        cdef uint64_t known = self.table.epoch_of(slot)
-        return d.epoch < known or (d.epoch == known and d.count < slot.count)
+        return d.epoch < self.table.epoch_of(slot)
 
     cdef inline bint is_plain(self, const Slot* slot, unsigned int number) noexcept nogil:
         """Unknown, or known in this group and not rich."""
@@ -244,7 +243,7 @@ cdef class Receiver:
         cdef unsigned int number = d.flow.mark >> 28
         cdef ReplicaView* group = &self.views[number]
         cdef Slot* slot
-        if d.flow.rich or d.flow.labels_len or not group.known:
+        if d.flow.rich or not group.known:
             return False
         slot = self.table.find(h)
         if not self.authorized(group, slot, d, sender_id):
@@ -261,7 +260,7 @@ cdef class Receiver:
 
     cdef bint on_snapshot_entry(self, NativeDelta* d, uint64_t h, int number) except -1:
         cdef Slot* slot
-        if d.flow.rich or d.flow.labels_len or <int>(d.flow.mark >> 28) != number or d.count > 0xFFFF:
+        if d.flow.rich or <int>(d.flow.mark >> 28) != number or d.count:
             return False
         slot = self.table.find(h)
         if slot != NULL and slot.hashed & FLAG_TOUCHED:
@@ -321,7 +320,6 @@ cdef class Receiver:
         value.contribution = flow_contribution(&self.table.secret, &d.flow, d.incarnation, d.flow.helper, 0)
         value.epoch = d.epoch
         value.incarnation = d.incarnation
-        value.count = <uint16_t>d.count
         value.user_mark = <uint16_t>(d.flow.mark & 0xFFFF)
         value.group = <uint8_t>(d.flow.mark >> 28)
         value.tcp_state = d.flow.tcp_state if d.flow.has_tcp else TCP_STATE_NONE
@@ -335,7 +333,7 @@ cdef class Receiver:
                     value.tcp_state = known
             elif (
                 same and not stale and known != TCP_STATE_NONE and d.flow.tcp_state < known
-                and self.table.epoch_of(slot) == d.epoch and slot.count == d.count
+                and self.table.epoch_of(slot) == d.epoch
             ):
                 # Never back within one version: a snapshot can run ahead of the stream.
                 op = APPLY_UPDATE_WITHOUT_TCP
@@ -344,7 +342,7 @@ cdef class Receiver:
             op = APPLY_REPLACE
         elif not same:
             op = APPLY_CREATE
-        if self.table.put_value(h, &value) < 0:
+        if self.table.put_value(h, &value, &d.flow) < 0:
             return False
         self.regressions += op == APPLY_UPDATE_WITHOUT_TCP
         if stale:

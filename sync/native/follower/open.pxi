@@ -160,6 +160,11 @@ cdef class Arrivals:
             i += 1
         self.next, self.filled = 0, i
 
+    @property
+    def pending(self):
+        """Has `run` anything to do or to say?"""
+        return self.stopped != OPEN_EMPTY or self.payload is not None or self.next < self.filled
+
     def run(self):
         """Why it stopped."""
         cdef int why = self.stopped

@@ -80,20 +80,16 @@ cdef class Adopter:
         ]
         return entries, self.adopted, runs, b"".join(rest)
 
-    cdef bint is_plain(self, const Flow* flow, const Slot* slot) noexcept nogil:
+    cdef bint is_plain(self, const Flow* flow, uint64_t h, const Slot* slot) noexcept nogil:
         if slot == NULL or slot.status & SLOT_RICH or slot.hashed & self.slow_flags:
             return False
-        if flow.rich or flow.labels_len or flow.status & STATUS_SEQ_ADJUST or not is_family(flow.family):
+        if flow.rich or flow.status & (STATUS_SEQ_ADJUST | STATUS_EXPECTED) or not is_family(flow.family):
             return False
         if flow.mark >> 28 != self.group or slot.group_tcp >> 4 != self.group:
             return False
         if flow.proto != (PROTO_TCP if flow.has_tcp else PROTO_UDP):
             return False
-        if flow.has_tcp and (flow.tcp_state > TCP_CLOSE or (
-            flow.tcp_state <= TCP_ESTABLISHED and (slot.group_tcp & 15) in (TCP_TIME_WAIT, TCP_CLOSE)
-        )):
-            return False
-        return flow_contribution(&self.table.secret, flow, slot.incarnation, NULL, 0) == slot.contribution
+        return flow.tcp_state <= TCP_CLOSE and not is_another_life(self.table, h, slot, flow)
 
     cdef bint one(self, NativeDelta* d) noexcept:
         """False, with nothing changed, if it is for the reference."""
@@ -103,7 +99,7 @@ cdef class Adopter:
         cdef uint32_t other = (flow.mark >> 22 & 0x3F) ^ self.node_id
         cdef uint32_t kind = TIMEOUT_UDP_STREAM if flow.status & STATUS_ASSURED else TIMEOUT_UDP
         cdef bint adopts
-        if not self.is_plain(flow, slot):
+        if not self.is_plain(flow, h, slot) or not with_known(self.table, h, slot, flow):
             return False
         adopts = other or (self.table.epoch_of(slot) & 0xFF) != self.node_id
         flow.mark ^= other << 22 | other << 16  # hafw.flow.with_owner
@@ -131,11 +127,11 @@ cdef class Adopter:
             return True
         stamp.epoch = self.epoch
         stamp.incarnation = slot.incarnation
-        stamp.count = slot.count if current else 0
+        stamp.count = 0
         value_of(flow, &stamp, &value)
         value.contribution = slot.contribution
         size = encode_upsert(self.said.out + self.said.used, flow, &stamp, self.epoch, self.refresh and current)
-        if not size or self.table.put_value(h, &value) < 0:
+        if not size or self.table.put_value(h, &value, flow) < 0:
             return False
         said_more(self.said, self.epoch, <uint32_t>size, SAID_UPDATE)
         return True

@@ -36,6 +36,7 @@ cdef struct Holding:
     uint32_t passed_by
     uint32_t unpassed
     uint32_t own_port
+    int kernel  # A request socket, for look-ups.
 
 cdef struct Said:
     # Deltas on their way out, and what they were.
@@ -45,6 +46,7 @@ cdef struct Said:
     uint32_t room
     uint64_t counts[3]
     uint64_t echoes  # Events of our own doing, since ever: the socket has no filter.
+    uint64_t lookups
     Run runs[512]
     Death deaths[512]
     uint8_t out[131072]
@@ -119,6 +121,42 @@ cdef inline bint is_as_said(const Flow* flow, const Slot* slot) noexcept nogil:
     )
 
 
+cdef inline bint is_stateless(const Flow* flow) noexcept nogil:
+    return (flow.proto == PROTO_TCP and not flow.has_tcp) or (flow.proto == PROTO_SCTP and not flow.has_sctp)
+
+
+cdef inline bint with_known(FlowTable table, uint64_t h, const Slot* slot, Flow* flow) noexcept nogil:
+    """Add what an event leaves out; whether the annex is as it was said."""
+    if not has_labels(flow):
+        flow.labels_len = 0
+    return table.complete(h, flow) if slot != NULL and slot.status & SLOT_ANNEX else not annex_parts(flow)
+
+
+cdef bint is_another_life(FlowTable table, uint64_t h, const Slot* slot, const Flow* flow) noexcept nogil:
+    """Of the same tuple, and its beginning was not heard (sync.groups.publisher.is_reborn)."""
+    cdef Flow known
+    if flow_contribution(&table.secret, flow, slot.incarnation, NULL, 0) != slot.contribution:
+        return True
+    if flow.has_tcp:
+        return flow.tcp_state <= TCP_ESTABLISHED and (slot.group_tcp & 15) in (TCP_TIME_WAIT, TCP_CLOSE)
+    if not flow.has_sctp:
+        return False
+    memset(&known, 0, sizeof(Flow))
+    with_known(table, h, slot, &known)
+    return known.has_sctp and (
+        known.sctp.vtag_orig != flow.sctp.vtag_orig or known.sctp.vtag_reply != flow.sctp.vtag_reply
+    )
+
+
+cdef bint made_whole(FlowTable table, const Holding* holding, uint64_t h, Flow* flow) noexcept nogil:
+    """`flow` becomes what the kernel has now. False if that is one for the reference."""
+    cdef uint32_t group = flow.mark >> 28
+    return (
+        look_up(holding.kernel, flow, flow) and flow_hash(&table.secret, flow) == h and flow.mark >> 28 == group
+        and is_publishable(flow) and not (flow.rich or flow.status & STATUS_SEQ_ADJUST or is_stateless(flow))
+    )
+
+
 cdef void say_destroy(FlowTable table, Said* said, uint64_t h, Slot* slot, const Flow* flow,
                       uint64_t epoch) noexcept nogil:
     """The flow is gone from this kernel."""
@@ -126,7 +164,7 @@ cdef void say_destroy(FlowTable table, Said* said, uint64_t h, Slot* slot, const
     cdef size_t size
     stamp.epoch = epoch
     stamp.incarnation = slot.incarnation
-    stamp.count = slot.count if table.epoch_of(slot) == epoch else 0
+    stamp.count = 0
     size = encode_destroy(said.out + said.used, flow, &stamp, epoch, slot.contribution)
     table.remove_slot(h, slot)
     said_more(said, epoch, <uint32_t>size, SAID_DESTROY)
@@ -143,7 +181,7 @@ cdef int say_first(FlowTable table, Incarnations random, Said* said, uint64_t h,
     stamp.count = 0
     value_of(flow, &stamp, &value)
     value.contribution = flow_contribution(&table.secret, flow, stamp.incarnation, NULL, 0)
-    if table.put_value(h, &value) < 0:
+    if table.put_value(h, &value, flow) < 0:
         return PUT_NO_MEMORY
     size = encode_upsert(said.out + said.used, flow, &stamp, epoch, False)
     said_more(said, epoch, <uint32_t>size, SAID_FIRST)
@@ -154,7 +192,6 @@ cdef void value_of(const Flow* flow, const Stamp* stamp, Value* value) noexcept 
     """A plain flow as the table keeps it; the contribution is the caller's."""
     value.epoch = stamp.epoch
     value.incarnation = stamp.incarnation
-    value.count = <uint16_t>stamp.count
     value.user_mark = <uint16_t>flow.mark
     value.group = <uint8_t>(flow.mark >> 28)
     value.tcp_state = flow.tcp_state if flow.has_tcp else TCP_STATE_NONE
@@ -216,7 +253,7 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
         (flow.flags_orig | flow.flags_reply) & TCPF_LIBERAL
     ):
         return SLOW  # Perhaps nobody's end (`sync.groups.closings`).
-    if flow.rich or flow.labels_len or flow.proto == PROTO_SCTP or (slot != NULL and (
+    if flow.rich or (slot != NULL and (
         slot.status & SLOT_RICH or slot.hashed & holding.slow_flags
         or slot.group_tcp >> 4 != group
     )):
@@ -235,46 +272,46 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
 
 
 cdef int publish_flow(FlowTable table, Incarnations random, const Holding* holding, Said* said,
-                      uint64_t h, Slot* slot, const Flow* flow, int kind) noexcept nogil:
+                      uint64_t h, Slot* slot, const Flow* event, int kind) noexcept nogil:
+    cdef uint64_t epoch = holding.epochs[event.mark >> 28]
+    cdef bint begins = kind != EVENT_DESTROY and is_publishable(event)
+    cdef Flow flow = event[0]
+    if kind == EVENT_UPDATE and slot != NULL:
+        return say_update(table, holding, said, h, slot, &flow, False)
+    if begins and flow.status & STATUS_SEQ_ADJUST:
+        return SLOW
+    if begins and (holding.labelled or is_stateless(&flow) or (flow.status & STATUS_EXPECTED and not flow.has_master)):
+        if not made_whole(table, holding, h, &flow):
+            return SLOW
+        said.lookups += 1
+    if slot != NULL:  # Also where the kernel makes an entry anew: whatever had this tuple before is gone.
+        say_destroy(table, said, h, slot, &flow, epoch)
+    with_known(table, h, NULL, &flow)
+    return say_first(table, random, said, h, &flow, epoch) if begins else DONE
+
+
+cdef int say_update(FlowTable table, const Holding* holding, Said* said, uint64_t h, Slot* slot, Flow* flow,
+                    bint looked_up) noexcept nogil:
     cdef uint64_t epoch = holding.epochs[flow.mark >> 28]
-    cdef bint publishable = is_publishable(flow)
-    cdef bint stateless = flow.proto == PROTO_TCP and not flow.has_tcp
-    cdef bint current
+    cdef bint current = table.epoch_of(slot) == epoch
+    cdef bint stateless = is_stateless(flow)
     cdef Value value
     cdef Stamp stamp
     cdef size_t size
-    if kind == EVENT_DESTROY:
-        if slot != NULL:
-            say_destroy(table, said, h, slot, flow, epoch)
-        return DONE
-    if kind == EVENT_NEW or slot == NULL:
-        # The kernel makes an entry anew: whatever had this tuple before is gone.
-        if publishable and (
-            stateless or holding.labelled or flow.status & STATUS_SEQ_ADJUST
-        ):
-            return SLOW  # To be looked up.
-        if slot != NULL:
-            say_destroy(table, said, h, slot, flow, epoch)
-        return say_first(table, random, said, h, flow, epoch) if publishable else DONE
-    if flow_contribution(&table.secret, flow, slot.incarnation, NULL, 0) != slot.contribution:
-        return SLOW  # Another life, unheard of.
-    if flow.has_tcp and flow.tcp_state <= TCP_ESTABLISHED and (slot.group_tcp & 15) in (
-        TCP_TIME_WAIT, TCP_CLOSE
-    ):
-        return SLOW  # Likewise.
-    if flow.status & STATUS_SEQ_ADJUST:
+    if flow.status & STATUS_SEQ_ADJUST or is_another_life(table, h, slot, flow):
         return SLOW
-    current = table.epoch_of(slot) == epoch
-    if current and is_as_said(flow, slot):
-        return DONE
+    said.lookups += looked_up
+    if with_known(table, h, slot, flow) and current and is_as_said(flow, slot):
+        if not (stateless and flow.proto == PROTO_SCTP):  # That is said for its tags.
+            return DONE
     if stateless:
-        return SLOW
+        return say_update(table, holding, said, h, slot, flow, True) if made_whole(table, holding, h, flow) else SLOW
     stamp.epoch = epoch
     stamp.incarnation = slot.incarnation
-    stamp.count = slot.count if current else 0
+    stamp.count = 0
     value_of(flow, &stamp, &value)
     value.contribution = slot.contribution
-    if table.put_value(h, &value) < 0:
+    if table.put_value(h, &value, flow) < 0:
         return PUT_NO_MEMORY
     size = encode_upsert(said.out + said.used, flow, &stamp, epoch, False)
     said_more(said, epoch, <uint32_t>size, SAID_UPDATE)

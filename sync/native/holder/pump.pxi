@@ -28,6 +28,7 @@ cdef class Drained:
     cdef readonly int error  # ERROR: its errno.
     cdef readonly list runs  # Of deltas: (epoch, bytes, count).
     cdef readonly tuple counts  # (firsts, updates, destroys)
+    cdef readonly int lookups
     cdef readonly list deaths  # (group, flow hash)
 
 
@@ -56,11 +57,12 @@ cdef class EventPump:
     cdef unsigned int next
     cdef int error
     cdef double turned_at
+    cdef bint had_company  # The last turn had several events.
 
     def __cinit__(self, FlowTable table not None, Incarnations random not None, *, int room,
-                  int slow_flags, int passed_by, int unpassed, unsigned int own_port):
+                  int slow_flags, int passed_by, int unpassed, unsigned int own_port, int kernel=-1):
         """`room`: bytes of deltas in one datagram. Flows with one of the `slow_flags` are left to
-        the reference."""
+        the reference, and so are look-ups without a request socket, `kernel`."""
         cdef int i
         self.table = table
         self.random = random
@@ -73,6 +75,7 @@ cdef class EventPump:
         self.holding.passed_by = passed_by
         self.holding.unpassed = unpassed
         self.holding.own_port = own_port
+        self.holding.kernel = kernel
         for i in range(PUMP_DATAGRAMS):
             self.vectors[i].iov_base = self.buffer + i * PUMP_BYTES
             self.vectors[i].iov_len = PUMP_BYTES
@@ -112,7 +115,7 @@ cdef class EventPump:
         return self.said.echoes
 
     def look_up_first(self, bint labelled):
-        """Whether the first word of each flow is left to the reference (`Publisher.labelled`)."""
+        """Whether the first word of each flow waits for a look-up (`Publisher.labelled`)."""
         self.holding.labelled = labelled
 
     @property
@@ -179,10 +182,13 @@ cdef class EventPump:
                     return PUMP_TIME
                 if done < 0 or done > (fds[0].revents != 0):
                     return PUMP_OTHER
-                if monotonic_s() - self.turned_at < PUMP_BURST_S and count > 1:
+                # To wait in vain costs as much as a datagram.
+                if monotonic_s() - self.turned_at < (PUMP_BURST_S if self.had_company else 2 * pause_s) and count > 1:
                     if wait_readable(fds + 1, count - 1, pause_s):
                         return PUMP_OTHER
+            done = events[0]
             why = self.run(fds[0].fd, limit, events)
+            self.had_company = events[0] > done + 1
             said[0] = self.say()
             if said[0] != SENT or (why != PUMP_EMPTY and why != PUMP_LIMIT):
                 return why
@@ -244,7 +250,8 @@ cdef class EventPump:
         for i in range(said.deaths_used):
             drained.deaths.append((said.deaths[i].group, said.deaths[i].flow))
         drained.counts = said.counts[SAID_FIRST], said.counts[SAID_UPDATE], said.counts[SAID_DESTROY]
-        said.used = said.runs_used = said.deaths_used = 0
+        drained.lookups = said.lookups
+        said.used = said.runs_used = said.deaths_used = said.lookups = 0
         memset(said.counts, 0, sizeof(said.counts))
         return drained
 
@@ -268,8 +275,6 @@ cdef class EventPump:
     cdef int receive(self, int fd, int limit) noexcept nogil:
         cdef int got
         cdef int i
-        for i in range(PUMP_DATAGRAMS):
-            self.headers[i].msg_hdr.msg_flags = 0
         while True:
             got = recvmmsg(fd, self.headers, min(limit, PUMP_DATAGRAMS), MSG_DONTWAIT, NULL)
             if got >= 0 or errno != EINTR:

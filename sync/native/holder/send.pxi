@@ -45,6 +45,7 @@ cdef class Sender:
     cdef uint64_t pending_published
     cdef uint64_t epoch
     cdef uint64_t unsent
+    cdef uint64_t released
     cdef mmsghdr messages[64]
     cdef iovec vectors[64]
     cdef readonly uint64_t high_water
@@ -79,7 +80,7 @@ cdef class Sender:
             self.send_all()
         self.sealer = sealer
         self.empty()
-        self.high_water = 0
+        self.high_water = self.released = 0
         self.unsent = 1
         self.published = self.pending_published = published
 
@@ -134,7 +135,15 @@ cdef class Sender:
     @property
     def low_water(self):
         """The oldest seq that can still be repaired; high_water + 1 if there is none."""
-        return self.high_water - min(self.high_water, <uint64_t>self.slots_size) + 1
+        return max(self.released, self.high_water - min(self.high_water, <uint64_t>self.slots_size)) + 1
+
+    def release(self, uint64_t until):
+        """Nobody will ask for these any more. What `sent` tells of them stays."""
+        cdef uint64_t seq
+        for seq in range(<uint64_t>self.low_water, min(until + 1, self.unsent)):
+            free(self.slot(seq).at)
+            self.slot(seq).at = NULL
+            self.released = seq
 
     cdef Sent* slot(self, uint64_t seq) noexcept nogil:
         if seq < 1 or seq > self.high_water or self.high_water - seq >= self.slots_size:
@@ -144,7 +153,7 @@ cdef class Sender:
     def get(self, uint64_t seq):
         """The datagram, or None if the ring has it not."""
         cdef Sent* slot = self.slot(seq)
-        return None if slot == NULL else PyBytes_FromStringAndSize(<char*>slot.at, slot.size)
+        return None if slot == NULL or slot.at == NULL else PyBytes_FromStringAndSize(<char*>slot.at, slot.size)
 
     def sent(self, uint64_t seq):
         """How many flows were published up to it and when it was sealed, or None."""

@@ -66,12 +66,12 @@ cdef int serve_flow(FlowTable table, const Message* message, uint64_t header_epo
     slot = table.find(h)
     if slot == NULL:
         return 0
-    if flow.rich or slot.status & SLOT_RICH:
+    if flow.rich or slot.status & SLOT_RICH or flow.has_master:  # Children come last.
         return -1
     if flow_contribution(&table.secret, &flow, slot.incarnation, NULL, 0) != slot.contribution:
         return 0
     stamp.epoch = table.epoch_of(slot)
     stamp.incarnation = slot.incarnation
-    stamp.count = slot.count
+    stamp.count = 0
     size = encode_upsert(out, &flow, &stamp, header_epoch, True)
     return <int>size if size else -1

@@ -138,6 +138,12 @@ cdef uint8_t* put_tcp(uint8_t* p, const Flow* f, uint8_t flags_orig, uint8_t fla
     return put_bytes(p, 5, pair, 2)
 
 
+cdef uint8_t* put_sctp(uint8_t* p, const Flow* f) noexcept nogil:
+    p = put_nest(put_nest(p, 32, 4), 28, 3)
+    p = attr_8(p, 1, f.sctp.state)
+    return attr_32(attr_32(p, 2, f.sctp.vtag_orig), 3, f.sctp.vtag_reply)
+
+
 cdef inline uint8_t reopens(const Flow* f) noexcept nogil:
     """The flag that a replica needs if its flow is over (sync.ctnetlink_build, `_reopens`)."""
     return TCPF_CLOSE_INIT if f.tcp_state in (TCP_TIME_WAIT, TCP_CLOSE) else 0
@@ -162,7 +168,7 @@ cdef inline uint32_t put_header(
 
 cdef uint32_t write_create(uint8_t* out, const Flow* f, uint32_t hold_s, bint pristine) noexcept nogil:
     """Creation in the only form in which the kernel translates: see sync.conntrack.requests. Without
-    sequence adjustment and master: flows that have them go through the reference."""
+    sequence adjustment: flows that have it go through the reference."""
     cdef uint8_t* p = out + 20
     cdef uint16_t sport, dport
     cdef uint32_t timeout = f.timeout if f.has_timeout else 0
@@ -189,10 +195,14 @@ cdef uint32_t write_create(uint8_t* out, const Flow* f, uint32_t hold_s, bint pr
         p = put_tcp(
             p, f, (f.flags_orig | more) & keep, (f.flags_reply | more) & keep, 0xFF
         )
+    if f.has_sctp and f.proto == PROTO_SCTP:
+        p = put_sctp(p, f)
     if f.helper_len:
         p = put_helper(p, f)
     if f.labels_len:
         p = put_bytes(p, 22, f.labels, f.labels_len)
+    if f.has_master:
+        p = put_tuple(p, 14, f.family, f.master.proto, f.master.src, f.master.dst, f.master.sport, f.master.dport)
     return put_header(out, p, CTB_NEW, CTB_REQUEST | CTB_CREATE_EXCL, f.family)
 
 
@@ -223,6 +233,10 @@ cdef uint32_t write_update(uint8_t* out, const Flow* f, uint32_t hold_s, bint wi
         p = put_tcp(
             p, f, f.flags_orig | reopens(f), f.flags_reply | reopens(f), TCPF_UPDATE_MASK
         )
+    if f.has_sctp:
+        p = put_sctp(p, f)
+    if f.labels_len:
+        p = put_bytes(p, 22, f.labels, f.labels_len)
     return put_header(out, p, CTB_NEW, CTB_REQUEST, f.family)
 
 

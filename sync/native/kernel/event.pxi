@@ -61,7 +61,6 @@ cdef bint parse_synproxy(const Attribute* nest) noexcept nogil:
 
 cdef int parse_other(const Attribute* attribute, Flow* flow, uint16_t* zone) noexcept nogil:
     """An attribute that few messages have."""
-    cdef OneTuple master
     cdef uint16_t kind = attribute.kind
     if kind == CTA_ZONE:
         if attribute.size < 2:
@@ -77,8 +76,11 @@ cdef int parse_other(const Attribute* attribute, Flow* flow, uint16_t* zone) noe
         else:
             flow.rich |= RICH_ODD
     elif kind == CTA_TUPLE_MASTER:
-        flow.rich |= RICH_MASTER
-        return parse_tuple(attribute, &master)
+        flow.has_master = 1
+        memset(&flow.master, 0, sizeof(OneTuple))
+        if parse_tuple(attribute, &flow.master) < 0:
+            return MALFORMED
+        flow.master.zone = 0
     elif kind == CTA_SEQ_ADJ_ORIG or kind == CTA_SEQ_ADJ_REPLY:
         flow.rich |= RICH_SEQADJ
         return parse_seqadj(attribute)
@@ -155,8 +157,8 @@ cdef int parse_entry(const Message* message, Flow* flow, Extras* extras) noexcep
     size = min(size, <size_t>(16 if reply.family == FAMILY_V6 else 4))
     memcpy(flow.rsrc, reply.src, size)
     memcpy(flow.rdst, reply.dst, size)
-    if flow.status & STATUS_EXPECTED:
-        flow.rich |= RICH_EXPECTED
+    if flow.has_master and flow.master.family != flow.family:
+        flow.rich |= RICH_MASTER
     if flow.has_tcp and flow.tcp_state >= TCP_STATE_NONE:
         flow.rich |= RICH_ODD
     return 0
@@ -171,7 +173,7 @@ cdef inline int event_kind(const Message* message) noexcept nogil:
 
 
 def read_events(buffer):
-    """(kind, entry without master and sequence adjustment, port id, time, rich bits) of each
+    """(kind, entry without sequence adjustment, port id, time, rich bits) of each
     conntrack event; entry None where it is odd. Raises MalformedMessageError."""
     cdef const uint8_t[::1] view = buffer
     cdef const uint8_t* at = &view[0] if view.shape[0] else NULL

@@ -49,15 +49,6 @@ cdef struct Attribute:
     size_t size
     uint16_t kind
 
-cdef struct OneTuple:
-    uint8_t src[16]
-    uint8_t dst[16]
-    uint16_t sport
-    uint16_t dport
-    uint16_t zone
-    uint8_t family
-    uint8_t proto
-
 cdef struct Extras:
     # What an event has beside its flow.
     uint64_t time_ns
@@ -244,6 +235,20 @@ cdef int parse_tuple_general(const Attribute* nest, OneTuple* one) noexcept nogi
     return 0
 
 
+cdef bint parse_sctp(const uint8_t* at, size_t size, Flow* flow) noexcept nogil:
+    """The two shapes that the kernel writes (sctp_to_nlattr): a DESTROY has no tags."""
+    if size not in (12, 28) or not (headed(at, <uint16_t>size, 3 | NLA_NESTED) and headed(at + 4, 5, 1)):
+        return False
+    if size == 12:
+        flow.sctp = Sctp(0, 0, at[8])
+    elif headed(at + 12, 8, 2) and headed(at + 20, 8, 3):
+        flow.sctp = Sctp(get32(at + 16), get32(at + 24), at[8])
+    else:
+        return False
+    flow.has_sctp = 1
+    return True
+
+
 cdef int parse_protoinfo(const Attribute* nest, Flow* flow) noexcept nogil:
     cdef const uint8_t* at = nest.at
     cdef const uint8_t* inner
@@ -263,6 +268,8 @@ cdef int parse_protoinfo(const Attribute* nest, Flow* flow) noexcept nogil:
         flow.wscale_reply = at[24]
         flow.flags_orig = at[32]
         flow.flags_reply = at[40]
+        return 0
+    if parse_sctp(at, nest.size, flow):
         return 0
     memset(values, 0, sizeof(values))
     memset(there, 0, sizeof(there))

@@ -1,8 +1,8 @@
 # Delta bytes -> Flow, with the values and the refusals of sync.wire.delta_codec.decode_deltas.
 #
 # What this reader does not know (expectations, a flag bit of a later release) it leaves to the
-# reference, which alone decides: DELTA_REFERENCE. Sequence adjustment and master are stepped over;
-# the flow says in `rich` that they were there, and whoever needs them decodes it once more.
+# reference, which alone decides: DELTA_REFERENCE. Sequence adjustment is stepped over;
+# the flow says in `rich` that it was there, and whoever needs it decodes it once more.
 #
 # Fixed fields are bounded by the payload and not by the delta's end, as struct.unpack_from is in
 # the reference; a delta that ran past its own end is refused by its length afterwards. Numbers of
@@ -22,7 +22,9 @@ cdef enum:
     DELTA_SEQADJ = 1 << 10
     DELTA_MASTER = 1 << 11
     DELTA_EPOCH = 1 << 12
-    DELTA_KNOWN = (1 << 13) - 1
+    DELTA_MORE = 1 << 15
+    DELTA_MORE_SCTP = 2
+    DELTA_KNOWN = (1 << 13) - 1 | DELTA_MORE
     DELTA_KNOWN_DESTROY = DELTA_DESTROY | DELTA_V6 | DELTA_ZONE | DELTA_EPOCH
 
 cdef enum:
@@ -212,7 +214,9 @@ cdef int read_nat(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
 
 
 cdef int read_rare(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
-    """Helper, labels, sequence adjustment, master."""
+    """Helper, labels, sequence adjustment, master, SCTP."""
+    cdef uint32_t size = 16 if flags & DELTA_V6 else 4
+    cdef const uint8_t* p
     cdef int code
     cdef uint8_t i
     if flags & DELTA_HELPER:
@@ -232,9 +236,22 @@ cdef int read_rare(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
             return DELTA_TRUNCATED
         f.rich |= RICH_SEQADJ
     if flags & DELTA_MASTER:
-        if fixed(r, 37 if flags & DELTA_V6 else 13) == NULL:
+        p = fixed(r, 5 + 2 * size)
+        if p == NULL:
             return DELTA_TRUNCATED
-        f.rich |= RICH_MASTER
+        f.has_master = 1
+        f.master.family, f.master.proto = f.family, p[0]
+        memcpy(f.master.src, p + 1, size)
+        memcpy(f.master.dst, p + 1 + size, size)
+        f.master.sport, f.master.dport = get16(p + 1 + 2 * size), get16(p + 3 + 2 * size)
+    if flags & DELTA_MORE:
+        p = fixed(r, 10)
+        if p == NULL or p[0] != DELTA_MORE_SCTP:
+            return DELTA_REFERENCE
+        f.has_sctp = 1
+        f.sctp = Sctp(get32(p + 2), get32(p + 6), p[1])
+        if p[1] > SCTP_STATE_MAX or f.proto != PROTO_SCTP:
+            return DELTA_BAD_VALUE
     return DELTA_OK
 
 
@@ -269,7 +286,7 @@ cdef int read_upsert(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
         f.flags_reply = p[3]
         if f.tcp_state > 9 or f.proto != PROTO_TCP:
             return DELTA_BAD_VALUE
-    if flags & (DELTA_HELPER | DELTA_LABELS | DELTA_SEQADJ | DELTA_MASTER):
+    if flags & (DELTA_HELPER | DELTA_LABELS | DELTA_SEQADJ | DELTA_MASTER | DELTA_MORE):
         return read_rare(r, flags, f)
     return DELTA_OK
 

@@ -108,6 +108,20 @@ cdef size_t encode_upsert(uint8_t* room, const Flow* flow, const Stamp* stamp,
     if flow.labels_len:
         flags |= DELTA_LABELS
         at += put_counted(at, flow.labels, flow.labels_len)
+    if flow.has_master:
+        flags |= DELTA_MASTER
+        at[0] = flow.master.proto
+        memcpy(at + 1, flow.master.src, size)
+        memcpy(at + 1 + size, flow.master.dst, size)
+        put16(at + 1 + 2 * size, flow.master.sport)
+        put16(at + 3 + 2 * size, flow.master.dport)
+        at += 5 + 2 * size
+    if flow.has_sctp:
+        flags |= DELTA_MORE
+        at[0], at[1] = DELTA_MORE_SCTP, flow.sctp.state
+        put32(at + 2, flow.sctp.vtag_orig)
+        put32(at + 6, flow.sctp.vtag_reply)
+        at += 10
     put16(body, flags)
     return with_length(room, body, <size_t>(at - body))
 

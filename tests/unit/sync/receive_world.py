@@ -18,6 +18,7 @@ from hafw.flow import (
     AF_INET6,
     FlowEntry,
     FlowKey,
+    SctpState,
     SeqAdj,
     SynProxy,
     TcpState,
@@ -216,11 +217,13 @@ class Both:
 
 V6 = Tuple(AF_INET6, 17, bytes(15) + b"\1", bytes(15) + b"\2", 500, 53)
 V6_ENTRY = FlowEntry(FlowKey(3, V6), replace(inverse(V6), dst=bytes(15) + b"\3"), 0x0E, 30)
+SCTP = replace(V6, proto=132)
 BASE = [
     *(udp(port) for port in range(1, 6)),
     *(tcp(port) for port in range(1, 9)),
     V6_ENTRY,
     replace(tcp(40), labels=bytes(range(16))),
+    FlowEntry(FlowKey(0, SCTP), inverse(SCTP), 0x0E, 30, sctp=SctpState(4, 5, 6)),
 ]
 MASTERS = [tcp(50), tcp(51)]
 KEYS = [entry.key for entry in (*BASE, *MASTERS)]
@@ -251,9 +254,11 @@ class Script:
         if rng.randrange(6) == 0:
             reply = replace(entry.reply, dport=entry.reply.dport ^ 1)
             entry = replace(entry, reply=reply)
+        if entry.labels is not None:
+            entry = replace(entry, labels=rng.choice((None, bytes(16), b"\1", entry.labels)))
         if self.one_in(20):
             entry = replace(entry, seqadj=(SeqAdj(1, 2, 3), SeqAdj(0, 0, 0)))
-        if self.one_in(30) and entry.key != V6_ENTRY.key:
+        if self.one_in(30) and entry.key.orig.family != AF_INET6:
             entry = replace(entry, master=MASTERS[0].key.orig, status=entry.status | 1)
         if self.foreign and self.one_in(10):
             entry = replace(entry, synproxy=SynProxy(4, 5, 6))

@@ -22,13 +22,13 @@ from tests.fuzz.mutation import mutated
 from tests.unit.sync.deltas import DELTAS, DESTROY, DESTROYS, EPOCHS, KEYS, UPSERTS
 from tests.unit.sync.flow_strategies import entries, tuples
 
-RICH_MASTER, RICH_SEQADJ, RICH_HELPER = 1, 2, 16
+RICH_SEQADJ, RICH_HELPER = 2, 16
 HEADER_EPOCHS = st.none() | EPOCHS
 
 
 def simple(delta):
-    """Without what only the reference says (flag MORE)."""
-    return msgspec.structs.replace(delta, entry=replace(delta.entry, sctp=None, synproxy=None))
+    """Without what only the reference says."""
+    return msgspec.structs.replace(delta, entry=replace(delta.entry, synproxy=None))
 
 
 def is_foreign(delta):
@@ -37,7 +37,7 @@ def is_foreign(delta):
         case ExpectUpsert() | ExpectDestroy():
             return True
         case Upsert(entry=entry):
-            return entry.sctp is not None or entry.synproxy is not None
+            return entry.synproxy is not None
         case _:
             return False
 
@@ -46,10 +46,8 @@ SOME_DELTAS = st.lists(UPSERTS.map(simple) | DESTROYS, min_size=1, max_size=4)
 
 
 def rich_of(entry):
-    return (
-        (RICH_MASTER if entry.master is not None else 0)
-        | (RICH_SEQADJ if entry.seqadj is not None else 0)
-        | (RICH_HELPER if entry.helper is not None else 0)
+    return (RICH_SEQADJ if entry.seqadj is not None else 0) | (
+        RICH_HELPER if entry.helper is not None else 0
     )
 
 
@@ -60,7 +58,7 @@ def as_native(delta):
         told = (delta.contribution, False, 0)
         return (True, delta.key, delta.incarnation, version.epoch, version.count, *told)
     assert isinstance(delta, Upsert)
-    entry = replace(delta.entry, master=None, seqadj=None)
+    entry = replace(delta.entry, seqadj=None)
     told = (0, delta.refresh, rich_of(delta.entry))
     return (False, entry, delta.incarnation, version.epoch, version.count, *told)
 
@@ -128,6 +126,11 @@ FLAGGED: list[tuple[int, bytes, str]] = [
     *((0x200, HEAD, f"00 {WORDS} {size:02x}" + "00" * size) for size in (0, 1, 16, 17)),
     *((0x400, HEAD, f"00 {WORDS}" + "00" * size) for size in (23, 24, 25)),
     *((0x800, HEAD, f"00 {WORDS}" + "00" * size) for size in (12, 13, 14)),
+    *(
+        (0x8000, b"\x84" + HEAD[1:], f"00 {WORDS} 02 {state:02x}" + "07" * 8)
+        for state in (0, 8, 9)
+    ),
+    (0x8000, HEAD, f"00 {WORDS} 02 04" + "07" * 8),
     (0x4000, HEAD, f"00 {WORDS}"),
     (0x03, HEAD, "00 0102030405060708"),
 ]
@@ -169,7 +172,7 @@ def test_many_mutations_are_judged_alike(seed):
 
 
 def plain(entry):
-    return replace(entry, master=None, seqadj=None, sctp=None, synproxy=None)
+    return replace(entry, seqadj=None, synproxy=None)
 
 
 ENTRIES = entries().map(plain)
@@ -179,7 +182,7 @@ HOLDS = st.integers(0, 0x7FFFFFFF)
 @given(ENTRIES, st.none() | HOLDS, st.booleans())
 def test_creations_are_equal(entry, hold_s, pristine):
     assert native.build_create(entry, hold_s=hold_s, pristine=pristine) == build_create(
-        entry, hold_s=hold_s, pristine=pristine
+        entry, hold_s=hold_s, pristine=pristine, with_master=True
     )
 
 
@@ -191,6 +194,8 @@ def test_updates_are_equal(entry, hold_s, with_tcp):
         timeout_s=max(hold_s, entry.timeout_s or 0),
         mark=(entry.mark, 0xFFFFFFFF),
         tcp=entry.tcp if with_tcp else None,
+        sctp=entry.sctp,
+        labels=entry.labels,
         expected=bool(entry.status & 1),
     )
 

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import IPS_EXPECTED
 from sync.conntrack.replies import EventKind, MalformedMessageError, parse_events
 from sync.native._codec import destroy_bytes, read_events, upsert_bytes
 from sync.wire.delta import Destroy, Upsert, Version
@@ -30,7 +29,7 @@ from tests.unit.sync.flow_strategies import (
 from tests.unit.sync.recorded import GOLDEN
 
 NEW, DELETE, CREATE = 0x100, 0x102, 0x400
-MASTER, SEQADJ, EXPECTED, SYNPROXY, HELPER, ODD, SCTP = (1 << bit for bit in range(7))
+MASTER, SEQADJ, _, SYNPROXY, HELPER, ODD, SCTP = (1 << bit for bit in range(7))
 TO_READ_AGAIN = MASTER | SEQADJ | SYNPROXY | ODD | SCTP
 """With any of these the reference reads the message, and refuses it if it is damaged."""
 
@@ -48,18 +47,19 @@ def assert_equal(buffer, *, doubled=False):
     for (kind, entry, pid, time_ns, rich), event in zip(found, expected, strict=True):
         assert (EventKind(kind), pid, time_ns) == (event.kind, event.pid, event.time_ns)
         mine = event.entry
-        assert bool(rich & EXPECTED) == bool(mine.status & IPS_EXPECTED)
-        assert bool(rich & MASTER) == (mine.master is not None)
+        assert bool(rich & MASTER) == (
+            mine.master is not None and mine.master.family != mine.key.orig.family
+        )
         assert rich & SEQADJ or mine.seqadj is None
         assert rich & SYNPROXY or mine.synproxy is None
-        assert rich & SCTP or mine.sctp is None
         if rich & ODD:  # An attribute that comes twice may be odd the first time only.
             assert entry is None
             assert doubled or is_odd(mine)
             continue
         assert not is_odd(mine)
         assert bool(rich & HELPER) == (mine.helper is not None)
-        assert entry == replace(mine, seqadj=None, master=None, sctp=None, synproxy=None)
+        sctp = entry.sctp if rich & SCTP else mine.sctp
+        assert entry == replace(mine, seqadj=None, sctp=sctp, synproxy=None)
     return len(found)
 
 
@@ -166,7 +166,7 @@ def test_deltas_are_those_of_the_reference(entry, incarnation, epoch, count, ref
     version = Version(epoch, count)
     expected = encode_delta(Upsert(entry, incarnation, version, refresh), header_epoch=header)
     found = upsert_bytes(entry, incarnation, epoch, count, refresh, header)
-    plain = replace(entry, seqadj=None, master=None, sctp=None, synproxy=None)
+    plain = replace(entry, seqadj=None, synproxy=None)
     assert found == (expected if entry == plain else None)
     expected = encode_delta(Upsert(plain, incarnation, version, refresh), header_epoch=header)
     assert upsert_bytes(plain, incarnation, epoch, count, refresh, header) == expected

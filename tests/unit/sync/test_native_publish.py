@@ -3,7 +3,9 @@ same order, the same registry."""
 
 from __future__ import annotations
 
+import socket
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import pytest
@@ -12,6 +14,7 @@ from hypothesis import strategies as st
 
 from hafw.flow import IPPROTO_SCTP, FlowKey, SctpState, SynProxy, TcpState
 from sync.conntrack.replies import EventKind, parse_events
+from sync.conntrack.requests import build_get
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag, Registry
 from sync.groups.publisher import LookUp, Publisher, publishable
@@ -35,7 +38,13 @@ FLOWS.append(replace(
 ))  # fmt: skip
 STATES = [None, None, TcpState(1, 3, 0, 7, 0), TcpState(3, 3, 3, 7, 7), TcpState(4, 3, 3, 7, 7)]
 STATES += [TcpState(7, 3, 3, 7, 7), TcpState(8, 3, 3, 7, 7)]
-SCTP_STATES = [None, SctpState(3, 1, 2), SctpState(4, 1, 2), SctpState(5, 1, 2)]
+SCTP_STATES = [
+    None,
+    SctpState(3, 1, 2),
+    SctpState(4, 1, 2),
+    SctpState(5, 1, 2),
+    SctpState(4, 1, 3),
+]
 
 
 @dataclass(frozen=True)
@@ -60,8 +69,8 @@ class Labelled:
 
 
 @st.composite
-def events(draw):
-    entry = draw(st.sampled_from(FLOWS))
+def events(draw, flows=FLOWS):
+    entry = draw(st.sampled_from(flows))
     is_tcp = entry.key.orig.proto == 6
     # Mostly plain: what is not is the reference's anyway.
     plain = draw(st.integers(0, 3))
@@ -75,6 +84,13 @@ def events(draw):
         reply=replace(entry.reply, dport=draw(st.sampled_from((100, 100, 100, 101)))),
         kernel_id=5,
     )
+    if plain == 1:
+        entry = replace(
+            entry,
+            status=entry.status | draw(st.integers(0, 1)),
+            master=draw(st.sampled_from([None, FLOWS[0].key.orig])),
+            labels=draw(st.sampled_from([None, bytes(16), b"\1" * 16, b"\2" * 16])),
+        )
     if not plain:
         entry = replace(
             entry,
@@ -122,10 +138,13 @@ class Slow:
                 )
                 continue
             self.said.append(effect)
-            # What a GET would find: the flow, whole.
-            flow = next(f for f in FLOWS if f.key == effect.key)
-            flow = replace(flow, mark=1 << 28, reply=replace(flow.reply, dport=100))
-            self.say(self.publisher.publish(flow, effect.epoch, looked_up=True))
+            if (flow := self.found(effect.key)) is not None:
+                self.say(self.publisher.publish(flow, effect.epoch, looked_up=True))
+
+    def found(self, key):
+        """By a GET: the flow, whole."""
+        flow = next(f for f in FLOWS if f.key == key)
+        return replace(flow, mark=1 << 28, reply=replace(flow.reply, dport=100))
 
     def on_message(self, message):
         for event in parse_events(message):
@@ -147,7 +166,7 @@ class Slow:
 class Fast(Slow):
     """The pump, and the reference for what it leaves."""
 
-    def __init__(self):
+    def __init__(self, kernel=-1):
         registry = NativeRegistry(FlowHash(SECRET))
         super().__init__(registry)
         random = Incarnations(42)
@@ -155,7 +174,7 @@ class Fast(Slow):
         self.raw = self.native = 0
         self.pump = EventPump(
             registry.table, random, room=ROOM, slow_flags=SLOW, passed_by=Flag.PASSED_BY,
-            unpassed=Flag.UNPASSED, own_port=OWN_PORT,
+            unpassed=Flag.UNPASSED, own_port=OWN_PORT, kernel=kernel,
         )  # fmt: skip
 
     def on_message(self, message):
@@ -171,6 +190,7 @@ class Fast(Slow):
         for name, by in zip(("first", "updates", "destroys"), done.counts, strict=True):
             if by:
                 self.publisher.counters[name] += by
+        self.publisher.counters["lookups"] += done.lookups
         raw = done.why == self.pump.RAW
         self.deaths += done.deaths
         self.raw += raw
@@ -205,6 +225,72 @@ def test_the_same_is_said_and_known(steps):
     assert slow.publisher.counters == fast.publisher.counters
     for group in (1, 2):
         assert slow.registry.digest(group) == fast.registry.digest(group)
+
+
+class Asking:
+    """Both, with a kernel that has `found` of whichever flow it is asked for."""
+
+    def __init__(self, labelled):
+        self.ours, self.kernel = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self.slow, self.fast = Slow(Registry(FlowHash(SECRET))), Fast(self.ours.fileno())
+        self.fast.pump.hold({1: 5, 2: 6}, ())
+        self.fast.pump.look_up_first(labelled)
+        for one in (self.slow, self.fast):
+            one.hold, one.publisher.labelled = Hold({1: 5, 2: 6}, frozenset()), labelled
+
+    def hear(self, event, found):
+        answer = (
+            write_message(2, 0, 0, [])
+            if found is None
+            else Event(EventKind.UPDATE, found).message()
+        )
+        self.kernel.send(answer)
+        for one in (self.slow, self.fast):
+            one.found = lambda _: found and parse_events(answer)[0].entry
+            one.on_message(event.message())
+            one.said = [said for said in one.said if isinstance(said, bytes)]
+        with suppress(BlockingIOError):
+            self.ours.recv(1)
+        with suppress(BlockingIOError):
+            assert self.kernel.recv(4096) == build_get(event.entry.key)
+        assert self.slow.said == self.fast.said
+        assert self.slow.publisher.counters == self.fast.publisher.counters
+        assert self.slow.registry.get(event.entry.key) == self.fast.registry.get(event.entry.key)
+
+
+@settings(max_examples=150)
+@given(st.data(), st.sampled_from((FLOWS[1], FLOWS[3], FLOWS[-1])), st.booleans())
+def test_look_ups_end_alike(data, flow, labelled):
+    both = Asking(labelled)
+    with both.ours, both.kernel:
+        for _ in range(8):
+            event, found = data.draw(events([flow])), data.draw(events([flow])).entry
+            both.hear(event, found if found.mark >> 28 else None)
+
+
+@pytest.mark.parametrize(
+    "whole",
+    [
+        replace(FLOWS[1], labels=b"\1" * 16),
+        replace(FLOWS[1], master=FLOWS[0].key.orig, status=0x0F),
+        replace(FLOWS[-1], sctp=SctpState(4, 1, 2), status=0x0E),
+    ],
+    ids=["labels", "child", "sctp"],
+)
+def test_a_life_with_an_annex_is_all_native(whole):
+    whole = replace(whole, mark=1 << 28)
+    told = replace(whole, labels=None, master=None, sctp=None)
+    both = Asking(labelled=whole.labels is not None)
+    with both.ours, both.kernel:
+        both.hear(Event(EventKind.UPDATE, told), whole)
+        assert both.fast.registry.get(whole.key).is_rich
+        both.hear(
+            Event(EventKind.UPDATE, replace(told, mark=1 << 28 | 1)),
+            replace(whole, mark=1 << 28 | 1),
+        )
+        both.hear(Event(EventKind.DESTROY, told), None)
+    assert (both.fast.raw, len(both.fast.said)) == (0, 3)
+    assert both.fast.registry.table.annex(both.fast.registry.hashes.flow(whole.key)) is None
 
 
 PLAIN = replace(tcp(1), mark=1 << 28 | 3)
@@ -289,7 +375,7 @@ def test_versions_keep_their_count_within_an_epoch():
             fast.on_message(Event(kind, changed).message())
             slow.on_message(Event(kind, changed).message())
     assert fast.said == slow.said
-    assert fast.raw == 0
+    assert fast.raw == 2, "a slot has no room for a count; the new epoch has none"
 
 
 def test_incarnations_are_those_of_splitmix64():

@@ -123,7 +123,7 @@ def test_more_epochs_than_have_a_number_are_kept_all_the_same():
     registry = NativeRegistry(FlowHash(SECRET))
     flow = replace(udp(7), mark=1 << 28)
     for number in range(0x10000):
-        registry.table.put(number << 40 | 1, 1, 1, number, 0, 0, 0, 0, 0, False)
+        registry.table.put(number << 40 | 1, 1, 1, number, 0, 0, 0, 0, False)
     registry.put(flow, 3, Version(1 << 50, 9))
     record = registry.get(flow.key)
     assert record is not None

@@ -25,9 +25,9 @@ HASHES = st.builds(
 )
 EPOCHS = st.integers(1, 40)
 FLAG_SETS = st.integers(0, 2**FLAGS - 1)
-Row = tuple[int, int, int, int, int, int, int, int, bool]
+Row = tuple[int, int, int, int, int, int, int, bool]
 ROWS = st.tuples(
-    GROUPS, st.integers(0, 2), EPOCHS, U16, U64, st.sampled_from([0, 2, 4, 6, 64, 70]),
+    GROUPS, st.integers(0, 2), EPOCHS, U64, st.sampled_from([0, 2, 4, 6, 64, 70]),
     st.integers(-1, 10), U16, st.booleans(),
 )  # fmt: skip
 
@@ -45,8 +45,8 @@ class TableMachine(RuleBasedStateMachine):
     def put(self, h, row, add=0, clear=0):
         assert self.table.put(h, *row, add, clear)
         old = self.rows.get(h)
-        if old is not None and row[6] < 0 and row[1] == old[1]:
-            row = (*row[:6], old[6], *row[7:])  # The same life; its TCP state was not said.
+        if old is not None and row[5] < 0 and row[1] == old[1]:
+            row = (*row[:5], old[5], *row[6:])  # The same life; its TCP state was not said.
         if old is None or old[0] != row[0]:
             self.flags[h] = 0
         self.flags[h] = self.flags[h] & ~clear | add
@@ -110,7 +110,7 @@ class TableMachine(RuleBasedStateMachine):
     @rule(group=GROUPS, bit=st.integers(0, FLAGS - 1))
     def drop_flagged(self, group, bit):
         mine = [h for h, row in self.rows.items() if row[0] == group and self.flags[h] >> bit & 1]
-        rich = sorted(h for h in mine if self.rows[h][8])
+        rich = sorted(h for h in mine if self.rows[h][7])
         count, found = self.table.drop_flagged(group, 1 << bit)
         assert (count, sorted(found)) == (len(mine), rich)
         for h in mine:
@@ -118,7 +118,7 @@ class TableMachine(RuleBasedStateMachine):
 
     def full(self, h):
         row = self.rows.get(h)
-        return None if row is None else (*row[:8], self.flags[h], row[8])
+        return None if row is None else (*row[:7], self.flags[h], row[7])
 
     @rule(h=HASHES)
     def unknown_or_not(self, h):
@@ -137,7 +137,7 @@ class TableMachine(RuleBasedStateMachine):
                 assert self.table.count_flag(group, 1 << bit) == flagged
             digest = [[0, 0] for _ in range(256)]
             for h in mine:
-                digest[h >> 56][0] = (digest[h >> 56][0] + self.rows[h][4]) % 2**64
+                digest[h >> 56][0] = (digest[h >> 56][0] + self.rows[h][3]) % 2**64
                 digest[h >> 56][1] += 1
             assert self.table.digest(group) == tuple((s, n) for s, n in digest)
 
@@ -156,10 +156,10 @@ def scattered(number):
 
 def fill(table, first, last):
     for number in range(first, last):
-        table.put(scattered(number), 1, number, 5, 0, number, 6, 3, 0, False)
+        table.put(scattered(number), 1, number, 5, number, 6, 3, 0, False)
 
 
-def test_a_flow_takes_at_most_32_bytes_at_any_size_above_100_000():
+def test_a_flow_takes_at_most_30_bytes_at_any_size_above_100_000():
     table = FlowTable(SECRET)
     fill(table, 0, 100_000)
     worst = 0.0
@@ -167,14 +167,14 @@ def test_a_flow_takes_at_most_32_bytes_at_any_size_above_100_000():
         fill(table, size, size + 2_000)
         worst = max(worst, table.allocated_bytes / len(table))
     assert len(table) == 260_000
-    assert worst <= 32.0
+    assert worst <= 30.0
 
 
 def test_an_insertion_moves_one_segment_at_most():
     table = FlowTable(SECRET)
     fill(table, 0, 100_000)
     # Allocated memory changes with each resize: by one segment's step, never by more.
-    step = 28 * 16  # A tenth of some hundred slots, in buckets of eight.
+    step = 26 * 16  # A tenth of some hundred slots, in buckets of eight.
     before = table.allocated_bytes
     for number in range(100_000, 110_000):
         fill(table, number, number + 1)
@@ -192,17 +192,10 @@ def test_memory_comes_back_when_flows_go():
     assert table.allocated_bytes < full / 4
 
 
-def test_a_count_that_does_not_fit_is_refused():
-    table = FlowTable(SECRET)
-    with pytest.raises(OverflowError):
-        table.put(1, 1, 1, 5, 0x10000, 0, 0, 0, 0, False)
-    assert len(table) == 0
-
-
 def test_epochs_out_of_use_make_room_for_new_ones():
     table = FlowTable(SECRET)
     for number in range(200_000):  # Three times as many as there are numbers for.
-        assert table.put(number % 3, 1, 1, 1000 + number, 0, 0, 0, 0, 0, False)
+        assert table.put(number % 3, 1, 1, 1000 + number, 0, 0, 0, 0, False)
     record = table.get(199_999 % 3)
     assert record is not None
     assert record[2] == 200_999
@@ -211,13 +204,13 @@ def test_epochs_out_of_use_make_room_for_new_ones():
 def test_epochs_in_use_are_bounded_and_what_does_not_fit_is_refused():
     table = FlowTable(SECRET)
     for number in range(0xFFFF - 1):
-        assert table.put(scattered(number), 1, 1, 1 + number, 0, 0, 0, 0, 0, False)
+        assert table.put(scattered(number), 1, 1, 1 + number, 0, 0, 0, 0, False)
     before = table.get(scattered(0))
-    assert not table.put(scattered(0), 1, 2, 1 << 40, 0, 0, 0, 0, 0, False)
-    assert not table.put(scattered(1 << 20), 1, 2, 1 << 40, 0, 0, 0, 0, 0, False)
+    assert not table.put(scattered(0), 1, 2, 1 << 40, 0, 0, 0, 0, False)
+    assert not table.put(scattered(1 << 20), 1, 2, 1 << 40, 0, 0, 0, 0, False)
     assert (table.get(scattered(0)), len(table)) == (before, 0xFFFF - 1)
     # Epoch 0 always has its number.
-    assert table.put(scattered(1 << 20), 1, 2, 0, 0, 0, 0, 0, 0, False)
+    assert table.put(scattered(1 << 20), 1, 2, 0, 0, 0, 0, 0, False)
 
 
 @pytest.mark.long
@@ -231,12 +224,12 @@ def test_millions_of_operations_agree_with_a_dictionary():
         limit = 200_000 * (1 + step // 250_000 % 2)
         h = scattered(x % limit)
         if x >> 40 & 3 or len(rows) < limit // 4:
-            table.put(h, 1 + step % 2, step & 0xFFFFFFFF, 7, 0, x, 6, 3, 0, False)
+            table.put(h, 1 + step % 2, step & 0xFFFFFFFF, 7, x, 6, 3, 0, False)
             rows[h] = 1 + step % 2, x
         else:
             known = table.remove(h)
             mine = rows.pop(h, None)
-            assert (None if known is None else (known[0], known[4])) == mine
+            assert (None if known is None else (known[0], known[3])) == mine
     assert len(table) == len(rows)
     for group in (1, 2):
         digest = [[0, 0] for _ in range(256)]
@@ -248,7 +241,7 @@ def test_millions_of_operations_agree_with_a_dictionary():
     for h, (group, contribution) in rows.items():
         record = table.get(h)
         assert record is not None
-        assert (record[0], record[4]) == (group, contribution)
+        assert (record[0], record[3]) == (group, contribution)
 
 
 @pytest.mark.parametrize("vector", VECTORS)

@@ -1,7 +1,12 @@
 """What a sender sends again, to whom, and how often."""
 
+from functools import partial
+
 import pytest
 
+from sync.codecs import make_sealer
+from sync.peers.inbox import Inbox
+from sync.peers.outbox import NativeOutbox, Outbox
 from sync.peers.ring import (
     REPAIR_DATAGRAMS_MAX,
     REPAIR_HOLD_S,
@@ -13,6 +18,8 @@ from sync.peers.ring import (
     Repairer,
     SendRing,
 )
+from sync.wire.control import Ack
+from tests.unit.sync.reception_world import Wire
 
 GW2, GW3 = 2, 3
 
@@ -132,3 +139,17 @@ def test_after_a_full_link_the_rate_is_soon_the_greatest_again():
         first = 1000 + sent
         sent += len(answer.answer(GW2, [(first, first + 4000)], now=70 + step / 1000).seqs)
     assert sent > 0.5 * 0.5 * REPAIRS_PER_S_MAX
+
+
+@pytest.mark.parametrize("make", [Outbox, partial(NativeOutbox, failed=print)])
+def test_what_all_peers_have_confirmed_leaves_the_ring(make):
+    sealing = partial(make_sealer, bytes(32), key_id=0, cluster_id=1, sender_id=2, session=5)
+    outbox = make(sealing, lambda _: None, ring_datagrams=64, peers=2, boot=0)
+    inbox = Inbox({0: bytes(32)}, 2, 1, outbox, Wire([1, 3]), boot=0, reach=None)
+    for _ in range(100):
+        outbox.put_encoded(1, b"delta", 1)
+        outbox.flush()
+    for peer, seq, oldest in [(1, 90, 37), (3, 20, 37), (3, 100, 91), (1, 0, 91), (1, 100, 101)]:
+        inbox._on_ack(peer, Ack(5, seq, 0, 0), 1.0)
+        assert outbox.ring.low_water == oldest
+        assert [n for n in range(102) if outbox.ring.get(n)] == list(range(oldest, 101))

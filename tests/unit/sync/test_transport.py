@@ -35,11 +35,13 @@ class Ways:
         self.went: list[str] = []
         for link in self.transport._links:
             link.own = cast(socket.socket, Wire(link.name, self.went))
+        self.transport._tell_aim()
 
     def shut(self, name):
         for link in self.transport._links:
             if link.name == name:
                 link.own = None
+        self.transport._tell_aim()
 
     def unicast(self, attempt=0):
         self.went.clear()
