@@ -15,6 +15,7 @@ EXPECTED: dict[str, tuple[set[str], float, float]] = {
     "CPU per entry, 2,000/s": (BOTH, 0.1, 5_000),
     "memory per flow, owner": (BOTH, -100_000, 1_000_000),
     "memory per flow, replica": (BOTH, -100_000, 1_000_000),
+    "CPU left": (BOTH, 0, 100),
     "CPU when idle": (BOTH, 0, 0),  # Not looked at for want of time.
     "flows/s, nothing lost": (BOTH, 0, 1_000),
     "bytes per NEW, delta alone": (OURS, 20, 100),

@@ -45,3 +45,27 @@ def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftover
             assert len(listed(node, "--mark", "0x10820000/0xffff0000")) == FLOWS - 1
             assert not tables_differ(two.space, node.space)
         assert spaces.tracebacks() == []
+
+
+def test_the_successor_is_synced_before_adoption_and_an_empty_table_is_not_swept():
+    with sync_spaces(gateways=3) as spaces:
+        spaces.start()
+        one, two, third = spaces.nodes
+        assert two.counter("sweeps_spared") + third.counter("sweeps_spared")
+        flows = write_flows(spaces.folder / "flows", FLOWS, kind="children")
+        Loops(compile_loops(spaces.folder)).insert(one.space, flows, rate=20_000)
+        wait_for("replicas", lambda: two.entries() == third.entries() == FLOWS, 30)
+        wait_for("a digest", lambda: third.counter("deltas_received") >= FLOWS + 16, 30)
+        one.stop(signal.SIGKILL)
+        # Only the new holder's first datagrams of deltas pass: the digest is two.
+        inside(
+            third.space, "nft",
+            "add table cut; add chain cut c { type filter hook input priority 0; }; "
+            "add rule cut c udp dport 7411 @th,104,8 1 @th,352,32 > 2 drop",
+        )  # fmt: skip
+        spaces.lead(2)
+        wait_for("gone over", lambda: third.counter("snapshots_spared") == 1, 10)
+
+        one.start()  # Beside its old entries.
+        one.wait_synced()
+        assert one.counter("sweeps_spared") == 0

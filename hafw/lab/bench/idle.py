@@ -1,7 +1,7 @@
 """What each daemon costs while nothing happens, leased beside its floor in the same run. Shell.
 
 In the lab, ready and calm. Then all nodes are powered off, and on each the floor's loop
-(`bench_rest_floor`) runs over the same wires, at the same pace and for as long. Nothing passes or
+(`idle_floor`) runs over the same wires, at the same pace and for as long. Nothing passes or
 fails on a figure.
 """
 
@@ -54,16 +54,18 @@ def measure_rest(lab: Lab, seconds: float, say: Say) -> RestReport:
     floors = _floors(lab, seconds)
     figures = []
     for node in lab.config.nodes:
-        floor = floors[node]
         name = f"{node} (ACTIVE)" if node == active else node
-        share, wakes = floor.cpu_ns / floor.wall_ns * 1e3, floor.wakes / floor.wall_ns * 1e9
-        for daemon in spent[node]:
-            ms = spent[node][daemon] / 1e6
-            if daemon != "leased":
-                figures.append(Figure(f"CPU, {name}", daemon, ms, "ms/s"))
+        least = 0.0
+        for daemon, ns in spent[node].items():
+            cpu = f"CPU, {name}", daemon, ns / 1e6, "ms/s"
+            wakes = f"wake-ups, {name}", daemon, woken[node, daemon], "1/s"
+            if (floor := floors.get((node, daemon))) is None:
+                figures += [Figure(*cpu), Figure(*wakes)]
                 continue
-            figures.append(beside(f"CPU, {name}", daemon, ms, "ms/s", share, aim=AIM))
-            figures.append(beside(f"wake-ups, {name}", daemon, woken[node], "1/s", wakes))
+            least += (share := floor.cpu_ns / floor.wall_ns * 1e3)
+            figures += [beside(*cpu, share), beside(*wakes, floor.wakes / floor.wall_ns * 1e9)]
+        total = sum(spent[node].values()) / 1e6
+        figures.append(beside(f"CPU, {name}", "all", total, "ms/s", least, aim=AIM))
     python = f"Python {platform.python_version()}{'' if _optimized() else ' built without PGO'}"
     loads = (load, os.getloadavg()[0])
     return RestReport(platform.release(), os.cpu_count() or 1, python, loads, seconds, figures)
@@ -102,48 +104,51 @@ def _active(lab: Lab) -> str:
     raise StateError("no node is ACTIVE")
 
 
-def _watch(lab: Lab, seconds: float) -> tuple[dict[str, dict[str, float]], dict[str, float]]:
-    """CPU nanoseconds a second of each node's daemons, and how often its leased woke a second."""
+def _watch(
+    lab: Lab, seconds: float
+) -> tuple[dict[str, dict[str, float]], dict[tuple[str, str], float]]:
+    """CPU nanoseconds a second of each node's daemons, and how often each woke a second."""
     pids = {
         node: {daemon: found[daemon] for daemon in DAEMONS if daemon in found}
         for node in lab.config.nodes
         if (found := lab.pids(node))
     }
     before = {(n, d): cpu_ns(pid) for n, of in pids.items() for d, pid in of.items()}
-    slept = {node: wakes_of(of["leased"]) for node, of in pids.items()}
+    slept = {(n, d): wakes_of(pids[n][d]) for n, d in before}
     began = time.monotonic()
     time.sleep(seconds)
     spent = {
         node: {daemon: float(cpu_ns(pid) - before[node, daemon]) for daemon, pid in of.items()}
         for node, of in pids.items()
     }
-    woken = {node: wakes_of(of["leased"]) - slept[node] for node, of in pids.items()}
+    woken = {(n, d): wakes_of(pids[n][d]) - slept[n, d] for n, d in before}
     took = time.monotonic() - began
     return (
         {node: {daemon: ns / took for daemon, ns in of.items()} for node, of in spent.items()},
-        {node: count / took for node, count in woken.items()},
+        {who: count / took for who, count in woken.items()},
     )
 
 
-def _floors(lab: Lab, seconds: float) -> dict[str, FloorSays]:
+def _floors(lab: Lab, seconds: float) -> dict[tuple[str, str], FloorSays]:
     """All at once, so that they hear each other. Raises StateError."""
     nodes = list(lab.config.nodes)
     for node in nodes:
         lab.power_off(node)
-    running: dict[str, subprocess.Popen[str]] = {}
+    running: dict[tuple[str, str], subprocess.Popen[str]] = {}
     try:
-        for node in nodes:
+        for node, daemon in [(n, "leased") for n in nodes] + [(n, "syncd") for n in lab.gateways]:
             argv = [
                 *(sys.executable, "-m", "hafw.lab.bench.idle_floor", "--node", node),
                 *("--config", str(lab.config_file), "--seconds", f"{seconds:g}"),
+                *("--daemon", daemon),
             ]
-            running[node] = lab.spawn(node, argv, stdout=subprocess.PIPE, text=True)
+            running[node, daemon] = lab.spawn(node, argv, stdout=subprocess.PIPE, text=True)
         said = {}
-        for node, process in running.items():
+        for (node, daemon), process in running.items():
             text, _ = process.communicate(timeout=SETTLE_S + seconds + FLOOR_ENDS_S)
             if process.returncode:
                 raise StateError(f"the floor's loop of {node} ended with {process.returncode}")
-            said[node] = msgspec.json.decode(text, type=FloorSays)
+            said[node, daemon] = msgspec.json.decode(text, type=FloorSays)
         return said
     except subprocess.TimeoutExpired:
         raise StateError("the floor's loop does not end") from None

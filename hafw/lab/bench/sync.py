@@ -23,6 +23,8 @@ from hafw.lab.bench.sync_parts import (
     Bench,
     measure_cpu,
     measure_delay,
+    measure_kinds,
+    measure_memory,
     measure_packets,
     measure_rate,
     measure_wire,
@@ -43,7 +45,7 @@ class Sizes:
 
     cpu_flows: int = 300_000
     paced_rate: float = 10_000.0
-    rates: tuple[float, ...] = (5e3, 1e4, 2e4, 4e4, 6e4, 8e4, 1.2e5, 1.6e5, 2.4e5, 3.2e5)
+    rates: tuple[float, ...] = (5e3, 2e4, 4e4, 6e4, 8e4, 1.2e5, 1.6e5, 2.4e5, 3.2e5)
     rate_s: float = 4.0
     bisections: int = 3
     wire_flows: int = 50_000
@@ -86,11 +88,12 @@ PARTS = (
     "packets",
     "snapshot",
     "takeover",
+    "kinds",
     "successor",
     "power-cut",
 )
-QUICK_PARTS = PARTS[:-2]
-"""The last two build clusters of their own."""
+QUICK_PARTS = PARTS[:-3]
+"""The last three start many daemons."""
 
 
 class SyncBenchReport(msgspec.Struct):
@@ -134,10 +137,14 @@ def run_sync_bench(
             spaces, Loops(compile_loops(spaces.folder)), ours, systems, say, sizes.idle_s
         )
         work: dict[str, Callable[[], list[Figure]]] = {
-            "cpu": lambda: measure_cpu(
-                bench, sizes.cpu_flows, sizes.paced_rate, other_rates=sizes.other_rates
+            "cpu": lambda: (
+                measure_cpu(
+                    bench, sizes.cpu_flows, sizes.paced_rate, other_rates=sizes.other_rates
+                )
+                + measure_memory(bench, sizes.snapshot_flows, 3 * sizes.paced_rate)
             ),
             "rate": lambda: measure_rate(bench, sizes.rates, sizes.rate_s, sizes.bisections),
+            "kinds": lambda: measure_kinds(bench, sizes.wire_flows, sizes.paced_rate),
             "wire": lambda: measure_wire(bench, sizes.wire_flows, sizes.paced_rate),
             "delay": lambda: measure_delay(bench, sizes.delay_rate, sizes.delay_s),
             "packets": lambda: measure_packets(bench, sizes.packets, sizes.paced_rate),

@@ -14,7 +14,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.bench.figures import Figure, beside
 from hafw.lab.bench.sync_network import CLIENT, SERVER
 from hafw.lab.bench.sync_parts import Bench
-from hafw.lab.bench.sync_spaces import sync_spaces, wait_for
+from hafw.lab.bench.sync_spaces import SyncSpaces, sync_spaces, wait_for
 from hafw.lab.bench.tools import Loops, compile_loops, count_in, flush, wait_count, write_flows
 from sync.groups.holder import DIGEST_S
 
@@ -23,6 +23,7 @@ SNAPSHOT_PATIENCE_S = 30.0
 LOAD_RATE = 50_000.0
 PROBE_PORT = 7070
 PROBE_MS = 1
+LOOK_S = 0.05
 
 
 def measure_snapshot(bench: Bench, flows: int) -> list[Figure]:
@@ -80,9 +81,13 @@ def measure_successor(flows: int) -> list[Figure]:
         begun = time.monotonic()
         spaces.lead(2)
         third.status()  # Answered after it has heard of the new holder.
-        time.sleep(0.1)
-        third.wait_synced(BOUND_S)
-        third_s = time.monotonic() - begun
+        third_s = 0.0  # Until it was last seen unsynced: it might fall behind during adoption.
+        while not (_is_adopted(spaces) and third.synced):
+            if time.monotonic() - begun > BOUND_S:
+                raise StateError(f"the third gateway is not synced: {third.reason}")
+            unsynced = not third_s or not third.synced
+            time.sleep(LOOK_S)
+            third_s = time.monotonic() - begun if unsynced else third_s
         one.start()
         returned_s = one.wait_synced(BOUND_S)
         if any(node.entries() < flows for node in spaces.nodes):
@@ -106,7 +111,7 @@ def _take_over(bench: Bench, flows: int, seconds: float) -> list[Figure]:
             said = time.monotonic()
             spaces.lead(2)
             spaces.carry(2)
-            wait_for("adopted", lambda: _is_adopted(bench), BOUND_S)
+            wait_for("adopted", lambda: _is_adopted(spaces), BOUND_S)
             adopted_s = time.monotonic() - said
             time.sleep(max(0.0, seconds - adopted_s))
             after = [at for at in arrivals.copy() if at > said]
@@ -132,8 +137,8 @@ def _wait_owned(bench: Bench, flows: int) -> None:
     )
 
 
-def _is_adopted(bench: Bench) -> bool:
-    one = bench.spaces[2].status().groups[0].own_pass
+def _is_adopted(spaces: SyncSpaces) -> bool:
+    one = spaces[2].status().groups[0].own_pass
     return one is not None and one.kind == "take" and not one.running
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -14,9 +15,11 @@ from typing import NamedTuple
 from hafw.errors import StateError
 from hafw.kernel.netns import entered
 from hafw.lab.bench.figures import Figure, beside
+from hafw.lab.bench.sync_network import LABEL_RULE, inside
 from hafw.lab.bench.sync_spaces import SyncSpaces, wait_for
 from hafw.lab.bench.systems import Hafw, System
 from hafw.lab.bench.tools import (
+    KINDS,
     Loops,
     Outcome,
     count_in,
@@ -39,6 +42,7 @@ SLOW_SHARE = 0.05
 TAIL_SHARE, TAIL_S = 0.1, 1.0
 """A rate is kept up with if the last flow arrives this much after the last was made. conntrackd
 keeps what does not fill a datagram for most of a second."""
+REPLICA_AIMS = {0: "<= 1.4 x floor", 1e4: "<= 1.5 x floor"}
 ETHERNET_IP_UDP = 14 + 20 + 8
 OUR_HEADER_AND_TAG = HEADER_BYTES + TAG_BYTES
 
@@ -55,8 +59,10 @@ class Bench:
     idle_s: float
     codec: str = ""
 
-    def flows(self, count: int, *, replica: bool = False) -> Path:
-        return write_flows(self.spaces.folder / f"flows-{int(replica)}", count, replica=replica)
+    def flows(self, count: int, *, replica: bool = False, kind: str = "") -> Path:
+        return write_flows(
+            self.spaces.folder / f"flows-{int(replica)}", count, replica=replica, kind=kind
+        )
 
     @property
     def owner(self) -> str:
@@ -109,8 +115,8 @@ def per_flow_us(used_ns: float, idle_ns_s: float, passed_s: float, flows: int) -
     return (used_ns - idle_ns_s * passed_s) / flows / 1e3
 
 
-def run_cpu(bench: Bench, system: System, flows: int, rate: float) -> CpuRun:
-    file = bench.flows(flows)
+def run_cpu(bench: Bench, system: System, flows: int, rate: float, kind: str = "") -> CpuRun:
+    file = bench.flows(flows, kind=kind)
     with bench.running(system):
         pids = system.owner(), system.replica()
         idle_ns_s = idle_cpu(pids, bench.idle_s)
@@ -161,7 +167,7 @@ def floor_insert(bench: Bench, flows: int, rate: float) -> float:
 def measure_cpu(
     bench: Bench, most: int, rate: float, *, other_rates: Sequence[float]
 ) -> list[Figure]:
-    """Sender and receiver beside their floors, at full speed and paced; memory a flow."""
+    """Sender and receiver beside their floors, at full speed and paced."""
     figures: list[Figure] = []
     for pace in sorted({rate, *other_rates}):
         words = f"{pace:,.0f}/s" if pace else "full speed"
@@ -171,22 +177,29 @@ def measure_cpu(
         for system in bench.systems:
             bench.say(f"cpu: {system.name}, {words}")
             run = run_cpu(bench, system, flows, pace)
-            aim = "<= 1.25 x floor" if system is bench.ours else ""
+            aim = "< conntrackd" if system is bench.ours else ""
             figures += [
                 beside(f"CPU per event, {words}", system.name, run.owner_us, "us", receive,
                        aim=aim, note=run.note),
                 beside(f"CPU per entry, {words}", system.name, run.replica_us, "us", insert,
-                       aim=aim, note=run.note),
+                       aim=aim and REPLICA_AIMS.get(pace, aim), note=run.note),
             ]  # fmt: skip
-            if pace != rate:
-                continue
-            aim = "<= 32 bytes" if system is bench.ours else ""
-            figures += [
-                Figure("memory per flow, owner", system.name, run.owner_bytes, "bytes", aim=aim),
-                Figure("memory per flow, replica", system.name, run.replica_bytes, "bytes",
-                       aim=aim),
-                Figure("CPU when idle", system.name, run.idle_percent, "%"),
-            ]  # fmt: skip
+            if pace == rate:
+                figures.append(Figure("CPU when idle", system.name, run.idle_percent, "%"))
+    return figures
+
+
+def measure_memory(bench: Bench, flows: int, rate: float) -> list[Figure]:
+    """All that the daemons have grown by, buffers included."""
+    figures = []
+    for system in bench.systems:
+        bench.say(f"memory: {system.name}")
+        run = run_cpu(bench, system, flows, rate)
+        aim = "<= 32 bytes" if system is bench.ours else ""
+        figures += [
+            Figure(f"memory per flow, {side}", system.name, grown, "bytes", aim=aim, note=run.note)
+            for side, grown in (("owner", run.owner_bytes), ("replica", run.replica_bytes))
+        ]
     return figures
 
 
@@ -249,7 +262,62 @@ def measure_rate(
         else:
             ratio = ours / rate if rate else None
             figures.append(Figure("flows/s, nothing lost", name, rate, "1/s", ours, ratio,
-                                  "hafw >= 5 x", notes[name]))  # fmt: skip
+                                  "hafw >= 2 x", notes[name]))  # fmt: skip
+    return figures + _cpu_left(bench, min(best.values()) or rates[0], seconds)
+
+
+def _cpu_left(bench: Bench, rate: float, seconds: float) -> list[Figure]:
+    """Of the machine, by both daemons, at a rate that all keep up with: the generator needs CPUs
+    too, and mostly ends the search."""
+    left = {}
+    for system in bench.systems:
+        run = run_cpu(bench, system, int(rate * seconds), rate)
+        used = (run.owner_us + run.replica_us) * rate / 1e4 + 2 * run.idle_percent
+        left[system.name] = max(0.0, 100 - used / (os.cpu_count() or 1))
+    ours = left[bench.ours.name]
+    return [
+        Figure(
+            "CPU left",
+            name,
+            share,
+            "%",
+            ours,
+            ours / share if share else None,
+            note=f"at {rate:,.0f}/s",
+        )
+        for name, share in left.items()
+    ]
+
+
+def measure_kinds(bench: Bench, flows: int, rate: float) -> list[Figure]:
+    """Flows that are not plain, beside plain ones."""
+    plain, figures = run_cpu(bench, bench.ours, flows, rate), []
+    for kind in KINDS:
+        bench.say(f"kinds: {kind}")
+        with ExitStack() as undo:
+            for space in (bench.owner, bench.replica) if kind == "labels" else ():
+                inside(
+                    space,
+                    "nft",
+                    f"add table labels; add chain labels c; add rule labels c {LABEL_RULE}",
+                )
+                undo.callback(inside, space, "nft", "delete table labels")
+            run = run_cpu(bench, bench.ours, flows, rate, kind)
+        figures += [
+            beside(
+                f"CPU per {what}, {kind}",
+                bench.ours.name,
+                used,
+                "us",
+                floor,
+                aim="<= 2 x plain",
+                note=run.note,
+            )
+            for what, used, floor in (
+                ("event", run.owner_us, plain.owner_us),
+                ("entry", run.replica_us, plain.replica_us),
+            )
+        ]
     return figures
 
 

@@ -18,7 +18,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.errors import StateError
-from hafw.flow import AF_INET, IPPROTO_TCP, FlowEntry, FlowKey, TcpState, Tuple, hafw_mark
+from hafw.flow import (
+    AF_INET,
+    IPPROTO_SCTP,
+    IPPROTO_TCP,
+    FlowEntry,
+    FlowKey,
+    SctpState,
+    TcpState,
+    Tuple,
+    hafw_mark,
+)
 from hafw.lab.bench.ct_compare import raw_tuples
 from hafw.lab.bench.sync_network import GROUP, run
 from hafw.lab.namespaces import call_in
@@ -145,19 +155,26 @@ def bench_flow(number: int, *, group: int = GROUP, owner: int = 1) -> FlowEntry:
     )
 
 
-def write_flows(path: Path, count: int, *, owner: int = 1, replica: bool = False) -> Path:
+def write_flows(
+    path: Path, count: int, *, owner: int = 1, replica: bool = False, kind: str = ""
+) -> Path:
     """Requests that create `count` flows, as packets would have made them, or as a replica is
     made."""
     with path.open("wb") as file:
-        file.writelines(flow_requests(count, owner=owner, replica=replica))
+        file.writelines(flow_requests(count, owner=owner, replica=replica, kind=kind))
     return path
 
 
-def flow_requests(count: int, *, owner: int = 1, replica: bool = False) -> Iterator[bytes]:
+def flow_requests(
+    count: int, *, owner: int = 1, replica: bool = False, kind: str = ""
+) -> Iterator[bytes]:
     """The creations of `bench_flow` 0 to `count`: all alike but for the client, its port (which
     is the VIP's too) and the server's port, so one message is built and those are put in."""
-    first = build_create(bench_flow(0, owner=owner), pristine=replica)
-    marked = build_create(_marked(bench_flow(0, owner=owner)), pristine=replica)
+    plain = bench_flow(0, owner=owner)
+    flow = KINDS[kind](plain) if kind else plain
+    first, marked = (
+        build_create(one, pristine=replica, with_master=True) for one in (flow, _marked(flow))
+    )
     places = [_places(marked, value) for value in _MARKS]
     assert all(places), "a mark is missing"
     message = bytearray(first)
@@ -165,7 +182,20 @@ def flow_requests(count: int, *, owner: int = 1, replica: bool = False) -> Itera
         for where, value in zip(places, _values_of(number), strict=True):
             for start in where:
                 message[start : start + len(value)] = value
-        yield bytes(message)
+        yield bytes(message) if number else build_create(plain, pristine=replica)
+
+
+def _as_sctp(entry: FlowEntry) -> FlowEntry:
+    orig, reply = (replace(one, proto=IPPROTO_SCTP) for one in (entry.key.orig, entry.reply))
+    return replace(entry, key=FlowKey(0, orig), reply=reply, tcp=None, sctp=SctpState(4, 1, 2))
+
+
+KINDS: dict[str, Callable[[FlowEntry], FlowEntry]] = {
+    "SCTP": _as_sctp,
+    "children": lambda entry: replace(entry, master=entry.key.orig),
+    "labels": lambda entry: replace(entry, labels=b"\1" + bytes(15)),
+}
+"""What all flows but the first may be instead."""
 
 
 _MARKS = (b"\xfa\xfb\xfc\xfd", b"\xf5\xf6", b"\xf7\xf8")
