@@ -46,6 +46,7 @@ Architecture: {architecture}
 Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
+Recommends: ethtool, procps
 Suggests: wireguard-tools
 Section: net
 Priority: optional

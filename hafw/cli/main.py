@@ -16,7 +16,7 @@ from hafw.errors import HafwError
 
 EXIT_REFUSED = 1
 EXIT_UNKNOWN = 3
-"""Of `status`: whether the cluster is well cannot be known here."""
+"""Of `status` and `doctor`: whether all is well cannot be known here."""
 
 _COMMANDS: dict[str, tuple[str, str]] = {
     # name: (module:object, the line in --help)
@@ -35,6 +35,10 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, count, watch and end flows."),
     "trace": ("hafw.cli.traffic.trace:trace", "Would this packet pass, and why."),
+    "doctor": (
+        "hafw.cli.doctor.command:doctor",
+        "What is set wrongly on this machine, what to type.",
+    ),
     "timers": ("hafw.cli.timers:timers", "How long a fault lasts at worst, and why."),
     "group": ("hafw.cli.group:group", "Virtual gateways: move, force, order, preempt, weights."),
     "cluster": ("hafw.cli.cluster:cluster", "Members, history of moves, join tokens."),
@@ -92,7 +96,7 @@ def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool)
 def cli() -> None:
     """Two or more Linux gateways that behave as one stateful firewall.
 
-    Exit codes: 0 fine, 1 refused or unhealthy, 2 usage, 3 not to be known (status).
+    Exit codes: 0 fine, 1 refused or unhealthy, 2 usage, 3 not to be known (status, doctor).
     """
 
 

@@ -1,0 +1,1 @@
+"""hafwctl doctor: the command, and its text. The checks are in `hafw.doctor`."""

@@ -1,0 +1,139 @@
+"""hafwctl doctor: one document of the visits to this machine's nodes and of their status."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hafw.cli.doctor.text import as_text
+from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
+from hafw.cli.show.causes import causes
+from hafw.cli.show.render import format_option, render_tables, terminal_width
+from hafw.cli.status import collect
+from hafw.cli.where import Scope, find_scope, require_root, scope_options
+from hafw.doctor.findings import SUBJECTS, Examined, Finding, chosen
+from hafw.doctor.told import told
+from hafw.doctor.visit import Visit, visit
+from hafw.errors import HafwError, KernelError, StateError
+from hafw.kernel import netns
+from hafw.kernel.device_list import read_devices
+from hafw.node.machine.interfaces import interface_problems
+from hafw.node.status.document import Document, Row, Tables
+from hafw.node.status.gather import inside
+from hafw.node.status.remedies import FAILURE
+from hafw.node.status.verdict import newest_reports
+from hafw.paths import NodePaths
+
+_NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "metavar": "NAME"}
+
+
+@click.command()
+@scope_options
+@format_option
+@click.option("--fix", is_flag=True, help="Do what is safe under traffic, and make it last.")
+@click.option("--only", **_NAMES, help="This subject or check alone; may be repeated.")
+@click.option("--skip", **_NAMES, help="Not this subject or check; may be repeated.")
+@click.pass_context
+def doctor(
+    ctx: click.Context,
+    node: str | None,
+    config_file: Path | None,
+    fmt: str,
+    fix: bool,
+    only: tuple[str, ...],
+    skip: tuple[str, ...],
+) -> None:
+    """What is set wrongly on this machine, and what to type.
+
+    Subjects: kernel, sysctls, conntrack, scaling, offloads, links, clock, keys, rules, cluster.
+    Run it on each node; hafwd may be down. Without --fix no setting is changed. Exit code 0 if
+    nothing is found or left, 1 if something is, 3 if it could not look at everything.
+    """
+    if not (checks := chosen(only, skip)):
+        raise click.UsageError("--skip leaves nothing to check")
+    try:
+        require_root()
+        scope = find_scope(node, config_file)
+        document = diagnose(scope, checks, fix=fix)
+    except HafwError as error:
+        for line in str(error).splitlines():
+            click.echo(f"hafwctl: error: {line}", err=True)
+        ctx.exit(EXIT_UNKNOWN)
+    if fmt == "pretty":
+        in_lab = netns.path_of(f"hafw-{scope.nodes[0]}").exists()
+        click.echo(as_text(document, terminal_width(), in_lab=in_lab))
+    else:
+        tables = {name: rows for name, rows in document.items() if isinstance(rows, list)}
+        click.echo(render_tables(document if fmt == "json" else tables, fmt), nl=False)
+    ctx.exit(0 if document["healthy"] else EXIT_REFUSED if document["findings"] else EXIT_UNKNOWN)
+
+
+def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Document:
+    """docs/reference/doctor.md has its keys. Raises HafwError."""
+    config, status = scope.config(), collect(scope)
+    if unknown := sorted(set(scope.nodes) - set(config.nodes)):
+        raise StateError(f"{scope.config_file} has no node named {unknown[0]}")
+    peaks = {r["node"]: r["value"] for r in status["counters"] if r["counter"] == "conntrack_peak"}
+    unwatched = {row["node"] for row in status["nodes"] if row["assembled_by"] != "hafwd"}
+    interfaces: list[Row] = []
+
+    def one(name: str) -> Visit:
+        examined = Examined(config, scope.config_file, name, peaks.get(name, 0))
+        with ExitStack() as stack:
+            with suppress(KernelError):  # A witness may lack the right. `visit` sees where it is.
+                stack.enter_context(inside(name, NodePaths(name)))
+            if name in unwatched:  # What its hafwd would say.
+                interfaces.extend(
+                    {"scope": name, "problem": text, "severity": FAILURE, "do": ""}
+                    for text in dict.fromkeys(
+                        interface_problems(name, examined.node, read_devices())
+                    )
+                )
+            return visit(examined, checks, fix=fix)
+
+    tables: Tables = {"subjects": [], "findings": [], "host": [], "fixes": []}
+    with ThreadPoolExecutor(len(scope.nodes)) as pool:
+        for name, result in zip(scope.nodes, pool.map(one, scope.nodes), strict=True):
+            _add(tables, name, result)
+    if tables["fixes"]:
+        status = collect(scope)
+    problems = causes(status["problems"] + interfaces)
+    said = told({**status, "problems": problems}, scope.nodes)
+    tables["findings"] += [_row(name, found) for name, found in said if found.check in checks]
+    tables["findings"].sort(key=lambda row: row["severity"] != FAILURE)
+    if checks & {"differs", "status"}:
+        heard = sorted(row["of"] for row in newest_reports(status))
+        seen = f"compared: {', '.join(heard)}" if heard[1:] else "no other node to compare with"
+        tables["subjects"].append(
+            {"node": config.name, "subject": "cluster", "seen": [seen], "unknown": ""}
+        )
+    healthy = not (tables["findings"] or any(row["unknown"] for row in tables["subjects"]))
+    return {"cluster": config.name, "healthy": healthy, **tables}
+
+
+def _add(tables: Tables, node: str, result: Visit) -> None:
+    tables["subjects"] += [
+        {"node": node, "subject": name, "seen": seen, "unknown": result.unknown.get(name, "")}
+        for name, seen in result.seen.items()
+    ]
+    tables["fixes"] += [
+        _row(node, fix.finding) | {"error": fix.error, "lasts": fix.lasts} for fix in result.fixes
+    ]
+    for finding in result.findings:
+        if not (result.guest and finding.machine):
+            tables["findings"].append(_row(node, finding))
+        elif finding.check == "table-full":  # The limit is the host's, the entries are the node's.
+            advice = f"Type it on the host. {finding.advice}"
+            tables["findings"].append(_row(node, finding) | {"advice": advice})
+        elif (row := _row("host", finding)) not in tables["host"]:
+            tables["host"].append(row)
+
+
+def _row(node: str, finding: Finding) -> Row:
+    keys = ("check", "severity", "problem", "commands", "advice", "safe")
+    said = {key: getattr(finding, key) for key in keys}
+    return {"node": node, "subject": SUBJECTS[finding.check], **said}

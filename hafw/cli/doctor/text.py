@@ -1,0 +1,78 @@
+"""The doctor's document for people. The verdict comes last, where the eye is. Pure."""
+
+from __future__ import annotations
+
+import re
+
+from hafw.cli.show.layout import paragraph
+from hafw.node.status.document import Document, Row
+
+_INDENT = " " * 4
+
+
+def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
+    findings, host = document["findings"], document["host"]
+    nodes = dict.fromkeys(row["node"] for row in document["subjects"])
+    blocks = [_subjects(document, node, width) for node in nodes]
+    for row in document["fixes"]:
+        title, after = ("NOT FIXED", row["error"]) if row["error"] else ("FIXED", row["lasts"])
+        blocks.append(_block(title, row, f"{after} {row['advice']}", width))
+    blocks += [_block("NOTE", row, row["advice"], width) for row in host]
+    blocks += [_block(row["severity"].upper(), row, row["advice"], width) for row in findings]
+    last = [_verdict(document)]
+    if host:
+        last.append("Notes are about the host of this lab or container, and do not count.")
+    if in_lab and findings:
+        last.append("In the lab, type the commands in: ip netns exec hafw-NODE bash")
+    blocks.append([line for text in last for line in paragraph(text, width)])
+    return "\n\n".join("\n".join(block) for block in blocks)
+
+
+def _subjects(document: Document, node: str, width: int) -> list[str]:
+    lines = [node]
+    for row in document["subjects"]:
+        if row["node"] == node:
+            severities = [
+                at["severity"].upper()
+                for at in document["findings"]
+                if at["subject"] == row["subject"]
+                and (at["node"] == node or at["subject"] == "cluster")
+            ]
+            state = "UNKNOWN" if row["unknown"] else [*severities, "ok"][0]
+            first = f"  {row['subject']:<10} {state:<8}"
+            text = row["unknown"] or "; ".join(row["seen"])
+            lines += paragraph(text, width, first=first, rest=" " * len(first))
+    return lines
+
+
+def _block(title: str, row: Row, after: str, width: int) -> list[str]:
+    head = f"{title} {row['node']} [{row['check']}]: {row['problem']}"
+    lines = paragraph(head, width, rest="  ")
+    lines += [line for command in row["commands"] for line in command_lines(command, width)]
+    return lines + (paragraph(after, width, first="  ", rest="  ") if after else [])
+
+
+def command_lines(command: str, width: int) -> list[str]:
+    """Broken so that a shell takes it as pasted: never inside quotes."""
+    if len(_INDENT + command) <= width:
+        return [_INDENT + command]
+    first, *words = re.findall(r"""(?:'[^']*'|"[^"]*"|\S)+""", command)
+    lines = [_INDENT + first]
+    for word in words:
+        if len(f"{lines[-1]} {word} \\") > width:
+            lines[-1] += " \\"
+            lines.append(f"{_INDENT} ")
+        lines[-1] += f" {word}"
+    return lines
+
+
+def _verdict(document: Document) -> str:
+    count, fixes = len(document["findings"]), document["fixes"]
+    text = f"{count} finding{'s' if count > 1 else ''}" if count else "No findings"
+    if fixes:
+        text = f"{sum(not row['error'] for row in fixes)} fixed. {text} left"
+    elif safe := dict.fromkeys(row["check"] for row in document["findings"] if row["safe"]):
+        text += f". hafwctl doctor --fix mends: {', '.join(safe)}"
+    if unknown := dict.fromkeys(row["subject"] for row in document["subjects"] if row["unknown"]):
+        text += f". Not checked: {', '.join(unknown)}"
+    return f"{text}."

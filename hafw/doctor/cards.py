@@ -1,0 +1,212 @@
+"""Queues, interrupts, packet steering and offloads of the cards below a gateway's segments.
+
+By Documentation/networking/scaling.rst. Cards that carry only links are left alone: heartbeats
+should not wait in a CPU's backlog behind forwarded packets.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from shlex import quote
+
+from hafw.config.cpus import parse_cpus, plan_cpus, usable_cpus
+from hafw.doctor.findings import Examined, Finding, Said, read
+from hafw.errors import StateError
+from hafw.human import first_few
+from hafw.node.status.remedies import FAILURE, LOOK
+
+QUEUES_ENOUGH = 8
+_RESETS = (
+    "Do it while this node is BACKUP: the card may lose its link for a moment. For the next boot "
+    "add it to the system's network files."
+)
+_RECEIVES = re.compile(r"rx|input|comp\d|(?<!tx)-\d+$", re.IGNORECASE)
+"""What drivers call the interrupt of a receive queue."""
+_OFFLOADS = (
+    # net/ipv4/ip_forward.c and net/ipv6/ip6_output.c: skb_warn_if_lro.
+    ("lro", "large-receive-offload: on", "lro off", "what the card merges is not forwarded"),
+    ("gro", "generic-receive-offload: off", "gro on", "each TCP segment passes the rules alone"),
+    ("gso", "generic-segmentation-offload: off", "gso on", "sending costs more CPU"),
+    ("checksums", "rx-checksumming: off", "rx on", "conntrack sums up each packet by itself"),
+)
+
+
+def _cards(examined: Examined) -> list[Path]:
+    folders = [Path("/sys/class/net", port.device) for port in examined.node.segments.values()]
+    return sorted({card for folder in folders if folder.exists() for card in _lowest(folder)})
+
+
+def _lowest(device: Path) -> Iterator[Path]:
+    """Below VLANs, bonds and bridges."""
+    lower = [device.with_name(at.name.removeprefix("lower_")) for at in device.glob("lower_*")]
+    if not lower:
+        yield device
+    for each in lower:
+        yield from _lowest(each)
+
+
+def _ethtool(option: str, card: Path) -> str:
+    """Empty if the driver does not say."""
+    if not shutil.which("ethtool"):
+        raise StateError("ethtool is missing: apt-get install ethtool")
+    asked = ["ethtool", option, card.name]
+    return subprocess.run(asked, capture_output=True, text=True, timeout=30, check=False).stdout
+
+
+def _is_hardware(card: Path) -> bool:
+    return (card / "device").exists()
+
+
+def offloads(examined: Examined) -> Said:
+    cards = _cards(examined)
+    for card in cards:
+        # What cannot be changed has "[fixed]" or "[requested ...]" behind it.
+        lines = _ethtool("-k", card).splitlines()
+        for check, wrong, right, harm in _OFFLOADS:
+            if wrong in lines and (check != "gro" or _is_hardware(card)):
+                in_software = check in ("gro", "gso")
+                yield Finding(
+                    check,
+                    f"{card.name} has {wrong.replace(':', '')}: {harm}",
+                    [f"ethtool -K {quote(card.name)} {right}"],
+                    "" if in_software else _RESETS,
+                    FAILURE if check == "lro" else LOOK,
+                    safe=in_software,
+                )
+    yield f"of {first_few([card.name for card in cards]) or 'no device'}"
+
+
+def scaling(examined: Examined) -> Said:
+    plan = plan_cpus(examined.config.cpus, usable_cpus())
+    # As for syncd: not the lease loop's CPU if there are more than two. The kernel refuses
+    # isolated ones (net/core/net-sysfs.c, store_rps_map).
+    system = Path("/sys/devices/system/cpu")
+    free = plan.syncd - _cpus(system / "isolated") - _cpus(system / "nohz_full") or plan.syncd
+    yield _count(len(plan.all), "CPU")
+    # A veth has no queue, and works on whichever CPU sends, until GRO is on (drivers/net/veth.c).
+    cards = [
+        card
+        for card in _cards(examined)
+        if _is_hardware(card) or "generic-receive-offload: on" in _ethtool("-k", card)
+    ]
+    if not cards:
+        yield "no card: virtual devices use the sender's CPU"
+    for card in cards:
+        cpus = sorted(free & _cpus(card / "device/local_cpulist") or free)
+        steered = " with RPS" if any(_masks(card, "rx", "rps_cpus")) else ""
+        yield f"{card.name}: {_count(len(_queues(card, 'rx')), 'queue')}{steered}"
+        yield from _rfs(card)
+        if len(cpus) > 1:
+            yield from _channels(card, cpus)
+            yield from _interrupts(card, cpus)
+            yield from _rps(card, cpus)
+            yield from _xps(card, sorted(plan.all), min(len(_queues(at, "rx")) for at in cards))
+
+
+def _count(number: int, thing: str) -> str:
+    return f"{number} {thing}{'' if number == 1 else 's'}"
+
+
+def _cpus(file: Path) -> frozenset[int]:
+    text = read(file)
+    return parse_cpus(text) if text[:1].isdigit() else frozenset()
+
+
+def _queues(card: Path, way: str) -> list[Path]:
+    return sorted(card.glob(f"queues/{way}-*"), key=lambda queue: int(queue.name[3:]))
+
+
+def _masks(card: Path, way: str, name: str) -> list[int]:
+    texts = [read(queue / name) for queue in _queues(card, way)]
+    return [int(text.replace(",", ""), 16) for text in texts if text]
+
+
+def mask_of(cpus: Iterable[int]) -> str:
+    """As the kernel reads it: a comma between each 32 bits."""
+    return re.sub(r"(?<=.)(?=(.{8})+$)", ",", f"{sum(1 << cpu for cpu in cpus):x}")
+
+
+def _to_receive_queues(card: Path, name: str, value: str) -> list[str]:
+    return [f"echo {value} | tee {quote(str(card))}/queues/rx-*/{name}"]
+
+
+def _channels(card: Path, cpus: list[int]) -> Said:
+    said = _ethtool("-l", card)
+    for kind in ("Combined", "RX"):
+        most, used = map(int, re.findall(rf"(?m)^{kind}:\s+(\d+)", said) or (0, 0))
+        if used:
+            if 2 * used <= (wanted := min(most, len(cpus), QUEUES_ENOUGH)):
+                yield Finding(
+                    "queues",
+                    f"{card.name} uses {used} of its {most} receive queues, for {len(cpus)} CPUs",
+                    [f"ethtool -L {quote(card.name)} {kind.lower()} {wanted}"],
+                    _RESETS,
+                )
+            return
+
+
+def _interrupts(card: Path, cpus: list[int]) -> Said:
+    if len(_queues(card, "rx")) < 2 or Path("/run/irqbalance").exists():
+        return
+    device = (card / "device").resolve()
+    if device.name.startswith("virtio"):
+        device = device.parent
+    numbers = sorted(int(entry.name) for entry in device.glob("msi_irqs/*"))
+    irqs = [Path(f"/proc/irq/{number}") for number in numbers]
+    irqs = [irq for irq in irqs if any(_RECEIVES.search(at.name) for at in irq.glob("*"))]
+    used = {cpu for irq in irqs for cpu in _cpus(irq / "effective_affinity_list")}
+    if len(irqs) > 1 and len(used) == 1:
+        yield Finding(
+            "interrupts",
+            f"all {len(irqs)} receive queues of {card.name} interrupt CPU {min(used)}",
+            [f"echo {cpus[n % len(cpus)]} >{irq}/smp_affinity_list" for n, irq in enumerate(irqs)],
+            safe=True,
+            machine=True,
+        )
+
+
+def _rps(card: Path, cpus: list[int]) -> Said:
+    masks = _masks(card, "rx", "rps_cpus")
+    few = 0 < 2 * len(masks) <= min(len(cpus), QUEUES_ENOUGH)
+    has = f"{card.name} has {_count(len(masks), 'receive queue')}"
+    if few and not any(masks):
+        problem = f"{has} and no RPS: its packets are not spread over the {len(cpus)} CPUs"
+    elif len(masks) > 1 and len(set(masks)) == 1 and masks[0].bit_count() == 1:
+        problem = f"{has}, and RPS sends all their packets to CPU {masks[0].bit_length() - 1}"
+    else:
+        return
+    commands = _to_receive_queues(card, "rps_cpus", mask_of(cpus if few else ()))
+    yield Finding("rps", problem, commands, safe=True)
+
+
+def _rfs(card: Path) -> Said:
+    if any(_masks(card, "rx", "rps_flow_cnt")):
+        yield Finding(
+            "rfs",
+            f"{card.name} is set up for RFS, which steers packets to their sockets: forwarded "
+            "ones have none",
+            _to_receive_queues(card, "rps_flow_cnt", "0"),
+            "Keep it if a busy proxy runs here.",
+        )
+
+
+def _xps(card: Path, cpus: list[int], receive_queues_min: int) -> Said:
+    """net/core/dev.c, skb_tx_hash: without XPS a forwarded packet leaves by the queue of the
+    number by which it came. That is well if all cards have as many."""
+    masks = _masks(card, "tx", "xps_cpus")
+    if len(masks) > receive_queues_min and not any(masks):
+        queues = _queues(card, "tx")[: len(cpus)]
+        yield Finding(
+            "xps",
+            f"{card.name} has no XPS: CPUs that forward share {receive_queues_min} of its "
+            f"{len(masks)} send queues",
+            [
+                f"echo {mask_of(cpus[n :: len(queues)])} >{quote(str(queue))}/xps_cpus"
+                for n, queue in enumerate(queues)
+            ],
+            safe=True,
+        )

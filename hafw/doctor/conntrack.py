@@ -1,0 +1,139 @@
+"""The conntrack table beside its peak and the machine's memory.
+
+By net/netfilter/nf_conntrack_core.c. At the limit a new flow takes the place of an entry that is
+not assured, if one of eight buckets has such (early_drop); else it is dropped. Each entry is in
+two buckets. The collector (gc_worker) walks all buckets, every 1 to 60 s by the mean timeout that
+is left. nf_conntrack_hash_resize holds all locks, and lookups may miss meanwhile.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from dataclasses import dataclass
+
+from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
+from hafw.kernel import sysctl
+from hafw.kernel.figures import conntrack_failures
+from hafw.kernel.netlink import NETLINK_NETFILTER
+from hafw.node.status.remedies import FAILURE, LOOK
+
+WATCH_S = 1.0
+FLOW_BYTES = 256 + 128 + 32
+"""The entry, its extensions, and syncd's record."""
+FULL = 0.8
+SOON_S = 600
+BUCKETS_USUAL = 262_144
+"""The most that a kernel takes by itself."""
+_BUCKET_NS, _ENTRY_NS = 10, 200
+"""To estimate a walk: buckets lie in a row, an entry is twice not in the cache."""
+_MAX, _BUCKETS = "net.netfilter.nf_conntrack_max", "net.netfilter.nf_conntrack_buckets"
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """`limit` 0: none, which older kernels allow. `evicts`: early drop was at work just now."""
+
+    count: int
+    peak: int
+    limit: int
+    buckets: int
+    memory_bytes: int
+    growth_per_s: float = 0.0
+    evicts: bool = False
+
+    @property
+    def room(self) -> int:
+        """The limit that a quarter of the memory allows."""
+        return self.memory_bytes // 4 // FLOW_BYTES // 1024 * 1024
+
+
+def conntrack(examined: Examined) -> Said:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kept:
+        kept.settimeout(5)
+        before, first, begun = conntrack_failures(kept), _size("count"), time.monotonic()
+        time.sleep(WATCH_S)
+        failures, count = conntrack_failures(kept), _size("count")
+        growth = (count - first) / (time.monotonic() - begun)
+    memory = int(read("/proc/meminfo").split()[1]) * 1024
+    evicts = failures.get("early_drop") != before.get("early_drop")
+    peak = max(examined.peak, first, count)
+    yield from judge(Table(count, peak, _size("max"), _size("buckets"), memory, growth, evicts))
+    if failures:
+        yield (
+            f"so far {failures['early_drop']:,} entries dropped early, {failures['drop']:,} "
+            "packets dropped"
+        )
+
+
+def _size(name: str) -> int:
+    return int(sysctl.read(f"net/netfilter/nf_conntrack_{name}"))
+
+
+def judge(table: Table) -> Said:
+    """Pure."""
+    needs = f"{table.limit * FLOW_BYTES >> 20:,} MiB of {table.memory_bytes >> 20:,}"
+    if table.limit:
+        yield f"{table.count:,} of {table.limit:,} entries, peak {table.peak:,}"
+        yield f"when full, {needs}"
+        yield from _fill(table)
+    if not 0 < table.limit <= 2 * table.room:
+        problem = f"a full table takes {needs}" if table.limit else "the table has no limit"
+        yield Finding(
+            "table-memory",
+            f"{problem}: a flood of flows can use up the memory",
+            set_for_good(_MAX, table.room) if table.peak < FULL * table.room else ["hafwctl top"],
+            f"This memory is for {table.room:,} flows, and the peak was {table.peak:,}.",
+            machine=True,
+        )
+    else:
+        yield from _buckets(table)
+    yield (
+        f"the kernel's collector walks {table.buckets:,} buckets every 1 to 60 s, in an "
+        f"estimated {_walk_ms(table)} ms"
+    )
+
+
+def _walk_ms(table: Table) -> int:
+    return max(1, round((table.buckets * _BUCKET_NS + table.count * _ENTRY_NS) / 1e6))
+
+
+def _fill(table: Table) -> Said:
+    full, soon, when = table.evicts or table.count >= table.limit, False, ""
+    if table.growth_per_s > 0 and not full:
+        left_s = (table.limit - table.count) / table.growth_per_s
+        soon = left_s < SOON_S and 2 * table.count > table.limit
+        left = f"{left_s:.0f} s" if left_s < 120 else f"{left_s / 60:,.0f} min"
+        when = f"full in {left} if it goes on growing by {table.growth_per_s:,.0f} a second"
+        yield when
+    if not (full or soon or table.peak >= FULL * table.limit):
+        return
+    state = "is full" if full else f"has reached {table.peak / table.limit:.0%}"
+    wanted = min(2 * max(table.limit, table.peak), table.room)
+    fits = wanted > table.limit
+    yield Finding(
+        "table-full",
+        f"the table of {table.limit:,} entries {state}{when and f', and is {when}'}. At the limit "
+        "the kernel drops flows that are not assured (early drop), then new ones and replicas",
+        set_for_good(_MAX, wanted) if fits else ["hafwctl top"],
+        "On each gateway." if fits else "Add memory, or see there who makes the flows.",
+        FAILURE if full else LOOK,
+        safe=fits,
+        machine=True,
+    )
+
+
+def _buckets(table: Table) -> Said:
+    if table.limit > 4 * table.buckets:
+        harm = f"in a full table a packet searches among {2 * table.limit // table.buckets}"
+    elif table.buckets > max(8 * table.limit, BUCKETS_USUAL):
+        harm = "the kernel's collector walks empty ones, and early drop finds nothing to drop"
+    else:
+        return
+    yield Finding(
+        "buckets",
+        f"{table.buckets:,} buckets for {table.limit:,} entries: {harm}",
+        set_for_good(_BUCKETS, table.limit),
+        "Do it while this node is BACKUP: packets are lost while the table is rebuilt.",
+        machine=True,
+    )

@@ -1,0 +1,89 @@
+"""What a check gets, and what it says."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.node.status.remedies import LOOK
+
+CHECKS = {
+    "kernel": ("features", "jit", "codec"),
+    "sysctls": ("sysctl", "sysctl-file", "log-invalid", "tcp-timeout", "neighbours", "backlog"),
+    "conntrack": ("table-full", "table-memory", "buckets"),
+    "scaling": ("queues", "interrupts", "rps", "rfs", "xps"),
+    "offloads": ("lro", "gro", "gso", "checksums"),
+    "links": ("interface", "mtu", "path-mtu", "snooping"),
+    "clock": ("clock-rate", "chrony", "clocksource"),
+    "keys": ("key-mode", "key-file", "witness-key", "writable"),
+    "rules": ("drops-all", "may-drop", "legacy", "service"),
+    "cluster": ("differs", "status"),
+}
+"""By subject. The names are a contract: of JSON, ``--only``, ``--skip`` and the unit for boots."""
+SUBJECTS = {name: subject for subject, checks in CHECKS.items() for name in (subject, *checks)}
+SYSCTL_FILE = "/etc/sysctl.d/zz-hafw.conf"
+"""The last by name, so it wins."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """`commands`: lines for a shell. `safe`: ``--fix`` may run them under traffic. `machine`: it
+    is about what all network namespaces share."""
+
+    check: str
+    problem: str
+    commands: list[str]
+    advice: str = ""
+    severity: str = LOOK
+    safe: bool = False
+    machine: bool = False
+
+
+Said = Iterator[Finding | str]
+"""A string is what was seen, right or wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class Examined:
+    """A node. `peak`: the most conntrack entries that its hafwd has seen."""
+
+    config: ClusterConfig
+    config_file: Path
+    name: str
+    peak: int = 0
+
+    @property
+    def node(self) -> NodeConfig:
+        return self.config.nodes[self.name]
+
+    @property
+    def is_gateway(self) -> bool:
+        return self.node.role == "gateway"
+
+
+def chosen(only: Collection[str] = (), skip: Collection[str] = ()) -> set[str]:
+    """The checks that these names of subjects and checks leave."""
+    return {
+        check
+        for subject, checks in CHECKS.items()
+        for check in checks
+        if (not only or check in only or subject in only)
+        and not (check in skip or subject in skip)
+    }
+
+
+def read(file: str | Path) -> str:
+    """Empty where this kernel or system has no such file, or does not say."""
+    try:
+        return Path(file).read_text(errors="replace").rstrip()
+    except OSError:
+        return ""
+
+
+def set_for_good(key: str, value: int) -> list[str]:
+    """Commands. sysctl(8) prints the line that its files take. At a boot conntrack's keys exist
+    only if its module is loaded before."""
+    module = ["echo nf_conntrack >/etc/modules-load.d/hafw.conf"] if "conntrack" in key else []
+    return [f"sysctl -w {key}={value} >>{SYSCTL_FILE}", *module]

@@ -1,0 +1,116 @@
+"""A node's sync links, its keys, and other people's rules beside its own."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+from shlex import quote
+
+from hafw.doctor.findings import Examined, Finding, Said, read
+from hafw.errors import StateError
+from hafw.kernel.device_list import mtu_of
+from hafw.kernel.nat_anchor import ANCHOR_TABLE
+from hafw.kernel.nft_chains import foreign_base_chains
+from hafw.kernel.nft_tables import OWN_TABLES
+from hafw.keyring import read_key, read_key_file
+from hafw.node.keepers.keys import KEY_NAMES
+from hafw.node.keepers.programs import find_dead_ends
+from hafw.node.status.remedies import FAILURE
+from hafw.paths import NodePaths
+from sync.peers.link_state import HEADERS_BYTES, SIZES
+
+MTU_MIN = SIZES[0] + HEADERS_BYTES
+_SERVICES = {
+    "nftables": "flushes hafw's tables when it is stopped or restarted",
+    "firewalld": "drops what hafw's policy accepts",
+    "keepalived": "may be started at a boot in place of hafwd",
+    "conntrackd": "may be started at a boot in place of hafwd",
+}
+_INTO_POLICY = "Move what is meant into policy.yaml (hafwctl policy import), then delete it there."
+
+
+def links(examined: Examined) -> Said:
+    gateways = [node for node in examined.config.nodes.values() if node.role == "gateway"]
+    for name, link in examined.node.links.items():
+        mtu = mtu_of(link.device)
+        yield f"{link.device}: MTU {mtu}" if mtu else f"{link.device} is missing"
+        replicates = examined.is_gateway and sum(name in node.links for node in gateways) > 1
+        if replicates and 0 < mtu < MTU_MIN:
+            yield Finding(
+                "mtu",
+                f"link {name} has an MTU of {mtu}, and replication's datagrams need {MTU_MIN}: "
+                "they are made smaller on all links",
+                [f"ip link set {quote(link.device)} mtu 1500"],
+                "Also in the system's network files. A tunnel needs room for it underneath.",
+            )
+
+
+def keys(examined: Examined) -> Said:
+    folder, names = NodePaths(examined.name).etc, KEY_NAMES[examined.node.role]
+    yield f"in {folder}"
+    for name in names:
+        yield from _key(examined, folder / name)
+    if not examined.is_gateway and (spare := folder / "sync.key").exists():
+        problem = "a witness needs no sync.key, and whoever has it can read and forge flows"
+        yield Finding("witness-key", problem, [f"rm {quote(str(spare))}"])
+    file = examined.config_file.absolute()
+    for path in (folder.parent, folder, file, file.parent / examined.config.policy):
+        if path.exists() and path.stat().st_mode & 0o1002 == 0o002:
+            problem, command = f"every user may change {path}", f"chmod o-w {quote(str(path))}"
+            yield Finding("writable", problem, [command], severity=FAILURE, safe=True)
+
+
+def _key(examined: Examined, file: Path) -> Said:
+    """As a daemon would read it at its next start."""
+    try:
+        (read_key_file if file.name == "sync.key" else read_key)(file)
+    except StateError as error:
+        problem = f"{str(error).partition('; ')[0]}: no daemon starts with it"
+        if mend := re.search(r"(chmod|chown) \d+", str(error)):
+            command, mode = f"{mend[0]} {quote(str(file))}", mend[1] == "chmod"
+            advice = "If others had it, replace it: hafwctl key --help."
+            yield Finding("key-mode", problem, [command], advice, FAILURE, safe=mode)
+        else:
+            role = "" if examined.is_gateway else " --witness"
+            command = f"hafwctl key init --node {examined.name}{role} --force --from COPY"
+            advice = "COPY: the key folder of another gateway."
+            yield Finding("key-file", problem, [command], advice, FAILURE)
+
+
+def rules(examined: Examined) -> Said:
+    ends = find_dead_ends(examined.config, examined.name)
+    for end in ends:
+        problem, _, command = end.why.rpartition(": ")
+        yield Finding("drops-all", problem, [command], severity=FAILURE)
+    chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
+    yield f"base chains of others: {len(chains) or 'none'}"
+    if not examined.is_gateway:  # It has no policy, and so may well have rules.
+        return
+    named = {(end.family, end.table, end.chain) for end in ends}
+    for chain in chains:
+        if chain.drops and (place := (chain.family, chain.table, chain.name)) not in named:
+            problem = f"chain {chain} may drop what the policy accepts"
+            command = f"nft -a list chain {' '.join(map(quote, place))}"
+            yield Finding("may-drop", problem, [command], _INTO_POLICY)
+    for unit, harm in _SERVICES.items():
+        wanted_by = Path("/etc/systemd/system").glob("*.wants")
+        if any((folder / f"{unit}.service").is_symlink() for folder in wanted_by):
+            problem = f"{unit}.service is enabled, and {harm}"
+            yield Finding("service", problem, [f"systemctl disable {unit}"], machine=True)
+    for family in ("ip", "ip6"):
+        yield from _legacy(family)
+
+
+def _legacy(family: str) -> Said:
+    """Only tables that are there: to ask for one loads it."""
+    for table in read(f"/proc/thread-self/net/{family}_tables_names").split():
+        program = f"{family}tables-legacy -t {table}"
+        asked = [f"{family}tables-legacy-save", "-t", table]
+        said = subprocess.check_output(asked, text=True, errors="replace", timeout=30)
+        commands = [f"{program} -P {at} ACCEPT" for at in re.findall(r"(?m)^:(\w+) DROP", said)]
+        if re.search(r" -j (DROP|REJECT)\b", said):
+            commands.append(f"{program} -S")
+        if commands:
+            problem = f"table {table} of {family}tables-legacy drops packets, unseen by nft"
+            yield Finding("legacy", problem, commands, _INTO_POLICY)

@@ -1,0 +1,167 @@
+"""The kernel, its sysctls and the clock."""
+
+from __future__ import annotations
+
+import platform
+import re
+from pathlib import Path
+from shlex import quote
+
+from hafw.config.model import DRIFT
+from hafw.config.virtual_devices import virtual_devices
+from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
+from hafw.kernel import sysctl
+from hafw.kernel.device_list import index_of
+from hafw.kernel.features import missing_features
+from hafw.node.machine.interfaces import uses_ipv6
+from hafw.node.machine.settings import node_sysctls, virtual_sysctls
+from hafw.node.status.remedies import FAILURE
+
+TCP_IDLE_S_MIN = 7440
+"""RFC 5382, REQ-5: hosts send their first keepalive after two hours."""
+BACKLOG = 4096
+SLEW_PPM_MAX = round(DRIFT / 2 * 1e6)
+_CHRONY_PPM = 83_333.0
+"""Its default of maxslewrate."""
+_CLOCKSOURCE = "/sys/devices/system/clocksource/clocksource0"
+_POOR_CLOCKS = {"jiffies", "refined-jiffies", "acpi_pm", "hpet", "pit"}
+
+
+def _number(key: str) -> int | None:
+    text = read(f"/proc/sys/{key.replace('.', '/')}")
+    return int(text) if text else None
+
+
+def kernel(examined: Examined) -> Said:
+    yield f"Linux {platform.release()}"
+    ipv6 = uses_ipv6(examined.config, examined.name)
+    for lack in missing_features(examined.node.role, ipv6=ipv6):
+        commands = re.findall(r"modprobe \w+", lack) or ["uname -r; cat /proc/cmdline"]
+        yield Finding("features", lack, commands, severity=FAILURE)
+    if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
+        problem = "BPF is not compiled: the gate is interpreted for each packet"
+        advice = "It counts for what is loaded from then on."
+        yield Finding("jit", problem, set_for_good(key, 1), advice, machine=True)
+
+
+def sysctls(examined: Examined) -> Said:
+    wanted = node_sysctls(examined.node)
+    made = [at for at in virtual_devices(examined.config, examined.name) if index_of(at.name)]
+    if made:  # Else something other than hafw may be the gateway here, and need them as they are.
+        wanted += [setting for device in made for setting in virtual_sysctls(device)]
+        yield f"{len(wanted)} that hafwd sets"
+        for setting in wanted:
+            if (value := read(f"/proc/sys/{setting.key}")) not in ("", setting.value):
+                key = sysctl.as_typed(setting.key)
+                problem = f"{key} is {value} and must be {setting.value}: {setting.why}"
+                command = f"sysctl -w {quote(key)}={setting.value}"
+                yield Finding("sysctl", problem, [command], severity=FAILURE, safe=True)
+    else:
+        yield "hafwd sets its own when it starts"
+    yield from _sysctl_files(wanted)
+    if _number(key := "net.netfilter.nf_conntrack_log_invalid"):
+        problem = "the kernel logs invalid packets: whoever sends them fills the log"
+        yield Finding("log-invalid", problem, set_for_good(key, 0))
+    idle_s = _number(key := "net.netfilter.nf_conntrack_tcp_timeout_established")
+    if idle_s is not None and idle_s < TCP_IDLE_S_MIN:
+        problem = (
+            f"idle TCP connections are forgotten after {idle_s} s, before their first keepalive, "
+            "and strict tracking does not pick them up again"
+        )
+        yield Finding("tcp-timeout", problem, set_for_good(key, TCP_IDLE_S_MIN))
+    yield from _neighbours("ipv4", "arp_cache")
+    yield from _neighbours("ipv6", "ndisc_cache")
+    yield from _backlog()
+
+
+def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
+    right = {setting.key: setting.value for setting in wanted}
+    files = [Path("/etc/sysctl.conf"), *Path("/etc/sysctl.d").glob("*.conf")]
+    for file in sorted({file.resolve() for file in files}):
+        for number, line in enumerate(read(file).split("\n"), 1):
+            key, _, value = (part.strip() for part in line.lstrip("- \t").partition("="))
+            path = key if key.startswith("net/") else sysctl.as_typed(key)
+            if value and re.fullmatch(r"net/ipv[46]/(ip_forward|conf/all/forwarding)", path):
+                harm = "at a boot this node forwards before it has a policy"
+                if value == "0":
+                    harm = "each `sysctl --system` stops the traffic for a moment"
+            elif value and right.get(path, value) != value:
+                harm = f"hafwd needs {right[path]}, and has to put it back each time"
+            else:
+                continue
+            command = f"sed -i '{number}s/^/# /' {quote(str(file))}"
+            problem = f"{file} sets {key} to {value}: {harm}"
+            yield Finding("sysctl-file", problem, [command], machine=True)
+
+
+def _neighbours(family: str, cache: str) -> Said:
+    """net/core/neighbour.c, neigh_alloc: above gc_thresh2 entries are thrown out to make room,
+    at gc_thresh3 new ones are refused."""
+    key, rows = f"net.{family}.neigh.default.gc_thresh", _rows(f"stat/{cache}")[1:]
+    soft, hard = _number(f"{key}2"), _number(f"{key}3")
+    if rows and soft and hard and (count := int(rows[0][0], 16)) >= 0.8 * min(soft, hard):
+        soft_wanted = max(soft, 2 << count.bit_length())
+        yield Finding(
+            "neighbours",
+            f"{count:,} IPv{family[-1]} neighbours: from {soft:,} on the kernel forgets some, and "
+            f"at {hard:,} it reaches no new host",
+            set_for_good(f"{key}3", max(hard, 2 * soft_wanted))
+            + set_for_good(f"{key}2", soft_wanted),
+            "On each gateway.",
+            safe=True,
+            machine=True,
+        )
+
+
+def _backlog() -> Said:
+    size = _number(key := "net.core.netdev_max_backlog")
+    dropped = sum(int(row[1], 16) for row in _rows("softnet_stat"))
+    if dropped and size is not None and size < BACKLOG:
+        problem = f"{dropped:,} packets were dropped since the boot at a CPU's backlog of {size:,}"
+        yield Finding("backlog", problem, set_for_good(key, BACKLOG), safe=True, machine=True)
+
+
+def _rows(name: str) -> list[list[str]]:
+    return [line.split() for line in read(f"/proc/thread-self/net/{name}").splitlines()]
+
+
+def clock(_examined: Examined) -> Said:
+    source = read(f"{_CLOCKSOURCE}/current_clocksource")
+    yield f"source {source or 'unknown'}"
+    others = read(f"{_CLOCKSOURCE}/available_clocksource").split()  # The best comes first.
+    if source in _POOR_CLOCKS and (better := [at for at in others if at not in _POOR_CLOCKS]):
+        yield Finding(
+            "clocksource",
+            f"the clock source {source} is slow or coarse, and leases and the gate go by it",
+            [f"echo {better[0]} >{_CLOCKSOURCE}/current_clocksource"],
+            "For the next boot take clocksource= off the kernel's command line.",
+            machine=True,
+        )
+    files = [Path("/etc/chrony/chrony.conf"), Path("/etc/chrony.conf")]
+    file = next(filter(Path.exists, files), None)
+    if file and Path("/run/chrony/chronyd.pid").exists():
+        ppm = [_CHRONY_PPM, *_slew_rates(file)][-1]
+        yield f"chrony slews by {ppm / 1e6:.1%} at most"
+        if ppm > SLEW_PPM_MAX:
+            yield Finding(
+                "chrony",
+                f"chrony may slew the clock by {ppm / 1e6:.1%}; beyond {DRIFT:.0%} two nodes may "
+                "be ACTIVE",
+                [f"sed -i '$a maxslewrate {SLEW_PPM_MAX}' {file}", "systemctl restart chronyd"],
+                severity=FAILURE,
+                machine=True,
+            )
+
+
+def _slew_rates(file: Path, depth: int = 3) -> list[float]:
+    """In the order in which chrony reads them."""
+    rates = []
+    for word, rest in re.findall(r"(?m)^\s*(\w+)[ \t]+(.*\S)", read(file)):
+        if word.lower() == "maxslewrate" and re.fullmatch(r"\d+(\.\d*)?(e\d+)?", rest):
+            rates.append(float(rest))
+        elif word.lower() in ("confdir", "include") and depth:
+            for name in rest.split():
+                named = Path(name, "*.conf") if word.lower() == "confdir" else Path(name)
+                for other in sorted(named.parent.glob(named.name)):
+                    rates += _slew_rates(other, depth - 1)
+    return rates

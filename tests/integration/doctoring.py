@@ -1,0 +1,39 @@
+"""What the tests of `hafwctl doctor` share."""
+
+import subprocess
+
+from hafw.cli.doctor.text import as_text, command_lines
+
+
+def shell(script, host=None):
+    inside = ["ip", "netns", "exec", f"hafw-{host}"] if host else []
+    done = subprocess.run([*inside, "sh", "-ec", script], capture_output=True, text=True)
+    assert done.returncode == 0, f"{script}: {done.stderr}"
+    return done.stdout
+
+
+def pasted(row):
+    """Its commands, as a narrow terminal shows them."""
+    return "\n".join(line for command in row["commands"] for line in command_lines(command, 50))
+
+
+def found(document):
+    assert [row for row in document["subjects"] if row["unknown"]] == []
+    return [row["check"] for row in document["findings"]]
+
+
+def is_found_and_cured(look, plant, check, cure, host=None):
+    """`cure`: "typed" as it is shown; "fix": also by --fix; else what a person has to add."""
+    assert found(look()) == []
+    shell(plant, host)
+    document = look(fix=cure != "fix")
+    print(as_text(document, 80))  # noqa: T201 to be looked at, with -s
+    assert (found(document), document["fixes"]) == ([check], [])
+    shell(pasted(document["findings"][0]), host)
+    if cure not in ("fix", "typed"):
+        shell(cure, host)
+    assert found(look()) == []
+    if cure == "fix":
+        shell(plant, host)
+        assert [(row["check"], row["error"]) for row in look(fix=True)["fixes"]] == [(check, "")]
+        assert found(look()) == []
