@@ -52,7 +52,7 @@ path { vector-effect: non-scaling-stroke; fill: none }
   .axis .minor { display: none } }
 @media print { body { font-size: 9.5pt; padding: 0 } .table { overflow: visible }
   section { break-before: page } section h2 { border: 0; margin-top: 0 }
-  a { color: inherit; text-decoration: none } }
+  th, td { padding: 0 .5em } a { color: inherit; text-decoration: none } }
 @page { margin: 14mm }
 """
 _NUMBER = re.compile(r"[-?]|<?[\d.,]+( (ms|s|MB))?")

@@ -407,6 +407,7 @@ class Conductor:
         active = {}
         for node in self.lab.gateways:
             proved, _ = open_spans(record.changes(node), end_ns, "announce")
+            proved += record.devices.unguarded[node][DRILL_GROUP]  # No gate is an open one.
             active[node] = [(ms(span.start_ns), ms(span.end_ns)) for span in proved]
         return Timeline(
             counted="answers",

@@ -95,7 +95,10 @@ def _distributions(results: Sequence[DrillResult], steps: Sequence[StepResult]) 
 def _drill(result: DrillResult, which: str) -> Iterator[Html]:
     yield tag("h2", f"{result.title}{which}: ", verdict("passed" if result.passed else "failed"))
     yield reasons(result.reasons)
-    yield table(text.STEP_HEAD, text.step_rows(result.steps))
+    faults = text.step_rows(result.steps)
+    yield table(
+        text.STEP_HEAD, [[cell.replace(" -> ", "\xa0→\xa0") for cell in at] for at in faults]
+    )
     if result.timeline:
         yield charts.whole(result.timeline)
         for step in result.steps:

@@ -33,6 +33,8 @@ from hafw.report.scheduled.watch import watched
 
 WELL_S = 60.0
 """So long a node may take to be synced again, and the cluster to be well."""
+PASSING_S = 10.0
+"""A problem that is over by then only delays the drill."""
 CHECK_S = 10.0
 MARGIN_S = 1.0
 """Watched before the first move and after the last."""
@@ -58,7 +60,7 @@ class ThereAndBack:
         require_candidate(self._config, self._node, name)
         group = self._config.groups[name]
         self._index = group.index
-        if unwell := objections(self._status()):
+        if unwell := self._unwell(PASSING_S):
             raise RefusedError(f"the cluster is not well: {first_few(unwell, 4)}")
         self._home, self._away = self._holder(), self._node
         if self._home == self._node:
@@ -75,10 +77,7 @@ class ThereAndBack:
             if self._holder() != self._home:
                 self._move(self._home, WELL_S)
             time.sleep(MARGIN_S)
-        deadline = time.monotonic() + WELL_S
-        while (unwell := objections(self._status())) and time.monotonic() < deadline:
-            time.sleep(1.0)
-        self.problems += [f"afterwards: {text}" for text in unwell]
+        self.problems += [f"afterwards: {text}" for text in self._unwell(WELL_S)]
         self._note(self._look("afterwards"))
         if (holder := self._holder()) != self._home:
             back = f"hafwctl group move {self._entry.group} {self._home}"
@@ -152,9 +151,14 @@ class ThereAndBack:
         ids = [group.holder_id for group in groups if group.group == self._index]
         return next((name for name, at in self._config.nodes.items() if at.id in ids), "no node")
 
-    def _status(self) -> Document:
-        tables = collect_status(self._config, self._node, NodePaths(self._node))
-        return merge(self._config.name, [tables])
+    def _unwell(self, within_s: float) -> list[str]:
+        deadline = time.monotonic() + within_s
+        while True:
+            tables = collect_status(self._config, self._node, NodePaths(self._node))
+            found = objections(merge(self._config.name, [tables]))
+            if not found or time.monotonic() >= deadline:
+                return found
+            time.sleep(1.0)
 
     def _note(self, problem: str) -> bool:
         if problem:

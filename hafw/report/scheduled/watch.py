@@ -51,7 +51,10 @@ def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iter
     ends = [*(seen.at_ms for seen in lag[node][1:]), len(line.counts)]
     for seen, end in zip(lag[node], ends, strict=False):
         if seen.holder_id in others:
-            line.heard.setdefault(others[seen.holder_id], []).append((seen.at_ms, end))
+            # Once its own gate is open, this node knows better than what it heard last.
+            until = min([end, *(start for start, stop in spans if stop > seen.at_ms)])
+            if until > seen.at_ms:
+                line.heard.setdefault(others[seen.holder_id], []).append((seen.at_ms, until))
 
 
 def _forwarded() -> int:

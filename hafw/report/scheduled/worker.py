@@ -121,8 +121,8 @@ def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
     yield tag(
         "p",
         f"A dashed line is the request for a move. All is seen from {node}: what it forwarded "
-        "and its gate every 5 ms; of another node only what it has heard, which is some 25 ms "
-        f"late. {charts.LAG_LEGEND}",
+        "and its gate every 5 ms; of another node only what it has heard, and that comes late: "
+        f"a gap before it is no outage. {charts.LAG_LEGEND}",
     )
 
 

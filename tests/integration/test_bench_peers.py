@@ -1,0 +1,41 @@
+"""bench-peers gives the peer its due, and sees a loss where there is one."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from hafw.cli.drill import drill
+from hafw.lab.bench.failover import SYSTEMS, SystemSpec
+from hafw.lab.lab import Lab
+from hafw.lab.peers import run
+from hafw.lab.peers.rival import DefaultPair
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+
+
+class NeverCommits(DefaultPair):
+    as_master = ""
+
+
+def test_flows_live_by_replication_and_are_lost_without(lab_alone, tmp_path, monkeypatch):
+    setups = {
+        "hafw-slow": (SystemSpec("hafw", timers=(50, 400)), DefaultPair),
+        "peer-wired": (SYSTEMS["keepalived-100ms"], DefaultPair),
+        "peer-tuned": run.SETUPS["peer-tuned"],
+        "peer-unwired": (SYSTEMS["keepalived-100ms"], NeverCommits),
+    }
+    monkeypatch.setattr(run, "SETUPS", setups)
+    monkeypatch.chdir(tmp_path)
+    done = CliRunner().invoke(
+        drill, "bench-peers --rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"
+    )
+    assert done.exit_code == 0, done.output
+    table = (tmp_path / "p.md").read_text()
+    assert "| NAT flows lost at takeover | 0 of 20 | 0 of 20 | 0 of 20 | 20 of 20 |" in table
+    assert "| FTP flows lost at takeover | 0 of 30 |" in table
+    for column in json.loads((tmp_path / "p.json").read_text())["columns"]:
+        assert column["faults"]
+        assert all(column["load"].values())
+        assert column["rest"]["sent_bytes_s"] > 0
+    assert not Lab().exists()
