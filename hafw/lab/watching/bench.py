@@ -43,6 +43,7 @@ from hafw.node.local.client import LocalClient, Unavailable
 
 NODE, PORT, COLLECTOR = "gw1", 7414, ("127.0.0.1", 4739)
 CYCLE_S, ASKED_EACH_S, LOAD_RATE, BOUND_S = 2, 5.0, 40_000, 120.0
+_Lease = dict[tuple[str, str], float]
 _HAFWCTL = sys.executable, "-c", "from hafw.cli.main import main; main()"
 
 
@@ -66,7 +67,7 @@ def measure_watching(
         bench.fill(flows)
         say("the endpoint, asked and not")
         figures += bench.endpoint(flows)
-        say("the lease, without watchers and with all")
+        say("the lease, with all watchers and with none")
         return [*figures, *bench.lease()]
 
 
@@ -85,6 +86,11 @@ def _scrape() -> tuple[bytes, float]:
         if b" 200 " in answer[:16]:
             return answer, (time.monotonic() - begun) * 1000
     return b"", float("inf")
+
+
+def _compared(what: str, ours: _Lease, floor: _Lease) -> Iterator[Figure]:
+    for (name, unit), value in ours.items():
+        yield beside(f"{what}: {name}", NODE, value, unit, floor[name, unit])
 
 
 class _Bench:
@@ -121,7 +127,7 @@ class _Bench:
         self._lab.wait_ready(BOUND_S)
 
     def _forwarded(self) -> int:
-        names, values = Path(f"/proc/{self._acctd}/net/snmp").read_text().splitlines()[:2]
+        names, values = run(*self._lab.nsenter(NODE), "head", "-2", "/proc/net/snmp").splitlines()
         return int(values.split()[names.split().index("ForwDatagrams")])
 
     def _traffic(self) -> float:
@@ -144,12 +150,16 @@ class _Bench:
         finally:
             os.kill(self._acctd, signal.SIGCONT)
 
+    def _next_counters(self) -> dict[str, int]:
+        since = time.monotonic() + 0.5
+        wait_for("a report", lambda: read_report(self._paths).at > since, BOUND_S)
+        return read_report(self._paths).counters
+
     def _balance(self, when: str) -> list[Figure]:
         """By the files, since the last one."""
         was = None
-        while (now := read_report(self._paths)).counters != was:
-            was = now.counters
-            wait_for("a report", lambda: read_report(self._paths).at > now.at + 1.5, BOUND_S)
+        while (now := self._next_counters()) != was:
+            was = now
         written = lost = 0
         for file in self._folder.glob(f"{NODE}.flows.jsonl*"):
             content = file.read_bytes()
@@ -165,7 +175,8 @@ class _Bench:
 
     def accounting(self) -> Iterator[Figure]:
         before = cpu_ns(self._acctd)
-        yield beside("ends, beside those asked for", "lab", self._traffic(), "/s", self._rate)
+        alone = self._lease_under_traffic()
+        yield beside("ends, beside those asked for", "lab", alone["flows", "/s"], "/s", self._rate)
         self._end_all()
         yield from (balance := self._balance("alone"))
         ours_us = (cpu_ns(self._acctd) - before) / 1000 / max(1, balance[0].value)
@@ -176,7 +187,7 @@ class _Bench:
             self._acctd_stopped(),
             self._running(*argv, stdout=file) as peer,
         ):
-            self._traffic()
+            stopped = self._lease_under_traffic()
             self._end_all()
             spent = cpu_ns(peer.pid)
             peer.kill()
@@ -185,6 +196,7 @@ class _Bench:
             its_us = spent / 1000 / max(1, sum(1 for _ in file))
         yield beside("CPU for JSON and IPFIX, beside conntrack -E", "acctd", ours_us, "us", its_us)
         yield from self._balance("stopped")
+        yield from _compared("stopped, beside alone", stopped, alone)
 
     def fill(self, flows: int) -> None:
         self._make_active()
@@ -214,21 +226,20 @@ class _Bench:
         yield Figure("CPU for being asked", "all", more, "%", aim="< 1")
 
     def lease(self) -> Iterator[Figure]:
-        with self._acctd_stopped():
-            without = self._lease_under_traffic()
-            self._end_all()
-        self._balance("")
         self._make_active()
         with self._watchers() as done:
             watched = self._lease_under_traffic()
-        yield Figure("the loop is real-time", "leased", self._leased().realtime * 1, "", aim="1")
-        for (name, unit), value in watched.items():
-            yield beside(
-                f"{name}: watched, beside not", "leased", value, unit, without[name, unit]
-            )
         yield from (Figure(f"watched: {name}", "lab", count, "") for name, count in done.items())
         self._end_all()
         yield from self._balance("watched")
+        file = self._lab.config_file
+        file.write_text(re.sub(r"(?m)^accounting:.*\n(?: .*\n)*", "", file.read_text()))
+        for node in self._lab.gateways:  # The next one reads the file, and adopts the others.
+            os.kill(self._lab.pids(node)["hafwd"], signal.SIGKILL)
+        wait_for("the end of hafw-acctd", lambda: not read_report(self._paths).pid, BOUND_S)
+        self._make_active()
+        yield Figure("the loop is real-time", "leased", int(self._leased().realtime), "", aim="1")
+        yield from _compared("watched, beside not", watched, self._lease_under_traffic())
 
     def _leased(self) -> LeasedStatus:
         for _ in range(10):
@@ -236,7 +247,7 @@ class _Bench:
                 return status
         raise StateError(f"hafw-leased of {NODE} does not answer")
 
-    def _lease_under_traffic(self) -> dict[tuple[str, str], float]:
+    def _lease_under_traffic(self) -> _Lease:
         before, rate, after = self._leased(), self._traffic(), self._leased()
         pairs = zip_longest(after.loop_delay.buckets, before.loop_delay.buckets, fillvalue=0)
         sums = list(accumulate(now - then for now, then in pairs))
@@ -245,7 +256,7 @@ class _Bench:
             for name, share in (("median", 0.5), ("p99", 0.99), ("max", 1))
         } | {
             ("epoch changed", ""): int(after.groups[0].epoch != before.groups[0].epoch),
-            ("new flows", "/s"): rate,
+            ("flows", "/s"): rate,
         }
 
     @contextmanager
