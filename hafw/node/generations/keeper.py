@@ -26,6 +26,7 @@ from hafw.node.generations.channel import Channel
 from hafw.node.generations.gateway import Gateway
 from hafw.node.generations.live_lists import LiveLists
 from hafw.node.keepers.policy import PolicyKeeper, hash_of_files
+from hafw.node.local.beat import until_beat_s
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
@@ -44,7 +45,6 @@ from hafw.policy.stored.terms import (
     name_of,
 )
 
-LOOK_S = 1.0
 ROUND_S = 10.0
 """Between two questions to a gateway that had the same as this one."""
 START_S = 3.0
@@ -258,8 +258,8 @@ class GenerationKeeper:
                 if not self.started and self._asked and (said or not gateway.behind):
                     self.started = True
                     self._decide()
-            left_s = gateway.trial_left_s or LOOK_S
-            await _woken(self._to_follow, min(left_s, LOOK_S if self.started else 0.02))
+            left_s = gateway.trial_left_s or until_beat_s()
+            await _woken(self._to_follow, min(left_s, until_beat_s() if self.started else 0.02))
 
     async def _make_do(self) -> None:
         """A boot, and the generation is refused: cluster.yaml or the kernel is another one, or the
@@ -282,7 +282,7 @@ class GenerationKeeper:
         self._asked, round_at = True, 0.0
         while True:
             self._judge()
-            await _woken(self._to_ask, LOOK_S)
+            await _woken(self._to_ask, until_beat_s())
             whole = self.now() >= round_at
             if self._in_use:
                 await self._exchange([n for n in self._peers if whole or not self._alike(n)])

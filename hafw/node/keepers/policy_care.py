@@ -25,10 +25,10 @@ import structlog
 
 from hafw.errors import RefusedError
 from hafw.node.keepers.policy import PolicyKeeper
+from hafw.node.local.beat import until_beat_s
 from hafw.node.machine.forwarding import ForwardingKeeper
 from hafw.node.machine.mended import Mended
 
-LOOK_S = 1.0
 RETRY_S = 10.0
 """Without a policy in force, loading is tried again after this long, and in any case as soon as
 the file that failed has changed. Also between two repairs of changed tables."""
@@ -95,7 +95,7 @@ class PolicyCare:
         self._verify_at = time.monotonic() + (VERIFY_S if self._policy.loads else 0.0)
         while True:
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(until_beat_s()):
                     await self._wake.wait()
             except TimeoutError:
                 pass
