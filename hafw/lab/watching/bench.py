@@ -28,6 +28,7 @@ from typing import Any
 
 from hafw.accounting.terms import read_report
 from hafw.errors import StateError
+from hafw.human import epoch_counter
 from hafw.lab.bench.figures import Figure, beside
 from hafw.lab.bench.sync_network import run
 from hafw.lab.bench.sync_spaces import wait_for
@@ -102,7 +103,7 @@ class _Bench:
         self._make_active()
         wait_for("hafw-acctd", lambda: bool(read_report(self._paths).pid), BOUND_S)
         self._acctd = read_report(self._paths).pid
-        self._made = 0
+        self._made, self._epoch = 0, self._leased().groups[0].epoch
         run(*lab.nsenter("client"), "ping", "-c1", "-w20", "198.51.100.10")
         run(*lab.nsenter(NODE), "sysctl", "net.netfilter.nf_conntrack_udp_timeout=1")
         deaf = (
@@ -139,8 +140,11 @@ class _Bench:
         return self._made / (time.monotonic() - begun)
 
     def _end_all(self) -> None:
+        """A dump reaps what has expired. One that shows nothing does so in a single system call,
+        which on the lease loop's CPU outlasts a lease."""
         time.sleep(1.1)
-        run(*self._lab.nsenter(NODE), "conntrack", "-L", "--mark", "1/1")  # A dump reaps.
+        elsewhere = "taskset", "-c", str(min(os.sched_getaffinity(0)))
+        run(*self._lab.nsenter(NODE), *elsewhere, "conntrack", "-L", "--mark", "1/1")
 
     @contextmanager
     def _acctd_stopped(self) -> Iterator[None]:
@@ -156,14 +160,15 @@ class _Bench:
         return read_report(self._paths).counters
 
     def _balance(self, when: str) -> list[Figure]:
-        """By the files, since the last one."""
+        """By the files, since the last one. A few that are left out may be others' entries."""
         was = None
         while (now := self._next_counters()) != was:
             was = now
-        written = lost = 0
+        written = lost = parts = 0
         for file in self._folder.glob(f"{NODE}.flows.jsonl*"):
             content = file.read_bytes()
             written += content.count(b'"protocol":"udp"')
+            parts += content.count(b'"flows":0')
             lost += sum(map(int, re.findall(rb'"records":(\d+)', content)))
             os.truncate(file, 0)
         made = self._made
@@ -171,6 +176,7 @@ class _Bench:
             beside(f"{when}: written, of made", "acctd", written, "flows", made),
             Figure(f"{when}: said to be left out", "acctd", lost, "flows"),
             Figure(f"{when}: neither", "acctd", made - written - lost, "flows", aim="0"),
+            Figure(f"{when}: written without their end", "acctd", parts, "flows", aim="0"),
         ]
 
     def accounting(self) -> Iterator[Figure]:
@@ -240,6 +246,8 @@ class _Bench:
         self._make_active()
         yield Figure("the loop is real-time", "leased", int(self._leased().realtime), "", aim="1")
         yield from _compared("watched, beside not", watched, self._lease_under_traffic())
+        more = epoch_counter(self._leased().groups[0].epoch) - epoch_counter(self._epoch)
+        yield Figure("new epochs in the whole run", "leased", more, "", aim="0")
 
     def _leased(self) -> LeasedStatus:
         for _ in range(10):
