@@ -113,6 +113,13 @@ def test_exit_codes_and_json():
     assert hafwctl("doctor", "--node", "gw7").returncode == 3
 
 
+def test_a_stopped_hafwd_is_one_finding():
+    rows = diagnose(find_scope("gw2", None), chosen(["status"]))["findings"]
+    assert [row["commands"] for row in rows if row["node"] == "gw2"] == [
+        ["systemctl restart hafwd"]
+    ]
+
+
 def test_what_cannot_be_looked_at_is_not_called_well(monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     done = hafwctl("doctor", "--node", "gw1", "--only", "offloads")

@@ -58,6 +58,15 @@ def test_differences_are_found_and_cured(lab):
 
 
 @pytest.mark.long
+def test_the_witness_names_the_cure_for_a_gateway(lab):
+    shell("iptables -P FORWARD DROP", "gw2")
+    scope = find_scope("wit", None)
+    (row,) = wait_for("it has heard", lambda: diagnose(scope, {"drops-all"})["findings"], 60)
+    shell(pasted(row), row["node"])
+    when(lambda checks: not checks, "rules")
+
+
+@pytest.mark.long
 def test_a_switch_with_a_small_mtu(lab):
     shell("ip link set gw2-sync1 mtu 1350", "sw")
     row = when(lambda checks: set(checks) == {"path-mtu"})["findings"][0]
