@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.cli.bench.conntrack import bench_conntrack
+from hafw.cli.bench.doctor import bench_doctor
 from hafw.cli.bench.failover import bench_failover
 from hafw.cli.bench.forward import bench_dispatch, bench_forward
 from hafw.cli.bench.idle import bench_rest
@@ -360,3 +361,4 @@ drill.add_command(bench_forward)
 drill.add_command(bench_policy)
 drill.add_command(bench_dispatch)
 drill.add_command(bench_conntrack)
+drill.add_command(bench_doctor)
