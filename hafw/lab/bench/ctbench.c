@@ -1,6 +1,7 @@
 /* The loops beside which ct_sync is measured: they do what the kernel asks for and nothing else.
  *
  *   ctbench receive               take conntrack events until SIGTERM (floor of the owner's side)
+ *   ctbench receive DEVICE...     and send a small datagram over each device for what has come
  *   ctbench insert FILE RATE N L  send the requests in FILE, N in one system call, RATE a second (0:
  *                                 as fast as it goes); L=1 keeps an event socket open beside it that
  *                                 drops what this program asked for (floor of the replica's side)
@@ -104,11 +105,25 @@ static int receive(int fd)
 	return 0;
 }
 
-static int floor_receive(void)
+static int link_socket(const char *device)
 {
+	struct sockaddr_in to = { AF_INET, htons(9), { inet_addr("239.255.0.9") } };
+	int fd = socket(AF_INET, SOCK_DGRAM, 0);
+
+	if (setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, device, strlen(device)) ||
+	    connect(fd, (struct sockaddr *)&to, sizeof(to)))
+		die(device);
+	return fd;
+}
+
+static int floor_receive(int links, char **devices)
+{
+	int fds[links + 1];
 	struct pollfd waiting = { .fd = netlink(GROUPS_ALL), .events = POLLIN };
 	uint64_t events = 0, bytes = 0, overruns = 0, calls = 0;
 
+	for (int i = 0; i < links; i++)
+		fds[i] = link_socket(devices[i]);
 	puts("ready");
 	fflush(stdout);
 	while (!ending) {
@@ -126,6 +141,9 @@ static int floor_receive(void)
 			for (int i = 0; i < count; i++)
 				bytes += headers[i].msg_len;
 		}
+		for (int i = 0; i < links; i++)
+			if (send(fds[i], buffers[0], 111, 0) < 0)
+				die("send");
 	}
 	printf("{\"done\":%lu,\"bytes\":%lu,\"failed\":%lu,\"calls\":%lu,\"cpu_ns\":%lu}\n", events,
 	       bytes, overruns, calls, now_ns(CLOCK_PROCESS_CPUTIME_ID));
@@ -347,8 +365,8 @@ int main(int argc, char **argv)
 
 	sigaction(SIGTERM, &action, NULL);
 	sigaction(SIGINT, &action, NULL);
-	if (argc == 2 && !strcmp(argv[1], "receive"))
-		return floor_receive();
+	if (argc >= 2 && !strcmp(argv[1], "receive"))
+		return floor_receive(argc - 2, argv + 2);
 	if (argc == 6 && !strcmp(argv[1], "insert"))
 		return insert(argv[2], atof(argv[3]), (unsigned)atoi(argv[4]), atoi(argv[5]));
 	if (argc == 3 && !strcmp(argv[1], "stamp"))

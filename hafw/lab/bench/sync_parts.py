@@ -37,6 +37,8 @@ from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 FULL_BATCH = 64
 DONE_BOUND_S = 600.0
 PACED_S_MAX = 10
+ALONE_RATE = 1000
+"""Up to this rate an event that is to arrive within half a millisecond has no company."""
 QUIET_S = 0.3
 SLOW_SHARE = 0.05
 TAIL_SHARE, TAIL_S = 0.1, 1.0
@@ -140,11 +142,11 @@ def run_cpu(bench: Bench, system: System, flows: int, rate: float, kind: str = "
     return CpuRun(used[0], used[1], sum(idle_ns_s) / 2e7, grown[0], grown[1], note)
 
 
-def floor_receive(bench: Bench, flows: int, rate: float) -> float:
-    """CPU µs an event of a loop that only takes them."""
+def floor_receive(bench: Bench, flows: int, rate: float, *links: str) -> float:
+    """CPU µs an event of a loop that only takes them, and sends a datagram over these links."""
     file = bench.flows(flows)
     flush(bench.owner)
-    with bench.loops.running(bench.owner, "receive") as end:
+    with bench.loops.running(bench.owner, "receive", *links) as end:
         bench.make(file, rate)
         time.sleep(QUIET_S)
         outcome = end()
@@ -174,6 +176,9 @@ def measure_cpu(
         flows = most if pace in (0, rate) else min(most, int(pace * PACED_S_MAX))
         bench.say(f"cpu: floors, {words}")
         receive, insert = floor_receive(bench, flows, pace), floor_insert(bench, flows, pace)
+        if 0 < pace <= ALONE_RATE:
+            relay = floor_receive(bench, flows, pace, "sync0", "sync1")
+            figures.append(beside(f"CPU per event, {words}", "bare relay", relay, "us", receive))
         for system in bench.systems:
             bench.say(f"cpu: {system.name}, {words}")
             run = run_cpu(bench, system, flows, pace)
