@@ -180,10 +180,11 @@ bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a se
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
 	$(BIN)/hafwctl drill churn
 
+# With extras: the pip of Debian 12 takes name[extra] for another package, which would lack a hash.
 requirements: ## export the pinned requirements again (needs uv)
-	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
+	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
 	  --all-extras pyproject.toml -o requirements.txt
-	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
+	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
 	  -c requirements.txt pyproject.toml -o requirements-run.txt
 	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
 
