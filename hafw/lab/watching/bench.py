@@ -103,6 +103,7 @@ class _Bench:
         self._make_active()
         wait_for("hafw-acctd", lambda: bool(read_report(self._paths).pid), BOUND_S)
         self._acctd = read_report(self._paths).pid
+        self._written_at = 0.0
         self._made, self._epoch = 0, self._leased().groups[0].epoch
         run(*lab.nsenter("client"), "ping", "-c1", "-w20", "198.51.100.10")
         run(*lab.nsenter(NODE), "sysctl", "net.netfilter.nf_conntrack_udp_timeout=1")
@@ -166,6 +167,7 @@ class _Bench:
             was = now
         written = lost = parts = 0
         for file in self._folder.glob(f"{NODE}.flows.jsonl*"):
+            self._written_at = max(self._written_at, file.stat().st_mtime)
             content = file.read_bytes()
             written += content.count(b'"protocol":"udp"')
             parts += content.count(b'"flows":0')
@@ -201,7 +203,10 @@ class _Bench:
             file.seek(0)
             its_us = spent / 1000 / max(1, sum(1 for _ in file))
         yield beside("CPU for JSON and IPFIX, beside conntrack -E", "acctd", ours_us, "us", its_us)
-        yield from self._balance("stopped")
+        resumed_at = time.time()
+        yield from (balance := self._balance("stopped"))
+        rate = balance[0].value / (self._written_at - resumed_at)
+        yield Figure("stopped: its queue is then written at", "acctd", rate, "/s", aim="> 50,000")
         yield from _compared("stopped, beside alone", stopped, alone)
 
     def fill(self, flows: int) -> None:
