@@ -1,6 +1,6 @@
 """What the nodes say of themselves to each other, passed on by raftd beside its log. Pure.
 
-hafwd posts a report of its node each second; what is in it is none of raftd's business. A peer
+hafwd posts a report when its node changes; what is in it is none of raftd's business. A peer
 gets the latest one when it is first heard, when something that matters has changed, and every few
 seconds, so a lost one needs no repair. Nothing is agreed on and nothing is kept (ADR 0021).
 """

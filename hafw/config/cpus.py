@@ -11,7 +11,8 @@ A foundation: `cluster` and `sync` use it too.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -81,6 +82,19 @@ def usable_cpus() -> frozenset[int]:
         return frozenset(mine)
     finally:
         with suppress(OSError):  # A CPU of ours went offline just now: the kernel moved us.
+            os.sched_setaffinity(0, mine)
+
+
+@contextmanager
+def off_the_lease_cpu(cpus: CpuConfig) -> Iterator[None]:
+    """For who walks the conntrack table: a filtered dump may hold its CPU longer than a lease."""
+    mine = os.sched_getaffinity(0)
+    with suppress(OSError, StateError):
+        os.sched_setaffinity(0, plan_cpus(cpus, usable_cpus()).hafwd)
+    try:
+        yield
+    finally:
+        with suppress(OSError):
             os.sched_setaffinity(0, mine)
 
 

@@ -43,11 +43,11 @@ def _interval_option(default_s: float) -> Callable[..., Any]:
 
 def _step_aside(config: ClusterConfig) -> None:
     """Off the lease loop's CPU, and behind the daemons."""
-    from hafw.config.cpus import plan_cpus, usable_cpus
+    from hafw.config.cpus import off_the_lease_cpu
 
-    with suppress(OSError, HafwError):
+    with suppress(OSError):
         os.nice(NICE)
-        os.sched_setaffinity(0, plan_cpus(config.cpus, usable_cpus()).hafwd)
+    click.get_current_context().with_resource(off_the_lease_cpu(config.cpus))
 
 
 @click.command()

@@ -19,6 +19,7 @@ from hafw import flow
 from hafw.cli.status import collect
 from hafw.cli.traffic.typed_flow import Wanted
 from hafw.cli.where import Scope
+from hafw.config.cpus import off_the_lease_cpu
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.kernel import netlink
@@ -97,6 +98,8 @@ class Cluster:
 
     def table(self, node: str) -> AnyTable:
         """Open until the command ends. Raises PeerError."""
+        if not self._tables:
+            click.get_current_context().with_resource(off_the_lease_cpu(self.config.cpus))
         if node not in self._tables:
             here = node if node in self.local else self.local[0]
             paths = NodePaths(here)
