@@ -94,7 +94,9 @@ class AccountingKeeper:
         if now - self._exited_at < ALARM_S:
             report.alarms.append(f"hafw-acctd was down, records are missing: {self._last_exit}")
         elif now - max(report.at, self._begun_at) > SILENT_S:
-            report.alarms = [f"hafw-acctd hangs; if not for its disk: kill -9 {report.pid or 'it'}"]
+            report.alarms = [
+                f"hafw-acctd hangs; if not for its disk: kill -9 {report.pid or 'it'}"
+            ]
         return [f"accounting: {text}" for text in report.alarms]
 
     def notes(self) -> list[str]:
