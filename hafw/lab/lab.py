@@ -178,7 +178,8 @@ class Lab:
                 if present.asked_for() == wanted.asked_for():
                     return False
                 raise RefusedError(
-                    f"a lab is up already, {describe(present)}, not {describe(wanted)}; "
+                    f"a lab is up already ({describe(present)}), but another is needed "
+                    f"({describe(wanted)}); "
                     "nothing was changed: `hafwctl lab down` first"
                 )
             self._switch.close()

@@ -177,7 +177,9 @@ class TestWithAWitness:
 
     def test_lists_stop_packets_and_spare_the_nodes(self, cluster):
         backup, vips = cluster.backup(), ("192.0.2.254", "2001:db8:1::fe")
-        assert "own addresses" in cluster.type(backup, "set add blocked 0.0.0.0/0 ::/0")
+        assert "--yes" in cluster.type(backup, "set add blocked 192.0.0.0/2", code=1)
+        assert "0 entries" in cluster.type(backup, "set del blocked 192.0.3.0/24")
+        assert "own addresses" in cluster.type(backup, "set add blocked 0.0.0.0/0 ::/0 --yes")
         assert not any(map(cluster.pings, vips))
         assert all(peer.alive for peer in cluster.leased(backup).peers)
         cluster.type(backup, "set del blocked 0.0.0.0/0 ::/0")

@@ -130,7 +130,7 @@ def test_a_second_up_changes_nothing(bare_lab):
 
 def test_up_with_other_parameters_is_refused(bare_lab):
     before = everything()
-    with pytest.raises(RefusedError, match=r"a lab is up already, bare.*not with daemons"):
+    with pytest.raises(RefusedError, match=r"a lab is up already \(bare.*needed \(with daemons"):
         bare_lab.up()
     with pytest.raises(RefusedError, match="heartbeat 10 / lease 40 ms"):
         bare_lab.up(bare=True, heartbeat_ms=10, lease_ms=40)

@@ -103,7 +103,8 @@ class Watcher:
     def _changed_problems(self, document: Document) -> Iterator[Row]:
         told = {_key(row): row for row in causes(document["problems"])}
         lasting = {*told, *map(_key, document["problems"])}  # Also behind a graver one.
-        for key in [key for key in self._problems if key not in lasting]:
+        knows = any(row["holder"] is not None for row in document["groups"])
+        for key in [key for key in self._problems if knows and key not in lasting]:
             row = self._problems.pop(key)
             yield _event("over", row["scope"], row["problem"], severity=row["severity"])
         for key, row in told.items():

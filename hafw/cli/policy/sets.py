@@ -34,6 +34,8 @@ from hafw.policy.stored.spans import (
 from hafw.policy.stored.store import Store
 
 FILE_BYTES_MAX = 64 << 20
+WIDE = {4: 1 << 30, 6: 1 << 125}
+"""Addresses of a /2, and of 2000::/3."""
 Sets = dict[int, str]
 """The kernel's sets of a list, by family."""
 
@@ -62,6 +64,7 @@ def _entries(command: Callable[..., Any]) -> Callable[..., Any]:
 @set_.command()
 @_entries
 @click.option("--timeout", type=Duration("1s", "365d"), help="For so long, e.g. 90s, 1h, 7d.")
+@click.option("--yes", is_flag=True, help="Also if that blocks a large part of the Internet.")
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Add entries. What is listed for longer already stays so."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
@@ -104,7 +107,15 @@ def list_(
     click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
 
 
-def _change(scope: Scope, until: int, name: str, entries: Sequence[str], file: str | None) -> None:
+def _change(
+    scope: Scope,
+    until: int,
+    name: str,
+    entries: Sequence[str],
+    file: str | None,
+    *,
+    yes: bool = True,
+) -> None:
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
     paths, given = a_gateway(scope), _read(entries, file)
@@ -115,11 +126,22 @@ def _change(scope: Scope, until: int, name: str, entries: Sequence[str], file: s
         if family not in sets:
             raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
+        if (
+            not yes
+            and sets[family] in BLOCKED.values()
+            and any(last - first >= WIDE[family] - 1 for first, last in given.of(family))
+        ):
+            raise RefusedError(
+                f"that blocks a large part of all IPv{family} addresses, perhaps yours; "
+                "if it is meant, add --yes (nothing was changed)"
+            )
         if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
             warn(f"the nodes' own addresses are not blocked: {first_few(_texts(own, family))}")
+    count = sum(map(len, wanted.values()))
     if until == DELETED and not any(
         within(listed(before.get(set_name, []), now), spans) for set_name, spans in wanted.items()
     ):
+        count = 0
         warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
     with NamedTemporaryFile(dir=paths.run) as handed:
         handed.write(msgspec.msgpack.encode(wanted))
@@ -129,7 +151,6 @@ def _change(scope: Scope, until: int, name: str, entries: Sequence[str], file: s
         warn(f"{away} does not answer: it follows when it does")
     if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
         raise RefusedError("\n".join(errors))
-    count = sum(map(len, wanted.values()))
     done = f"{count} {'entry' if count == 1 else 'entries'} {'added' if until else 'taken out'}"
     click.echo(f"{name}: {done} on {', '.join(result['errors'])}", err=True)
 

@@ -123,6 +123,7 @@ def test_each_event_is_said_once():
     assert said(alarmed("eth1 for 5 s")) == ["problem", "cluster"]
     assert said(alarmed("eth1 for 6 s")) == []
     assert said(alarmed("eth2 for 6 s")) == ["over", "problem"]
+    assert said(alarmed() | {"groups": [], "healthy": False}) == [], "unknown is not over"
     assert said(alarmed(), moves) == ["move", "move", "over", "cluster"]
     cut = alarmed()
     cut["links"][0]["alive"] = False
