@@ -195,7 +195,8 @@ def test_a_third_gateway(before, tmp_path):
     assert Lab().gateways == ("gw1", "gw2", "gw3")
     told = hafwctl("lab", "up", "--bare")
     assert told.returncode == 1
-    assert f"from {config}, not bare, from {default_config_file()}" in told.stderr
+    assert f"from {config}), but another" in told.stderr
+    assert f"needed (bare, from {default_config_file()})" in told.stderr
     assert hafwctl("lab", "down").returncode == 0
     assert footprint() == before
 

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.gate.own_packets import own_gate_is_right
-from hafw.node.machine.setup import _vips, check_node, prepare_node
+from hafw.node.machine.setup import check_node, prepare_node, vips_of
 from tests.integration.gate_env import GROUP, VIP4, VIP6, built_net, now_ns
 
 pytestmark = pytest.mark.integration
@@ -69,7 +69,7 @@ def test_what_was_taken_away_is_missed_and_put_back(net):
         assert prepare_node(net.config, "gw1") == [
             "gated what this node sends itself with a VIP's address"
         ]
-        vips = _vips(net.config, "gw1")
+        vips = vips_of(net.config, "gw1")
         assert own_gate_is_right(paths, vips)
         assert not own_gate_is_right(paths, dict(list(vips.items())[1:]))
         GateReader.open(paths).close()
