@@ -33,9 +33,6 @@ from hafw.policy.tables.site import Site
 from hafw.policy.tables.wishes import queues
 
 TRIAL_S_MAX = 20.0
-PIECE_COMMANDS, PIECES_MAX = 1000, 40
-"""libnftables takes 20 kB a rule until its transaction ends; but before each it lists all chains
-and sets."""
 _NOT_HERE = ("Interface does not exist", "Message too long", "Operation not permitted")
 """nft's words for what a gateway's root may well load."""
 
@@ -52,16 +49,14 @@ class Trial:
     def run(self, document: dict[str, Any]) -> TableContents:
         """What the kernel has of it. Raises ConfigError that names the part of the policy that nft
         refuses, or NftError if it is none."""
-        commands = document["nftables"]
-        size = max(PIECE_COMMANDS, len(commands) // PIECES_MAX)
         with empty_namespace() as apart:
             # Made inside, a context loads inside; device names it still looks up out here.
             with entered(apart):
                 nft = Nftables()
             with nft:
                 try:
-                    for at in range(0, len(commands), size):
-                        nft.json_cmd({"nftables": commands[at : at + size]})
+                    # In one piece: nft 1.0.6 fails at limits in a set of an earlier transaction.
+                    nft.json_cmd(document)
                 except NftError as error:
                     raise self._blamed(nft, error) from None
                 with entered(apart):
