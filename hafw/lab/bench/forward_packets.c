@@ -9,6 +9,7 @@
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
+#include <errno.h>
 #include <linux/if_ether.h>
 #include <linux/if_packet.h>
 #include <net/if.h>
@@ -146,11 +147,16 @@ int main(int argc, char **argv)
 		messages[i].msg_hdr.msg_iovlen = 1;
 	}
 
+	long refused = 0;
 	uint64_t before = run_ns("self") + run_ns(argv[9]);
 	while (sent < count) {
 		int burst = flows - at < BURST ? flows - at : BURST;
 		int done = sendmmsg(out, messages + at, (unsigned)burst, 0);
 
+		if (done < 0 && errno == ENOBUFS && ++refused < count) { /* Another CPU is behind (RPS). */
+			usleep(100);
+			continue;
+		}
 		if (done <= 0)
 			die("sendmmsg");
 		sent += done;
