@@ -20,6 +20,7 @@ from cluster.gate.mld import report_frames
 from cluster.lease.group import AnnounceQueue
 from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_link_local
+from hafw.kernel.device_list import index_of
 
 _BROADCAST = b"\xff" * 6
 _ALL_NODES = IPv6Address("ff02::1")
@@ -105,6 +106,7 @@ class Announcer:
     def __init__(self, ports: list[AnnouncedPort]) -> None:
         self._queue = AnnounceQueue({port.ifname: port_frames(port) for port in ports})
         self._sockets: dict[str, socket.socket] = {}
+        self._bound: set[str] = set()
         self.refused = 0
         """Frames the kernel did not take, since the start: a shut gate, or no device."""
 
@@ -130,27 +132,22 @@ class Announcer:
             except OSError as error:
                 self.refused += 1
                 if error.errno not in (errno.ENOBUFS, errno.EAGAIN, errno.ENETDOWN):
-                    # The device was made anew: a socket bound to the old one is dead.
-                    self._drop(ifname)
+                    # The device was made anew. To close the socket would wait for all CPUs.
+                    self._bound.discard(ifname)
         return sent
 
     def close(self) -> None:
-        for ifname in sorted(self._sockets):
-            self._drop(ifname)
+        self._bound.clear()
+        while self._sockets:
+            self._sockets.popitem()[1].close()
 
     def _socket(self, ifname: str) -> socket.socket:
-        if ifname not in self._sockets:
-            # Protocol 0: it never receives.
-            raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-            try:
-                raw.bind((ifname, 0))
-            except OSError:
-                raw.close()
-                raise
-            self._sockets[ifname] = raw
+        if ifname not in self._bound:
+            if not index_of(ifname):
+                raise OSError(errno.ENODEV, ifname)
+            if ifname not in self._sockets:
+                kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+                self._sockets[ifname] = socket.socket(socket.AF_PACKET, kind, 0)
+            self._sockets[ifname].bind((ifname, 0))  # Protocol 0: it never receives.
+            self._bound.add(ifname)
         return self._sockets[ifname]
-
-    def _drop(self, ifname: str) -> None:
-        raw = self._sockets.pop(ifname, None)
-        if raw is not None:
-            raw.close()

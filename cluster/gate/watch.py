@@ -9,13 +9,15 @@ a device that is bare it cannot forward (`cluster.lease.fitness`), until hafwd h
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence
+from concurrent.futures import Future
 
+from cluster.errands import Errands
 from cluster.gate import attach as gate
 from cluster.gate.deadlines import GateWriter, pinned_map_id
 from cluster.gate.program import Hook
 from hafw.errors import KernelError
+from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
 
 ROUND_NS = 1_000_000_000
@@ -30,11 +32,17 @@ class GateWatch:
     """Of one open gate and the devices, as (group index, name), that must be behind it."""
 
     def __init__(
-        self, paths: NodePaths, writer: GateWriter, devices: Sequence[tuple[int, str]]
+        self,
+        paths: NodePaths,
+        writer: GateWriter,
+        devices: Sequence[tuple[int, str]],
+        errands: Errands,
     ) -> None:
         self._paths = paths
         self._map_id = writer.map_id
         self._devices = list(devices)
+        self._errands = errands
+        self._asked: Future[bool] | None = None
         self._next = 0
         self._next_ns = 0
         self._doubted = False
@@ -44,6 +52,9 @@ class GateWatch:
 
     def look(self, now_ns: int) -> str:
         """Why this node must not hold a lease; empty if it may, or if it is not time to look."""
+        if self._asked is not None and self._asked.done():
+            self._take(now_ns, bare=not self._asked.result())
+            self._asked = None
         if now_ns < self._next_ns:
             return ""
         self._next_ns = now_ns + max(REST_NS, ROUND_NS // max(1, len(self._devices)))
@@ -52,12 +63,12 @@ class GateWatch:
                 f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
                 "somebody removed it or took the node down; its leases are given up"
             )
-        if self._devices:
-            self._look_at(*self._devices[self._next], now_ns)
+        if self._devices and self._asked is None:
+            self._asked = self._errands.send(self._is_attached, *self._devices[self._next])
         return ""
 
-    def _look_at(self, group_index: int, ifname: str, now_ns: int) -> None:
-        bare = not self._is_attached(group_index, ifname)
+    def _take(self, now_ns: int, *, bare: bool) -> None:
+        group_index, ifname = self._devices[self._next]
         if bare and not self._doubted:
             self._doubted, self._next_ns = True, now_ns + AGAIN_NS
             return
@@ -75,9 +86,10 @@ class GateWatch:
     def _is_attached(self, group_index: int, ifname: str) -> bool:
         good = (gate.HookState.GATE, gate.HookState.ALWAYS_PASS)
         try:
-            socket.if_nametoindex(ifname)
-        except OSError:
-            return True  # That it is missing `cluster.machine.needs` has seen at once.
+            if not index_of(ifname):
+                return True  # That it is missing `cluster.machine.needs` has seen at once.
+        except OSError:  # E.g. ENOMEM: not known now.
+            return True
         try:
             return all(
                 gate.hook_state(self._paths, group_index, ifname, hook) in good for hook in Hook

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from msgspec.structs import replace
 
+from cluster.errands import Errands
 from cluster.gate.announce import Announcer, announced_ports
 from cluster.gate.attach import attached
 from cluster.gate.deadlines import GateWriter
@@ -55,7 +56,7 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.local_events import awaits_syncd, local_event
 from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter
-from cluster.leased.realtime import Collector, Punctuality, make_realtime, read_clocks
+from cluster.leased.realtime import Collector, Punctuality, be_helper, make_realtime, read_clocks
 from cluster.leased.sockets import LinkSockets, Recent
 from cluster.leased.standing_file import read_standing
 from cluster.leased.status import GateFacts, in_words, leased_status, other_release
@@ -113,6 +114,7 @@ class Leased:
         self._node_id = node.id
         key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
         self._codec = Codec(key, cluster_id=config.cluster_id, node_id=node.id)
+        self._errands = Errands()
         self._gate: GateWriter | None = None
         self._gate_watch: GateWatch | None = None
         self._machine: MachineWatch | None = None
@@ -125,8 +127,8 @@ class Leased:
                 for name, group in config.groups.items()
                 for port in announced_ports(config, name, node_name)
             ]
-            self._gate_watch = GateWatch(self._paths, self._gate, devices)
-            self._machine = MachineWatch(Needs.from_config(config, node_name))
+            self._gate_watch = GateWatch(self._paths, self._gate, devices, self._errands)
+            self._machine = MachineWatch(Needs.from_config(config, node_name), self._errands)
         self._announcers = {
             group.index: Announcer(announced_ports(config, name, node_name))
             for name, group in config.groups.items()
@@ -144,6 +146,7 @@ class Leased:
             multicast=str(config.lease.multicast),
             port=config.lease.port,
             counters=counters,
+            errands=self._errands,
         )
         self._upstream = UpstreamSockets(plan_checks(config, node_name), now_boottime_ns())
         self._seen: tuple[object, ...] = ()
@@ -212,6 +215,8 @@ class Leased:
         collector = Collector(now_boottime_ns())
         try:
             self._look_at_machine([], now_boottime_ns())
+            self._links.check(now_boottime_ns())
+            self._errands.start(be_helper)
             wrong = ""
             while not self._stopping and not wrong:
                 wrong = self._turn(collector)

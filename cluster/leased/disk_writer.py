@@ -23,7 +23,7 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.leased.era_file import had_voters, read_era, write_era
-from cluster.leased.realtime import be_ordinary
+from cluster.leased.realtime import be_helper
 from cluster.leased.voters_file import read_voters, write_voters
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
@@ -93,7 +93,7 @@ class DiskWriter:
 
     def _era(self, era: int) -> None:
         try:
-            be_ordinary()
+            be_helper()
             with self._lock:
                 self._write(era)
             self._done.append(EraPersisted(era))
@@ -103,7 +103,7 @@ class DiskWriter:
 
     def _voters(self, record: VoterRecord) -> None:
         try:
-            be_ordinary()
+            be_helper()
             with self._lock:
                 write_voters(self._paths.voters, record)
                 self._stored = record
@@ -119,7 +119,7 @@ class DiskWriter:
         self.era = era
 
     def _keep(self, tell: Callable[..., None]) -> None:
-        be_ordinary()
+        be_helper()
         while True:
             time.sleep(LOOK_S)
             if said := self.put_back():

@@ -12,6 +12,7 @@ import gc
 import os
 import threading
 import time
+from contextlib import suppress
 
 import msgspec
 
@@ -65,9 +66,11 @@ def make_realtime(cpu: int) -> Punctuality:
     return Punctuality(realtime, tuple(refused), tuple(alarms))
 
 
-def be_ordinary() -> None:
-    """For a helper thread of a real-time process: it waits for disks and must not hold the CPU."""
-    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+def be_helper() -> None:
+    """For the other threads: behind the loop, and before ordinary processes. One that these
+    displace while it has Python's lock would keep the loop waiting."""
+    with suppress(OSError):  # Then the loop is not real-time, either.
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(FIFO_PRIORITY - 1))
 
 
 def read_clocks() -> tuple[int, int]:

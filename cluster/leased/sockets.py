@@ -13,15 +13,19 @@ back with another index. The latter are bound again within `_REBIND_NS`.
 
 from __future__ import annotations
 
+import ctypes
 import ipaddress
 import socket
 import struct
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 
+from cluster.errands import Errands
 from cluster.lease.wire import DATAGRAM_BYTES_MAX
 from cluster.leased.heartbeat_paths import PathPlan, Turns
 from cluster.leased.meters import FirstCopy
+from hafw.kernel.device_list import index_of
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
@@ -33,12 +37,21 @@ RECENT_MAX = 256
 """Datagrams remembered, so that copies over other paths are dropped by comparing bytes."""
 _PRIORITY = 6
 _TOS_CS6 = 0xC0
+_libc = ctypes.CDLL(None)
+
+
+def _join(opened: socket.socket, request: bytes) -> bool:
+    """`socket.setsockopt` would keep Python's lock while it waits."""
+    option = socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP
+    return not _libc.setsockopt(opened.fileno(), *option, request, len(request))
 
 
 class _Path:
     """The socket of one path, made anew when its device is."""
 
-    def __init__(self, plan: PathPlan, multicast: str, port: int) -> None:
+    def __init__(self, plan: PathPlan, multicast: str, port: int, errands: Errands) -> None:
+        self._errands = errands
+        self._joined: Future[bool] | None = None
         self.plan = plan
         self._multicast = multicast
         self._port = port
@@ -50,9 +63,13 @@ class _Path:
     def check(self, counters: Counter[str]) -> None:
         """Open, or open again if the device is another one by now."""
         try:
-            ifindex = socket.if_nametoindex(self.plan.device)
+            ifindex = index_of(self.plan.device)
         except OSError:
-            ifindex = 0
+            return  # E.g. ENOMEM: not known now.
+        if self._joined is not None and self._joined.done() and not self._joined.result():
+            counters["path_open_failed"] += 1
+            self.close()
+            return
         if ifindex == self._ifindex and (self.socket is not None or not ifindex):
             return
         self.close()
@@ -82,11 +99,11 @@ class _Path:
             group = ipaddress.IPv4Address(self._multicast).packed
             request = struct.pack("=4s4si", group, b"\0" * 4, ifindex)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, request)
-            opened.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
             opened.bind(("", self._port))
         except OSError:
             opened.close()
             raise
+        self._joined = self._errands.send(_join, opened, request)
         return opened
 
     def send(self, datagram: bytes, to: int, counters: Counter[str]) -> None:
@@ -115,18 +132,24 @@ class _Path:
 
     def close(self) -> None:
         if self.socket is not None:
-            self.socket.close()
-            self.socket = None
+            self._errands.send(self.socket.close)
+            self.socket = self._joined = None
 
 
 class LinkSockets:
     """All paths of the node."""
 
     def __init__(
-        self, plans: list[PathPlan], *, multicast: str, port: int, counters: Counter[str]
+        self,
+        plans: list[PathPlan],
+        *,
+        multicast: str,
+        port: int,
+        counters: Counter[str],
+        errands: Errands | None = None,
     ) -> None:
         self._counters = counters
-        self._paths = [_Path(plan, multicast, port) for plan in plans]
+        self._paths = [_Path(plan, multicast, port, errands or Errands()) for plan in plans]
         self._turns = Turns(plans)
         self._check_ns = 0
         self._by_fd: dict[int, _Path] = {}

@@ -25,10 +25,12 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from cluster.errands import Errands
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
 from cluster.machine.needs import Machine, Needs, networks
@@ -84,7 +86,10 @@ IPv6's other default. The kernel's own routes to hosts are those of addresses.""
 class MachineWatch:
     """Of one gateway, in the network namespace of who makes it."""
 
-    def __init__(self, needs: Needs) -> None:
+    def __init__(self, needs: Needs, errands: Errands | None = None) -> None:
+        self._errands = errands or Errands()
+        self._dump: Future[list[Seen] | None] | None = None
+        """While one is under way, news of devices waits: it may be newer."""
         self._machine = Machine(needs)
         self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
         self._networks = networks(needs.ports)
@@ -107,7 +112,7 @@ class MachineWatch:
 
     def descriptors(self) -> list[int]:
         """What may wake the loop now."""
-        listening = [self._devices]
+        listening = [] if self._dump else [self._devices]
         if self._looks < LOOKS_MAX:
             listening += [self._routes, self._tables]
         return [at.fileno() for at in listening]
@@ -135,10 +140,13 @@ class MachineWatch:
 
     def _take_devices(self) -> None:
         matters = False
-        for buffer in self._read(self._devices):
+        for buffer in () if self._dump else self._read(self._devices):
             matters = self._machine.take(parse(buffer)[0]) or matters
         if self._dump_due:
-            told = _dump_all()
+            self._dump = self._dump or self._errands.send(_dump_all)
+            if not self._dump.done():
+                return
+            told, self._dump = self._dump.result(), None
             if told is None:
                 return  # Tried again at the next turn.
             self._machine.forget()

@@ -21,7 +21,8 @@ from hafw.kernel.netlink import attributes, dump, text
 _GETLINK, _GETADDR = 18, 22
 _IFF_UP, _IFF_RUNNING = 1, 0x40
 _SIOCGIFFLAGS = 0x8913
-_SIOCGIFMTU, _SIOCGIFHWADDR, _SIOCGIFINDEX = 0x8921, 0x8927, 0x8933
+_SIOCGIFMTU, _SIOCGIFHWADDR = 0x8921, 0x8927
+_SO_BINDTOIFINDEX = 62
 _TENTATIVE_OR_FAILED = 0x40 | 0x08
 _ADDRESS, _IFNAME, _LINK, _LINKINFO = 1, 3, 5, 18
 _INFO_KIND, _INFO_DATA, _MACVLAN_MODE = 1, 2, 1
@@ -74,8 +75,14 @@ def mtu_of(device: str) -> int:
 
 
 def index_of(device: str) -> int:
-    """0 if there is no such device."""
-    return _number((_ask(device, _SIOCGIFINDEX) or b"")[16:20])
+    """0 if there is no such device. Never waits: for a missing one `if_nametoindex` has the kernel
+    run modprobe (net/core/dev_ioctl.c, dev_load)."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+        except OSError:
+            return 0
+        return sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
 
 
 def _ask(device: str, question: int) -> bytes | None:

@@ -3,9 +3,12 @@
 import os
 import select
 import subprocess
+import threading
+from contextlib import closing
 
 import pytest
 
+from cluster.errands import Errands
 from cluster.lease.events import OwnFaults
 from cluster.leased.daemon import now_boottime_ns
 from cluster.machine.needs import Needs, Port
@@ -153,6 +156,20 @@ def test_others_routes_and_rules_wake_nobody(watch):
     ip("route add 198.51.100.0/24 via 192.0.2.9")
     ip("-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
     assert select.select(watch.descriptors(), [], [], 0.05)[0] == []
+
+
+def test_a_dump_that_waits_holds_nobody_up(space):
+    errands, lock_is_free = Errands(), threading.Event()
+    with entered(SPACE), closing(MachineWatch(Needs({"lan": "lan0"}, (), {}), errands)) as watch:
+        errands.start(lambda: lock_is_free.wait(30))
+        watch.look([], now_boottime_ns())
+        ip("link set far down")
+        watch.look(watch.descriptors(), now_boottime_ns())
+        assert not watch.faults.dead
+        lock_is_free.set()
+        await_faults(watch, lambda faults: faults.dead == {"lan"}, "dumped")
+        ip("link set far up")
+        await_faults(watch, lambda faults: not faults.dead, "told again")
 
 
 def test_a_storm_of_transactions_is_looked_at_a_few_times(watch, monkeypatch):
