@@ -6,8 +6,14 @@ import re
 from typing import Any
 
 _SOURCE = {"type": "prometheus", "uid": "${source}"}
+_HOW_MANY = "sum by (group) (hafw_group_active)"
+_WHO = (
+    f"max by (group, node) (hafw_group_active == 1) * on (group) group_left {_HOW_MANY}"
+    f' or label_replace({_HOW_MANY} == 0, "node", "nobody", "", "")'
+)
+_WHOLE = {"decimals": 0, "custom": {"lineInterpolation": "stepAfter", "axisSoftMax": 1}}
 _FIGURES = (
-    ("ACTIVE", "{group}: {node}", "hafw_group_active == 1"),
+    ("ACTIVE", "{group}: {node}", _WHO),
     ("Problems", "{node}", "sum by (node) (hafw_problems)"),
     ("Cannot forward", "{node}", "1 - hafw_fit"),
     ("Groups not synced", "{node}", "sum by (node) (1 - hafw_synced)"),
@@ -21,14 +27,15 @@ _GRAPHS = (
     ("Lease loop late, at worst", "s", "{node}", "hafw_loop_delay_max_seconds"),
     ("Paths without heartbeats", "none", "{node} from {peer}",
      "sum by (node, peer) (1 - hafw_link_up)"),
-    ("Sync lag, in datagrams", "short", "{node} behind {peer}", "hafw_sync_lag_datagrams"),
-    ("Unacknowledged flows", "short", "{node} to {peer}", "hafw_sync_unacknowledged_flows"),
+    ("Sync lag, in datagrams", "none", "{node} behind {peer}", "hafw_sync_lag_datagrams"),
+    ("Unacknowledged flows", "none", "{node} to {peer}", "hafw_sync_unacknowledged_flows"),
     ("Age of the last clean digest", "s", "{group}: {node}", "hafw_sync_clean_digest_age_seconds"),
     ("Flows", "short", "{group}: {node}", "hafw_flows_owned + hafw_flows_replicas"),
     ("Table fill", "percentunit", "{node}",
      "hafw_conntrack_entries / hafw_conntrack_entries_limit"),
     ("Insertion failures", "cps", "{node}", "hafw_conntrack_insert_failed_total"),
-    ("Shares of balanced groups", "percentunit", "{group}: {owner}", "hafw_owner_share_ratio"),
+    ("Shares of balanced groups", "percentunit", "{group}: {owner}",
+     "max by (group, owner) (hafw_owner_share_ratio)"),
     ("Refused datagrams", "pps", "{node} {daemon}", "hafw_datagrams_refused_total"),
     ("Round trip", "s", "{node} to {peer}", "hafw_peer_round_trip_seconds"),
     ("Busiest named rules", "pps", "{rule}", "topk(10, sum by (rule) (hafw_rule_packets_total))"),
@@ -55,7 +62,9 @@ def _panel(kind: str, title: str, legend: str, query: str, **defaults: Any) -> d
 def dashboard() -> dict[str, Any]:
     panels = []
     for at, (title, legend, query) in enumerate(_FIGURES):
-        steps = [{"color": "green", "value": None}, {"color": "red", "value": 1 if at else 2}]
+        good = int(query == _WHO)
+        colors = {None: "red", good: "green", good + 1: "red"}
+        steps = [{"color": color, "value": value} for value, color in colors.items()]
         panel = _panel(
             "stat", title, legend, query, thresholds={"mode": "absolute", "steps": steps}
         )
@@ -63,7 +72,8 @@ def dashboard() -> dict[str, Any]:
         panels.append(panel | {"gridPos": {"x": 6 * at, "y": 0, "w": 6, "h": 4}})
     for at, (title, unit, legend, query) in enumerate(_GRAPHS):
         place = {"x": at % 3 * 8, "y": 4 + at // 3 * 7, "w": 8, "h": 7}
-        panel = _panel("timeseries", title, legend, query, unit=unit, min=0)
+        more = _WHOLE if unit == "none" else {}
+        panel = _panel("timeseries", title, legend, query, unit=unit, min=0, **more)
         panels.append(panel | {"gridPos": place})
     variables = [
         {"name": "source", "type": "datasource", "query": "prometheus"},

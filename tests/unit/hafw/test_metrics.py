@@ -14,6 +14,7 @@ from hafw.config.metrics import listen_addresses
 from hafw.errors import ConfigError
 from hafw.metrics.alerts import ALERTS, rule_file
 from hafw.metrics.catalogue import METRICS, exposition, more_tables, samples_of
+from hafw.metrics.dashboard import dashboard
 from hafw.metrics.graphite import plaintext
 from hafw.node.rounds import said_by
 from hafw.node.status.rows import build_tables
@@ -118,6 +119,24 @@ def test_each_alert_fires_for_its_fault_alone(tmp_path):
         })  # fmt: skip
     (tmp_path / "hafw.yml").write_text(rule_file())
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["hafw.yml"], "tests": tests}))
+    promtool("test", "rules", tmp_path / "test.yml")
+
+
+def test_the_dashboard_shows_an_outage_and_two_masters_in_red(tmp_path):
+    panel = dashboard()["panels"][0]
+    steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
+    assert [(s["value"], s["color"]) for s in steps] == [(None, "red"), (1, "green"), (2, "red")]
+    given = [
+        {"series": f'hafw_group_active{{cluster="$cluster",group="g",node="{node}"}}', "values": v}
+        for node, v in (("a", "1 0 1"), ("b", "0 0 1"))
+    ]
+    asked = [
+        {"expr": panel["targets"][0]["expr"], "eval_time": f"{minute}m",
+         "exp_samples": [{"labels": f'{{group="g",node="{n}"}}', "value": count} for n in nodes]}
+        for minute, (nodes, count) in enumerate([(["a"], 1), (["nobody"], 0), (["a", "b"], 2)])
+    ]  # fmt: skip
+    tests = [{"interval": "1m", "input_series": given, "promql_expr_test": asked}]
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": tests}))
     promtool("test", "rules", tmp_path / "test.yml")
 
 
