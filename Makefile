@@ -11,7 +11,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -108,6 +108,10 @@ roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others fol
 pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -x tests/vm/test_pppoe.py
+
+rows-test: install box ## each match and target of iptables with real packets, in one virtual machine
+	tests/vm/package
+	tests/world -m pytest -s tests/vm/test_iptables_rows.py
 
 # Most tests with a kernel wait for something, so there may be more of them than CPUs: three on two, with a busy loop beside
 # them, too. Of those that measure time, or whose leases are counted in milliseconds, two run at a time. Each process has a

@@ -278,8 +278,10 @@ def by_import(name, rule, folder):
     return not any(note.outcome in ("left out", "more open") for note in made.notes)
 
 
-TESTED = {"NFQUEUE"}
-"""Rows that some test below sends packets for."""
+IN_A_MACHINE = {"cgroup", "policy", "AUDIT", "LOG", "NFQUEUE", "SECMARK"}
+"""tests/vm/whole_machine_rows.py has more packets for these."""
+TESTED = set(IN_A_MACHINE)
+"""Rows that some test sends packets for."""
 
 
 def both_ways(names):
@@ -462,10 +464,14 @@ def test_what_a_rule_asks_about_is_queued(router, tmp_path):
         "rules: [{services: dns, action: accept, ask: c}, {action: accept}]"
     )
     load(router, CLUSTER, file)
+    ((number, _),) = queues(load_policy(file)).values()
+    assert_dns_alone_is_queued(router, number)
+
+
+def assert_dns_alone_is_queued(router, number):
     with entered(router.space):
         queue = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
     with queue:
-        ((number, _),) = queues(load_policy(file)).values()
         # nfnetlink_queue.h: bind, and tell of packets without their content.
         bind = attribute(1, b"\1\0\0\0") + attribute(2, bytes(4) + b"\1")
         queue.send(message(0x302, 1, struct.pack("!xxH", number) + bind))
@@ -475,14 +481,16 @@ def test_what_a_rule_asks_about_is_queued(router, tmp_path):
             assert (bool(queued), bool(passed)) == (port == 53, port == 80)
 
 
-def test_no_row_is_without_packets_unless_the_page_says_so():
+def test_no_row_is_without_packets():
     assert re.findall(r"(?m)^## (.*)", PAGE) == [
         "Matches",
         "Targets",
-        "Not tested in full",
+        "What some rows need",
         "Neither door",
     ]
-    assert [*ROWS.keys() - TESTED] == re.findall(r"(?m)^\| (\w+) \| nothing \| ", PAGE)
+    assert set(ROWS) == TESTED
+    there = (Path(__file__).parents[1] / "vm/whole_machine_rows.py").read_text()
+    assert set(re.findall(r'@both_ways\("(\w+)"', there)) == IN_A_MACHINE
 
 
 def test_the_page_knows_what_is_imported(tmp_path):

@@ -137,3 +137,17 @@ class Machine:
 
     def wait_up(self):
         wait_for(f"{self.name} has booted", self.answers, BOOT_S)
+
+
+def run_in_one(folder, files, script):
+    """Its exit status, in a new machine without wires. `files` are arguments of tar."""
+    machine = Machine(folder, make_key(folder), "lab", 9, [])
+    machine.start()
+    try:
+        machine.wait_up()
+        packing = ["tar", "-c", "--exclude=__pycache__", *files]
+        machine.write("/opt/story/all.tar", subprocess.check_output(packing, cwd=BUILD.parent))
+        script = f"set -e; cd /opt/story; tar -xmf all.tar\n{script}"
+        return machine.start_command(script, stdin=subprocess.DEVNULL).wait()
+    finally:
+        machine.cut()

@@ -13,6 +13,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 import pytest
@@ -36,6 +37,7 @@ FLOWS_S = 60 + SECOND_S * SEND_BUFFER_BYTES / OCTETS_S
 """A stream has gone on once all that it had written has arrived: a full buffer, at its pace."""
 plan.ASK_S = 60.0
 """Agents answer after a login and a start of Python, which take long in emulation."""
+ACCOUNTING = "\naccounting: {folder: /var/log/hafw}\n"
 HEALTHY_S = 600
 POLL_S = 5
 """A question costs an emulated machine ten seconds."""
@@ -244,9 +246,32 @@ def test_vagrants_provisioning_makes_a_cluster(machines):
     gw1 = machines["gw1"]
     for file in ("hafw/lab/cluster.yaml", "hafw/lab/policy.yaml", "vagrant/cluster"):
         gw1.write(f"/hafw/{file}", (ROOT / file).read_text())
-    gw1.write("/etc/hafw/cluster.yaml", LAB.read_text() + SLOW)
+    gw1.write("/etc/hafw/cluster.yaml", LAB.read_text() + SLOW + ACCOUNTING)
     gw1.write("/root/hafw.deb", PACKAGE.read_bytes())
     gw1.run("bash /hafw/vagrant/cluster /root/hafw.deb")
+    wait_healthy(machines)
+
+
+def test_a_new_rule_shows_in_metrics_and_accounting(machines, capsys):
+    """Within what the unit allows hafwd."""
+    holder = active(machines)
+    rule = "\nrules:\n  - {from: lan, to: wan, action: accept, comment: new}\n"
+    policy = LAB.with_name("policy.yaml").read_text()
+    holder.write("/etc/hafw/policy.yaml", policy.replace("\nrules:\n", rule))
+    holder.run("hafwctl policy apply /etc/hafw/policy.yaml")
+    machines["wit"].run("ip netns exec client bash -c 'echo >/dev/udp/198.51.100.10/9'")
+    holder.run("conntrack -D -p udp --dport 9")
+    scrape = (
+        r"exec 3<>/dev/tcp/127.0.0.1/7414; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3"
+    )
+    for question in (
+        f"""{scrape} | grep 'rule="new"}} 1$'""",
+        """grep '"rule":"new"' /var/log/hafw/*.flows.jsonl""",
+    ):
+        wait_for(question, partial(holder.answers, question), 120)
+    with capsys.disabled():
+        print(said := holder.run("hafwctl doctor", codes=(0, 1)))
+    assert "FAILURE" not in said
     wait_healthy(machines)
 
 
