@@ -146,7 +146,7 @@ class Candidacy:
         at_ns = max(free_since_ns + place * view.params.heartbeat_ns, retry_ns)
         if now_ns < self._forced_until_ns:
             return max(free_since_ns, retry_ns)
-        if self._own in synced:
+        if self._own in synced or (given and self._dead_for_all(alive, now_ns)):
             return at_ns
         hopeless_ns, despair_ns = self._patience.ripe_ns(), self._despair.ripe_ns()
         if hopeless_ns is not None:
@@ -155,6 +155,17 @@ class Candidacy:
             hopeless_ns += place * view.params.lease_ns
         ripe_ns = min((due for due in (hopeless_ns, despair_ns) if due is not None), default=None)
         return None if ripe_ns is None else max(at_ns, ripe_ns)
+
+    def _dead_for_all(self, alive: list[int], now_ns: int) -> bool:
+        """This node has the flows and lacks a carrier, and all others say that they cannot forward
+        either: a switch has died. The other segments still need a gateway."""
+        view, index = self._view, self._group.index
+        beats = (view.peers[node].groups.get(index) for node in alive if node != self._own)
+        return (
+            bool(view.fitness.carrier(index))
+            and view.own_sync(index, now_ns)[0]
+            and all(beat is not None and not beat.carrier for beat in beats)
+        )
 
     def _claimable(self, now_ns: int) -> bool:
         view, acceptor = self._view, self._acceptor

@@ -68,12 +68,13 @@ def test_holder_stays_when_no_node_has_carrier(cluster):
     cluster.heal()
     node, epoch = cluster.active(), cluster.epoch(cluster.active())
     try:
-        for gateway in (cluster.backup(), node):
-            ip("hafw-sw", f"link set {gateway}-lan0 down")
-            time.sleep(0.3)
+        ip("hafw-sw", f"link set {cluster.backup()}-lan0 down")
+        wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers))
+        ip("hafw-sw", f"link set {node}-lan0 down")
+        wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit))
         time.sleep(1)
         assert cluster.holders() == [node]
         assert cluster.epoch(node) == epoch
     finally:
-        for gateway in (cluster.backup(), node):
+        for gateway in cluster.gateways:
             ip("hafw-sw", f"link set {gateway}-lan0 up")

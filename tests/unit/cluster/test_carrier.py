@@ -10,7 +10,7 @@ from cluster.lease.events import (
     SyncdSaid,
 )
 from cluster.lease.handover import POSITION_BEATS
-from cluster.lease.wire import Beat, GroupBeat, Prepare, Release
+from cluster.lease.wire import Beat, GroupBeat, Prepare, Propose, Release
 from hafw.human import make_epoch
 from hafw.messages import MoveRequest, Position, PositionReply
 from tests.unit.cluster.lease_bench import (
@@ -118,3 +118,21 @@ def test_candidate_with_a_dead_segment_claims_last(synced, claims):
 
     bench.pass_time(2100 * MS, each)
     assert bool(sent(bench.pass_time(8 * T, each), Prepare)) is claims
+
+
+@pytest.mark.parametrize(
+    ("giver_is_fit", "has_flows", "claims"),
+    [(False, True, True), (True, True, False), (False, False, False)],
+)
+def test_a_switch_dies_for_both_while_the_group_is_on_its_way(giver_is_fit, has_flows, claims):
+    bench, epoch = Bench(2), make_epoch(3, 5, 1)
+    bench.synced = has_flows
+
+    def held():
+        return bench.beacon() + bench.beat(1, active=epoch, holder=1) + bench.beat(9, holder=1)
+
+    bench.pass_time(25 * T, held)
+    bench.hear(1, Prepare(1, epoch), Propose(1, epoch, 1, T, True))
+    effects = held() + lose(bench, "lan") + bench.hear(1, Release(1, epoch, 2, None))
+    effects += bench.beat(9) + bench.beat(1, synced=giver_is_fit, carrier=giver_is_fit)
+    assert bool(sent(effects + bench.pass_time(HEARTBEAT), Prepare)) == claims
