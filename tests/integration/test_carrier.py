@@ -69,9 +69,9 @@ def test_holder_stays_when_no_node_has_carrier(cluster):
     node, epoch = cluster.active(), cluster.epoch(cluster.active())
     try:
         ip("hafw-sw", f"link set {cluster.backup()}-lan0 down")
-        wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers))
+        wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers), 0.3)
         ip("hafw-sw", f"link set {node}-lan0 down")
-        wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit))
+        wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit), 0.3)
         time.sleep(1)
         assert cluster.holders() == [node]
         assert cluster.epoch(node) == epoch

@@ -256,7 +256,7 @@ def test_a_new_rule_shows_in_metrics_and_accounting(machines, capsys):
     """Within what the unit allows hafwd."""
     holder = active(machines)
     rule = "\nrules:\n  - {from: lan, to: wan, action: accept, comment: new}\n"
-    policy = LAB.with_name("policy.yaml").read_text()
+    policy = holder.run("cat /etc/hafw/policy.yaml")  # It lets ssh in.
     holder.write("/etc/hafw/policy.yaml", policy.replace("\nrules:\n", rule))
     holder.run("hafwctl policy apply /etc/hafw/policy.yaml")
     machines["wit"].run("ip netns exec client bash -c 'echo >/dev/udp/198.51.100.10/9'")
