@@ -71,22 +71,35 @@ def changed_flows(
             else:
                 related.setdefault(FlowKey(entry.key.zone, entry.master), []).append(entry)
 
-    @contextmanager
-    def court(policy: Path) -> Iterator[_Court]:
-        with twin_of(cluster, node, network) as twin:
-            yield _Court(twin, Diced(prepare(cluster, node, policy).batch), lists)
-
-    with court(new) as asked:
+    with _court(cluster, node, new, network, lists) as asked:
         suspects = [case for case in asked.judge(masters()) if not case.fits]
     changed = []
     if certain := [case for case in suspects if case.certain]:
-        with court(old) as asked:
+        with _court(cluster, node, old, network, lists) as asked:
             pairs = zip(asked.judge(case.entry for case in certain), certain, strict=True)
             changed = [now.entry for was, now in pairs if was.fits or was.seen - now.seen]
     unclear = len(suspects) - len(changed)
     for entry in changed:  # It grows: a related flow can be a master too.
         changed.extend(related.pop(entry.key, ()))
     return Changes(changed, unclear)
+
+
+def refused_flows(
+    cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], policy: Path,
+    network: list[bytes], lists: list[bytes],
+) -> list[FlowEntry]:  # fmt: skip
+    """Those that one policy is sure not to let begin as they are. Raises HafwError."""
+    with _court(cluster, node, policy, network, lists) as asked:
+        cases = asked.judge(iter(flows))
+        return [case.entry for case in cases if case.made and case.certain and not case.fits]
+
+
+@contextmanager
+def _court(
+    cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes]
+) -> Iterator[_Court]:
+    with twin_of(cluster, node, network) as twin:
+        yield _Court(twin, Diced(prepare(cluster, node, policy).batch), lists)
 
 
 class _Court:

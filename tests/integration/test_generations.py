@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from hafw.kernel import netns
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.machine_faults import MachineFaults
 from hafw.lab.probes.loop import now_ns
@@ -100,6 +102,17 @@ class Cluster(Running):
             )
             yield
 
+    @contextmanager
+    def session(self, source, address, port, node="gw1"):
+        """From the client to what listens as sshd does."""
+        with netns.entered(netns.path_of(f"hafw-{node}")):
+            sshd = socket.create_server(("", 22), family=socket.AF_INET6, dualstack_ipv6=True)
+        with sshd:
+            with netns.entered(netns.path_of("hafw-client")):
+                ssh = socket.create_connection((address, port), 10, (source, 0))
+            with ssh, sshd.accept()[0]:
+                yield
+
     def undisturbed(self, act):
         """With flows through SNAT and DNAT, and 1 kHz of UDP of which nothing may be lost."""
 
@@ -166,6 +179,30 @@ class TestWithAWitness:
         assert (new["state"], last["state"]) == ("replaced", "in force")
         cluster.type("gw1", f"policy show {new['generation']} --to {cluster.folder}/copy")
         assert (cluster.folder / "copy/office.txt").read_text() == "198.18.0.0/24\n"
+
+    @pytest.mark.parametrize(
+        ("client", "server"), [("192.0.2.10", "192.0.2.1"), ("2001:db8:1::10", "2001:db8:1::1")]
+    )
+    def test_who_shuts_ssh_out_is_told_while_the_session_lasts(self, cluster, client, server):
+        shut, lets_in = cluster.file("shut"), cluster.file("open", f"ssh_from: '{client}'\n")
+        warning = f"no new ssh login from {client} reach gw1"
+        cluster.type("gw1", f"policy apply {lets_in}")
+        with cluster.session(client, server, 22):
+            assert "ssh" not in cluster.type("gw1", f"policy check {lets_in}")
+            assert warning in cluster.type("gw1", f"policy check {shut}")
+            assert warning in cluster.type("gw1", f"policy apply {shut}")
+            assert "ssh" not in cluster.type("gw1", "policy rollback")
+        assert "ssh" not in cluster.type("gw1", f"policy apply {shut}"), "nobody is logged in"
+
+    def test_a_login_by_a_translated_port_is_judged_as_it_came(self, cluster):
+        hidden = cluster.file("hidden")
+        dnat = "  dnat:\n    - {on: lan, protocol: tcp, ports: 2222, to: '192.0.2.254:22'}\n"
+        hidden.write_text(hidden.read_text().replace("  dnat:\n", dnat))
+        cluster.type("gw1", f"policy apply {hidden}")
+        node = cluster.active()
+        with cluster.session("192.0.2.10", "192.0.2.254", 2222, node):
+            assert "ssh" not in cluster.type(node, f"policy check {hidden}")
+            assert "no new ssh" in cluster.type(node, f"policy check {cluster.file('shut')}")
 
     def test_what_one_kernel_refuses_is_in_force_nowhere(self, cluster):
         before = cluster.type("gw1", "policy show --json"), cluster.has("gw1")

@@ -16,7 +16,9 @@ from click.core import ParameterSource
 from hafw.cli.policy.asking import Duration, a_gateway, ask, gateways_of, warn
 from hafw.cli.show.render import format_option, render
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
-from hafw.errors import RefusedError, StateError
+from hafw.errors import HafwError, RefusedError, StateError
+from hafw.human import first_few
+from hafw.kernel.logins import SSH_PORT
 from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
@@ -69,12 +71,14 @@ def check(
 ) -> None:
     """Have the kernel of every gateway try FILE. Nothing changes."""
     scope = find_scope(node, config_file)
-    result = _change(scope, verb="check", file=str(_meant(scope, file)), **how)
+    file = _meant(scope, file)
+    result = _change(scope, verb="check", file=str(file), **how)
     for name in result["away"]:
         warn(f"{name} has not tried it")
     rows = [{"node": name, **facts} for name, facts in result["done"].items()]
     _show([{key: row[key] for key in row if key != "generation"} for row in rows], fmt)
     click.echo(f"Fine on {', '.join(result['done'])}. Nothing was changed.", err=True)
+    _warn_of_lockout(scope, file)
 
 
 @policy.command()
@@ -121,6 +125,7 @@ def apply(
         _show(_apply_here(scope, file), fmt)
         if not local:
             warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
+        _warn_of_lockout(scope)
 
 
 @policy.command()
@@ -292,11 +297,32 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
     if (left_s := result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
+    if left_s is None:  # A trial ends by itself.
+        _warn_of_lockout(scope)
     if flush and loaded.back:
         from hafw.cli.traffic.changed import flush_changed
 
         store = Store(a_gateway(scope))
         flush_changed(scope, store.path(loaded.back), store.path(loaded.pack))
+
+
+def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
+    """By a file, or by what is in force."""
+    from hafw.cli.traffic.lockout import locked_out
+
+    paths = a_gateway(scope)
+    try:
+        logins = locked_out(scope, paths, file or paths.loaded_pack)
+    except HafwError as error:
+        warn(f"it is not known whether ssh still gets in; try a new login ({error})")
+        return
+    if clients := list(dict.fromkeys(str(login.client) for login in logins)):
+        cure = "add a rule to self" if logins[0].port != SSH_PORT else "add to ssh_from"
+        then = "" if file else ", and apply again before you log out"
+        warn(
+            f"this policy lets no new ssh login from {first_few(clients)} reach {paths.node}; "
+            f"open sessions go on. If that is not meant, {cure}{then}"
+        )
 
 
 def _state(head: Decision, one: Generation) -> str:

@@ -6,17 +6,16 @@ import os
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
+from ipaddress import IPv4Address, ip_interface
 from pathlib import Path
 
 from hafw.cli.setup.plan import Address, Found, Interface, Machine
 from hafw.kernel.device_list import DeviceState, read_devices
+from hafw.kernel.logins import read_logins, sshd_port
 
-SSH_PORT = 22
 _NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
 """Beginnings of what other programs, or hafw, have made."""
 _NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
-_ESTABLISHED = "01"
 _WRITTEN_BY_HAND = 1 << 16
 """An IPv6 address whose host part is larger was made by the machine, and may change."""
 
@@ -25,9 +24,8 @@ def read_machine() -> Machine:
     """Raises KernelError."""
     devices = usable_devices(read_devices())
     wan, routers = default_route(_lines("/proc/net/route"))
-    ssh, port = ssh_sessions(
-        os.environ.get("SSH_CONNECTION", ""), [*_lines("/proc/net/tcp"), *_lines("/proc/net/tcp6")]
-    )
+    port = sshd_port(os.environ.get("SSH_CONNECTION", ""))
+    ssh = tuple(dict.fromkeys(login.client for login in read_logins(port)))
     known = wan if any(found.device == wan for found in devices) else None
     return Machine(devices, known, frozenset(routers), ssh, port)
 
@@ -71,33 +69,3 @@ def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
             if int(gateway, 16):
                 routers.append(IPv4Address(struct.pack("=I", int(gateway, 16))))
     return (min(found)[1] if found else None), routers
-
-
-def ssh_sessions(connection: str, tcp: list[str]) -> tuple[tuple[Address, ...], int]:
-    """Who is logged in, and the port of sshd: from SSH_CONNECTION, which sudo takes away, and from
-    the connections in /proc/net/tcp and tcp6 to that port."""
-    port = SSH_PORT
-    clients: list[Address] = []
-    with suppress(ValueError, IndexError):
-        words = connection.split()
-        clients.append(_plain(ip_address(words[0].partition("%")[0])))
-        port = int(words[3])
-    for line in tcp:
-        _, local, remote, state = line.split()[:4]
-        if state == _ESTABLISHED and int(local.rpartition(":")[2], 16) == port:
-            clients.append(_plain(_kernel_address(remote.rpartition(":")[0])))
-    usable = [a for a in dict.fromkeys(clients) if not a.is_loopback and not a.is_link_local]
-    return tuple(usable), port
-
-
-def _kernel_address(text: str) -> Address:
-    """Words of 32 bits, each in the machine's byte order."""
-    words = [int(text[at : at + 8], 16) for at in range(0, len(text), 8)]
-    packed = struct.pack(f"={len(words)}I", *words)
-    return IPv4Address(packed) if len(words) == 1 else IPv6Address(packed)
-
-
-def _plain(address: Address) -> Address:
-    """An IPv4 client of a socket that serves both families."""
-    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
-    return mapped or address

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from hafw.cli.setup.asking import Answers, Wishes, make_plan
 from hafw.cli.setup.fitting import fit_cluster, let_in, read_cluster
-from hafw.cli.setup.here import default_route, ssh_sessions, usable_devices
+from hafw.cli.setup.here import default_route, usable_devices
 from hafw.cli.setup.placing import check_texts
 from hafw.cli.setup.plan import (
     Found,
@@ -296,26 +296,6 @@ def test_sshd_on_another_port_gets_a_rule():
     plan = planned(of=machine(OFFICE, ssh=["203.0.113.7"], port=2222))
     assert "tcp: [2222]" in policy_text(plan)
     check_texts(cluster_text(plan), policy_text(plan))
-
-
-TCP = [
-    "   0: 010200C0:0016 320200C0:D431 01 00000000:00000000",
-    "   1: 00000000:0016 00000000:0000 0A 00000000:00000000",
-    "   2: 010200C0:1F90 330200C0:D431 01 00000000:00000000",
-]
-TCP6 = ["   0: 0000000000000000FFFF0000010200C0:0016 0000000000000000FFFF0000077100CB:D431 01 0"]
-
-
-def test_sessions_are_found_where_sudo_has_taken_the_variable_away():
-    """The tables have each word in the byte order of the machine, here that of x86 and ARM."""
-    assert ssh_sessions("", [*TCP, *TCP6]) == (
-        (ip_address("192.0.2.50"), ip_address("203.0.113.7")),
-        22,
-    )
-    assert ssh_sessions("192.0.2.51 54321 192.0.2.1 8080", TCP) == (
-        (ip_address("192.0.2.51"),),
-        8080,
-    )
 
 
 def test_the_best_default_route_counts():

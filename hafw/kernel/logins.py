@@ -1,0 +1,59 @@
+"""Who is logged in by ssh, as the kernel's tables of TCP sockets show it."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+SSH_PORT = 22
+_ESTABLISHED = "01"
+
+
+class Login(NamedTuple):
+    """A connection to sshd."""
+
+    client: IPv4Address | IPv6Address
+    client_port: int
+    server: IPv4Address | IPv6Address
+    port: int
+
+
+def read_logins(port: int) -> list[Login]:
+    """In the calling thread's network namespace."""
+    lines: list[str] = []
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            lines += Path("/proc/thread-self/net", table).read_text().splitlines()[1:]
+    return logins_in(lines, port)
+
+
+def sshd_port(connection: str) -> int:
+    """By SSH_CONNECTION, which sudo takes away."""
+    with suppress(ValueError, IndexError):
+        return int(connection.split()[3])
+    return SSH_PORT
+
+
+def logins_in(lines: Iterable[str], port: int) -> list[Login]:
+    """Without those from loopback and link-local addresses, which no policy names."""
+    rows = (line.split()[1:4] for line in lines)
+    found = (
+        Login(*_end(remote), *_end(local))
+        for local, remote, state in rows
+        if state == _ESTABLISHED and _end(local)[1] == port
+    )
+    return [one for one in found if not one.client.is_loopback and not one.client.is_link_local]
+
+
+def _end(text: str) -> tuple[IPv4Address | IPv6Address, int]:
+    """The address is in words of 32 bits, each in the machine's byte order."""
+    digits, _, port = text.partition(":")
+    words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+    address = ip_address(struct.pack(f"={len(words)}I", *words))
+    # An IPv4 client of a socket that serves both families.
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return mapped or address, int(port, 16)
