@@ -47,15 +47,22 @@ class Top(App[None], inherit_bindings=False):
         super().__init__(ansi_color=True)  # The terminal's own colours, be it light or dark.
         self._looking, self._view, self._lines = looking, View(), Lines()
         self._shown = copy(looking.seen)
-        self._chosen = threading.Event()
+        self._outdated = threading.Event()
+        """The flows that are shown: by another filter, or by a move."""
 
     def compose(self) -> ComposeResult:
         yield self._lines
 
     def on_mount(self) -> None:
-        looking = self._looking
-        for work in ((looking.at_cluster, threading.Event()), (looking.at_flows, self._chosen)):
+        at_flows = self._looking.at_flows, self._outdated
+        for work in ((self._look_at_cluster, threading.Event()), at_flows):
             threading.Thread(target=self._repeat, args=work, daemon=True).start()
+
+    def _look_at_cluster(self) -> None:
+        before = self._looking.seen.held
+        self._looking.at_cluster()
+        if self._looking.seen.held != before:
+            self._outdated.set()
 
     def _repeat(self, look: Callable[[], None], woken: threading.Event) -> None:
         try:
@@ -109,7 +116,7 @@ class Top(App[None], inherit_bindings=False):
             self._view.refusal = str(error)
         else:
             self._view.typed, self._view.refusal, self._view.paused = None, "", False
-            self._chosen.set()
+            self._outdated.set()
 
     def _paint(self) -> None:
         if not self._view.paused:

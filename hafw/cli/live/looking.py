@@ -12,7 +12,6 @@ from functools import cache, partial
 
 from hafw import flow
 from hafw.cli.live.census import Census, Choice, parse_choice
-from hafw.cli.live.events import holders
 from hafw.cli.live.screen import Seen
 from hafw.cli.status import collect
 from hafw.cli.where import Scope
@@ -56,7 +55,7 @@ class Looking:
         if not self._local:
             seen.hint = f"a witness has no flows: hafwctl top on {' or '.join(self._gateways)}"
             return
-        held = {name: row["holder"] for name, row in holders(seen.document).items()}
+        held = seen.held
         forwarding = {*held.values(), *(row["owner"] for row in seen.document["balance"])}
         read = [name for name in self._local if name in forwarding] or self._local[:1]
         last, self._last, seen.walked = self._last, None, 0
@@ -83,7 +82,7 @@ class Looking:
                                 seen.walked += 1
                         time.sleep((time.thread_time() - worked) * (1 / SHARE - 1))
                         worked = time.thread_time()
-                        if choice is not self._choice:
+                        if choice is not self._choice or held != seen.held:
                             return
         except (HafwError, OSError) as error:
             seen.counted, seen.hint = None, f"flows cannot be read: {error}"

@@ -38,6 +38,11 @@ class Seen:
     walked: int = 0
     walk_s: float = 0.0
 
+    @property
+    def held(self) -> dict[str, str | None]:
+        """The holder of each group."""
+        return {name: row["holder"] for name, row in holders(self.document).items()}
+
     def take(self, document: Document) -> None:
         for row in newest_reports(document):
             node, now = row["of"], row.get("traffic")

@@ -2,6 +2,8 @@
 
 import asyncio
 from ipaddress import ip_address
+from queue import Queue
+from threading import Event
 from types import SimpleNamespace
 
 import pytest
@@ -110,6 +112,27 @@ def test_keys():
                 assert text in pilot.app.query_one(Lines).lines[line][0]
 
     asyncio.run(press())
+
+
+def test_flows_are_read_anew_as_soon_as_a_group_has_moved():
+    seen, moved, owners, walked = Seen(NODES, alarmed()), alarmed(), Queue(), Event()
+    for row in moved["groups"]:
+        row["holder"] = "gw2"
+
+    def at_flows():
+        owners.put(seen.held["main"])
+        walked.set()
+
+    looking = SimpleNamespace(
+        seen=seen, interval_s=3600, at_flows=at_flows,
+        at_cluster=lambda: walked.wait(20) and seen.take(moved),
+    )  # fmt: skip
+
+    async def run():
+        async with Top(looking).run_test():
+            return [await asyncio.to_thread(owners.get, timeout=20) for _ in range(2)]
+
+    assert asyncio.run(run()) == ["gw1", "gw2"]
 
 
 def test_each_event_is_said_once():
