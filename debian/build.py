@@ -46,7 +46,7 @@ Architecture: {architecture}
 Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
-Recommends: ethtool, procps
+Recommends: procps
 Suggests: wireguard-tools
 Section: net
 Priority: optional
@@ -249,7 +249,7 @@ def depends(python: tuple[int, int]) -> list[str]:
     major, minor = python
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
-        *("libnetfilter-queue1", "libnfnetlink0"),
+        *("ethtool", "libnetfilter-queue1", "libnfnetlink0"),
         f"libc6 (>= {libc})",
         f"python3 (>= {major}.{minor}~)",
         f"python3 (<< {major}.{minor + 1}~)",
