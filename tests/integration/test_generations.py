@@ -219,7 +219,9 @@ class TestWithAWitness:
         assert "own addresses" in cluster.type(backup, "set add blocked 0.0.0.0/0 ::/0 --yes")
         assert not any(map(cluster.pings, vips))
         assert all(peer.alive for peer in cluster.leased(backup).peers)
+        assert "hafwctl set list blocked" in cluster.status(cluster.active())
         cluster.type(backup, "set del blocked 0.0.0.0/0 ::/0")
+        assert "blocked" not in cluster.status(backup)
         wait_for("pings", lambda: all(map(cluster.pings, vips)))
         assert "there is no live list" in cluster.type(backup, "set add band 192.0.2.1", 1)
 

@@ -393,6 +393,8 @@ class GenerationKeeper:
             notes.append("its policy was loaded here alone; for all: hafwctl policy apply FILE")
         elif head.step and not await asyncio.to_thread(self._is_file, head.pack):
             notes.append(f"{file} is not the policy in force: hafwctl policy diff")
+        if count := self.lists.blocked:
+            notes.append(f"blocked addresses and networks: {count:,}; hafwctl set list blocked")
         return notes
 
     def _is_file(self, pack: str) -> bool:

@@ -44,7 +44,7 @@ class LiveLists:
         self._count_at = 0.0
         self.hash = _hash(self._lists, sealed(StoredLists(self._lists)))
         self.error = ""
-        self.entries = 0
+        self.entries = self.blocked = 0
 
     def encoded(self) -> bytes:
         return msgspec.msgpack.encode(self._lists)
@@ -85,7 +85,9 @@ class LiveLists:
 
     def _count(self) -> None:
         self._count_at = time.monotonic() + COUNT_S
-        self.entries = sum(len(listed(spans, now_ms())) for spans in self._lists.values())
+        counts = {name: len(listed(spans, now_ms())) for name, spans in self._lists.items()}
+        self.entries = sum(counts.values())
+        self.blocked = sum(counts.get(name, 0) for name in elements.BLOCKED.values())
 
     def _merged(self, encoded: bytes) -> tuple[Lists, str]:
         others, now = msgspec.msgpack.decode(encoded, type=Lists), now_ms()
