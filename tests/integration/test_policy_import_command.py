@@ -75,6 +75,12 @@ def test_devices_and_the_router_s_address_are_found():
     assert "{from: any, to: wan, address: 198.51.100.254}" in written()
 
 
+def test_of_two_devices_with_a_segment_s_addresses_neither_is_guessed():
+    text = KNOWN + "".join(f"-A FORWARD -i eth{n} -s 192.0.2.0/24 -j ACCEPT\n" for n in (1, 2))
+    assert "--device eth1=NAME --device eth2=NAME" in run(text, "")[1]
+    assert "eth2 is lan (by the addresses" in run(text, "--device eth1=none")[0]
+
+
 def test_an_address_that_may_have_been_the_router_s_is_asked_for():
     text = "-A INPUT -d 2001:db8:1::77 -m state --state NEW -j DROP\n"
     said, error = run(text)

@@ -72,15 +72,18 @@ def map_devices(
     old = sorted({v for r in rules for m in r.matches(*DEVICE_KEYS) for v in m.values} - {"lo"})
     known = {re.sub(r"\+$", "*", name): _named(name, to, places) for name, to in given.items()}
     whys = dict.fromkeys(known, "--device")
-    for name in old:
+    same = {
+        name: {place for device, place in places.devices if device == name}
+        or {name} & set(places.names)
+        for name in old
+    }
+    near = {name: _by_addresses(name, rules, places) for name in filter(_is_one, old)}
+    for why, guesses in (("as in cluster.yaml", same), ("by the addresses in its rules", near)):
         taken = {place for n, found in known.items() if _is_one(n) for place in found}
-        same = {place for device, place in places.devices if device == name}
-        for why, found in (
-            ("as in cluster.yaml", same or {name} & set(places.names)),
-            ("by the addresses in its rules", _by_addresses(name, rules * _is_one(name), places)),
-        ):
-            if name not in known and len(found) == 1 and not found & taken:
-                known[name], whys[name] = list(found), why
+        sure = {n: [*to] for n, to in guesses.items() if n not in known and len(to) == 1}
+        for name, to in sure.items():
+            if to[0] not in taken and [*sure.values()].count(to) == 1:
+                known[name], whys[name] = to, why
     single = [(name, p) for name, found in known.items() if _is_one(name) for p in found]
     for name, place in single:
         if others := [n for n, p in single if p == place and n != name]:
