@@ -81,6 +81,12 @@ def test_of_two_devices_with_a_segment_s_addresses_neither_is_guessed():
     assert "eth2 is lan (by the addresses" in run(text, "--device eth1=none")[0]
 
 
+def test_the_rules_of_an_alias_stay_without_effect():
+    said, error = run(f"{KNOWN}-A FORWARD -i eth0:1 -j ACCEPT\n")
+    assert (error, "accept" in written().partition("# Through it")[2]) == ("", False)
+    assert "eth0:1 is gone (an alias" in said
+
+
 def test_an_address_that_may_have_been_the_router_s_is_asked_for():
     text = "-A INPUT -d 2001:db8:1::77 -m state --state NEW -j DROP\n"
     said, error = run(text)

@@ -72,6 +72,8 @@ def map_devices(
     old = sorted({v for r in rules for m in r.matches(*DEVICE_KEYS) for v in m.values} - {"lo"})
     known = {re.sub(r"\+$", "*", name): _named(name, to, places) for name, to in given.items()}
     whys = dict.fromkeys(known, "--device")
+    for name in (name for name in old if ":" in name and _is_one(name) and name not in known):
+        known[name], whys[name] = [], "an alias: no packet has met its rules"
     same = {
         name: {place for device, place in places.devices if device == name}
         or {name} & set(places.names)
