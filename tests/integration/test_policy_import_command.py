@@ -130,6 +130,13 @@ def test_each_group_masquerades_as_its_own_vip():
     assert found == [("0x10000000", "198.51.100.254"), ("0x20000000", "198.51.100.253")]
 
 
+@pytest.mark.parametrize(("flag", "outcome"), [("", "left out"), ("--nft", "nft")])
+def test_a_rule_that_only_counts_is_not_lost_in_silence(flag, outcome):
+    said, error = run(f"-A FORWARD -s 192.0.2.10\n{KNOWN}", f"--json {flag}")
+    assert [row["outcome"] for row in json.loads(said) if row["line"] == 1] == [outcome]
+    assert error == ""
+
+
 def test_nothing_is_replaced_unasked():
     Path("policy.yaml").write_text("mine")
     assert "--force replaces it" in run(KNOWN)[1]

@@ -90,6 +90,11 @@ class Rule:
     def verb(self) -> str:
         return self.verdict.partition(" ")[0]
 
+    @property
+    def only_asks(self) -> bool:
+        """Before its verdict it does nothing but count."""
+        return all(kind_of(part) in ("condition", "counter") for part in self.parts)
+
     def matches(self, *keys: str) -> list[Match]:
         return [p for p in self.parts if isinstance(p, Match) and p.key.endswith(keys)]
 

@@ -22,7 +22,7 @@ from hafw.policy.importing.nat import Entry, Nat
 from hafw.policy.importing.nft_file import read_nft
 from hafw.policy.importing.report import WHOLE, Note, Origin, Report
 from hafw.policy.importing.rules import Rules
-from hafw.policy.importing.ruleset import Table, kind_of, unused
+from hafw.policy.importing.ruleset import Rule, Table, kind_of, unused
 from hafw.policy.importing.shorewall import read_shorewall
 from hafw.policy.importing.wording import Keys, Wording
 from hafw.policy.importing.writing import nft_text, yaml_text
@@ -57,7 +57,7 @@ def import_policy(
     addresses that cannot be told."""
     report, places, stem = Report(), Places(cluster), re.sub(r"[^\w.-]", "-", Path(name).stem)
     tables = _read(files, report)
-    origins = dict.fromkeys(rule.origin for table in tables for rule in table.rules())
+    rules = [rule for table in tables for rule in table.rules()]
     families = tuple(sorted({family for table in tables for family in table.families}))
     if not families or not any(chain.hook for t in tables for chain in t.chains.values()):
         raise Origin(str(files[0])).error("has no chain for IPv4 or IPv6", "is it the right file?")
@@ -78,11 +78,7 @@ def import_policy(
             policy["addresses"][key] = {"file": f"{stem}-{key}.txt"}
     for rule in (rule for table in tables for rule in table.rules()):
         report.add(rule.origin, "nft")
-    told = {n.origin for n in report.notes() if n.outcome != "differs"}
-    for origin in (origin for origin in origins if origin not in told):
-        report.add(
-            origin, "not needed", "it only leads to others, hafw does it, or no packet meets it"
-        )
+    _tell_the_rest(rules, report)
     report.add(WHOLE, "differs", ALWAYS)
     notes = [note for note in report.notes() if note.why or note.origin != WHOLE]
     head = [f"Imported from {', '.join(file.name for file in files)}."]
@@ -92,6 +88,18 @@ def import_policy(
         if n.outcome == "more open"
     ]
     return Imported({name: yaml_text(policy, head)} | more, notes)
+
+
+def _tell_the_rest(rules: list[Rule], report: Report) -> None:
+    """Of the original's rules, those that are in no file now."""
+    told = {n.origin for n in report.notes() if n.outcome != "differs"}
+    acting = {rule.origin for rule in rules if rule.verdict or not rule.only_asks}
+    for origin in (rule.origin for rule in rules if rule.origin not in told):
+        if origin in acting:
+            why = "it only leads to others, hafw does it, or no packet meets it"
+            report.add(origin, "not needed", why)
+        else:
+            report.add(origin, "left out", "it only counts: see `accounting` of cluster.yaml")
 
 
 def _read(files: Sequence[Path], report: Report) -> list[Table]:
