@@ -100,6 +100,14 @@ KINDS = {
         ("wan", FAR, PUBLIC, 6, 23): ("dropped",),
         ("wan", FAR, HOST, 6, 80, 900): ("dropped",),
     },
+    "zone-chains": {
+        ("wan", FAR, PUBLIC, 6, 22, 900): ("self",),
+        ("wan", FAR, PUBLIC, 6, 22): ("dropped",),
+        ("wan", FAR, PUBLIC, 6, 25): ("dropped",),
+        ("lan", HOST, FAR, 6, 80): ("wan", HOST, FAR, 80, True),
+        ("lan", HOST, "10.3.0.10", 6, 80): ("dmz", HOST, "10.3.0.10", 80, False),
+        ("lan", HOST, "203.0.113.9", 6, 80): ("isp", HOST, "203.0.113.9", 80, False),
+    },
     "docker": {
         ("lan", HOST, "192.0.2.254", 6, 8080): ("docker", HOST, "172.17.0.2", 80, True),
         ("wan", FAR, PUBLIC, 6, 8080): ("dropped",),
@@ -184,6 +192,13 @@ def test_a_wrong_import_is_found(kind, file, right, wrong, tmp_path):
     (tmp_path / file).write_text(imported(originals, tmp_path).files[file].replace(right, wrong))
     with routers(originals, tmp_path) as (old, new):
         assert differences(old, new, originals, kind)
+
+
+def test_rules_that_no_later_packet_meets_are_in_policy_yaml_alone(tmp_path):
+    made = imported([RULESETS / "zone-chains.v4"], tmp_path)
+    outcomes = {(n.origin.line, n.outcome) for n in made.notes}
+    assert {(15, "yaml"), (19, "yaml"), (24, "yaml")} <= outcomes
+    assert not {(15, "nft"), (19, "nft"), (24, "nft")} & outcomes
 
 
 @pytest.mark.parametrize("only_nft", [False, True])

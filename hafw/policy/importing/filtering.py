@@ -8,9 +8,10 @@ stay in nft for those packets.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 
 from hafw.policy.importing.mapping import Places
 from hafw.policy.importing.packets import (
@@ -23,7 +24,7 @@ from hafw.policy.importing.packets import (
     service,
 )
 from hafw.policy.importing.report import WHOLE, Report
-from hafw.policy.importing.ruleset import Chain, Match, Rule, Table, base_chains
+from hafw.policy.importing.ruleset import Chain, Match, Rule, Table, base_chains, kind_of
 from hafw.policy.importing.steps import ICMP, PORTED, Step, TangledError, Walk, everything
 
 HOOKS = ("input", "forward", "output")
@@ -173,3 +174,26 @@ def _keep_for_later(chain: Chain, needed: set[Rule], met: set[Rule], report: Rep
             "answers: those rules stay in the nft file, too. Delete that chain to let all pass"
         )
         report.add(WHOLE, "nft", why)
+
+
+def shorten_for_later(judged: Iterable[Judged]) -> None:
+    """Of the chains below those that were taken, keep what later packets meet. Only once `rules`
+    has copied what first packets need of them."""
+    taken = {each.chain: each.table for each in judged if each.chain}
+    for base, table in taken.items():
+        others = [c for c in table.chains.values() if c.hook and c not in taken]
+        shared = table.reached(rule for chain in others for rule in chain.rules)
+        for name in (table.reached(base.rules) - shared) & set(table.chains):
+            table.chains[name].rules = [*_met_later(table.chains[name].rules)]
+
+
+def _met_later(rules: list[Rule]) -> Iterator[Rule]:
+    for rule in rules:
+        asked = [*takewhile(lambda part: kind_of(part) == "condition", rule.parts)]
+        states = [m for m in rule.matches("ct state") if m in asked and m.values[0][0] != "@"]
+        if all(("established" in m.values) != m.negated for m in states):
+            yield rule
+            if rule.verb == "accept" and all(
+                part in states or kind_of(part) == "counter" for part in rule.parts
+            ):
+                return

@@ -15,7 +15,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
 from hafw.errors import ConfigError
 from hafw.policy.importing import iptables
-from hafw.policy.importing.filtering import take_clamp, take_filters
+from hafw.policy.importing.filtering import shorten_for_later, take_clamp, take_filters
 from hafw.policy.importing.fitting import fit, fit_verdicts, shield_standbys
 from hafw.policy.importing.mapping import Places, map_addresses, map_devices
 from hafw.policy.importing.nat import Entry, Nat
@@ -163,6 +163,7 @@ def _policy(
     rules = Rules(wording, report)
     judged = take_filters([] if whole else tables, places, families, report)
     said = list(rules.of(judged, nat.published))
+    shorten_for_later(judged.values())
     for family in {4, 6} - set(families):
         why = f"the original has no rules for IPv{family}"
         everybody = "::/0" if family == 6 else "0.0.0.0/0"
@@ -203,7 +204,9 @@ def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
     if not any(table.written for table in tables):
         return False
     tried, rules = deepcopy(tables), Rules(deepcopy(wording), Report())
-    list(rules.of(take_filters(tried, wording.places, wording.families, Report()), {}))
+    judged = take_filters(tried, wording.places, wording.families, Report())
+    list(rules.of(judged, {}))
+    shorten_for_later(judged.values())
     filled = [(table, name) for table in tried for name in table.written]
     return any(key in rules.moved and _prune(key[0]) and key[1] in key[0].named for key in filled)
 
