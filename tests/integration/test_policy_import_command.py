@@ -137,6 +137,15 @@ def test_a_rule_that_only_counts_is_not_lost_in_silence(flag, outcome):
     assert error == ""
 
 
+def test_empty_chains_are_not_kept():
+    chains = "".join(f"-N {name}\n" for name in ("OUTER", "INNER", "END"))
+    rules = ["OUTER -j INNER", "PREROUTING -j OUTER", "PREROUTING -p udp -g END"]
+    rules += ["PREROUTING -j TTL --ttl-set 9"]
+    assert run(f"*mangle\n{chains}-A " + "\n-A ".join(rules) + "\nCOMMIT\n")[1] == ""
+    names = re.findall(r"(\w+) mangle_(\w+)", Path("policy.nft").read_text())
+    assert sorted(names) == [("chain", "END"), ("chain", "PREROUTING"), ("goto", "END")]
+
+
 def test_nothing_is_replaced_unasked():
     Path("policy.yaml").write_text("mine")
     assert "--force replaces it" in run(KNOWN)[1]

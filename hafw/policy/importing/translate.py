@@ -213,6 +213,11 @@ def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
 
 def _prune(table: Table) -> bool:
     """Takes out what does nothing. Whether anything is left."""
+    idle: set[str] = set()
+    while idle != (empty := {f"jump {n}" for n, c in table.chains.items() if not c.rules}):
+        idle = empty
+        for chain in table.chains.values():
+            chain.rules = [r for r in chain.rules if not (r.verdict in idle and r.only_asks)]
     bases = {
         name: chain
         for name, chain in table.chains.items()
