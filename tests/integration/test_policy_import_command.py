@@ -201,3 +201,14 @@ def test_shorewall_that_is_not_simple_is_sent_to_iptables_save(file, line):
     shutil.copytree(RULESETS / "shorewall", "old")
     Path("old", file).write_text(line)
     assert re.match(rf"old/{file}:1: .*iptables-save", run(None)[1])
+
+
+def test_shorewall_s_icmp_action_and_a_device_of_a_pattern():
+    shutil.copytree(RULESETS / "shorewall", "old")
+    Path("old/interfaces").write_text("net ppp+\nloc eth1\n")
+    Path("old/rules").write_text("AllowICMPs all all\nAllowICMPs(ACCEPT) net $FW\n")
+    Path("old/snat").write_text("MASQUERADE - ppp0\n")
+    assert run(None, "--device ppp0=wan --device eth1=lan")[1] == ""
+    assert "masquerade:\n    - {from: any, to: wan}" in written()
+    Path("old/snat").write_text("MASQUERADE - eth0\n")
+    assert "MASQUERADE by eth0 is more than" in run(None)[1]

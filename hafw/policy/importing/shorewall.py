@@ -205,6 +205,8 @@ class _Setup:
         name, parameter, level = found.groups(default="")
         if (name, parameter) in (("Invalid", "DROP"), ("NotSyn", "DROP"), ("dropInvalid", "")):
             self._report.add(self._at, "not needed", "hafw forwards nothing invalid")
+        elif name == "AllowICMPs" and parameter in ("", "ACCEPT"):
+            self._report.add(self._at, "not needed", "ICMP errors and neighbour discovery pass")
         elif name in ("DNAT", "DNAT-", "REDIRECT", "REDIRECT-"):
             self._translate(name, level, columns)
         elif name not in (*_VERDICTS, "LOG"):
@@ -297,13 +299,15 @@ class _Setup:
     def _snat(self, action: str, source: str, destination: str, protocol: str, ports: str) -> None:
         found = re.fullmatch(r"MASQUERADE|CONTINUE|SNAT\((NONAT|detect|[][\da-f.:-]+)\)", action)
         names, _, hosts = re.sub(r"^([^:]+):\d*(?=:|$)", r"\1", destination).partition(":")
-        if not found or not set(names.split(",")) <= set(self._devices):
+        patterns = tuple(name[:-1] for name in self._devices.values() if name.endswith("+"))
+        devices = {n: n for n in names.split(",") if n.startswith(patterns)} | self._devices
+        if not found or not set(names.split(",")) <= set(devices):
             raise too_hard(self._at, f"{action} by {names}")
         said = found[1] or action
         targets = {"CONTINUE": "ACCEPT", "NONAT": "ACCEPT", "detect": "MASQUERADE"}
         target = targets.get(said, f"SNAT --to {said}" if found[1] else said)
         for parts in product(
-            [f"-A POSTROUTING -o {self._devices[name]}" for name in names.split(",")],
+            [f"-A POSTROUTING -o {devices[name]}" for name in names.split(",")],
             self._hosts(source, "src"),
             self._hosts(hosts, "dst"),
             self._services(protocol, ports),
