@@ -131,6 +131,8 @@ def and_mask(mask: str, family: int) -> str:
 
 
 def endpoint(text: str) -> str:
+    for address in re.findall(r"\d*\.[\d.]*", text):
+        ip_address(address)
     return _like(r"[\da-fA-F.:\[\]-]+", text, "address or port")
 
 

@@ -34,6 +34,7 @@ INCLUDES_DEEP_MAX = 16
 SPELLED_OUT_MAX = 256
 """Elements of a map or of a set of tuples that become a rule each."""
 
+_NO_FILES = "no such files are here: copy them, if there were some"
 _LOOK_UP = re.compile(
     rf"(?<!\. )(?<!original )(?<!reply )\b({KEY}(?: \. {KEY})*) (?:(v?map|!=) )?({BRACES}|@\S+)"
 )
@@ -44,7 +45,7 @@ _INGRESS = rf"hook\s+ingress\s+devices?\s*=?\s*({BRACES}|\S+)\s+priority[^;\n]*"
 def read_nft(file: Path, text: str, report: Report) -> list[Table]:
     """Raises ConfigError with nft's words, StateError if nft cannot be asked."""
     lines = list(_included(file, text, (file,), report))
-    listing = _listed(_without_devices(lines, report), lines)
+    listing = _listed(_without_devices(lines, report), lines, report)
     rest = iter(line.strip() for line in listing.splitlines() if line.strip())
     tables = [_table(str(file), head, rest) for head in rest]
     return [table for table in tables if table is not None]
@@ -67,7 +68,7 @@ def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) ->
         if not files and "*" not in found[1]:
             raise origin.error(f"there is no {found[1]}", f"put it beside {above[0].name}")
         if not files:
-            report.add(origin, "differs", "no such files are here: copy them, if there were some")
+            report.add(origin, "differs", _NO_FILES)
         for each in sorted(files):
             if each in above or len(above) > INCLUDES_DEEP_MAX:
                 raise origin.error(f"{each} includes itself")
@@ -94,7 +95,7 @@ def _without_devices(lines: list[Origin], report: Report) -> str:
     return re.sub(r"\b(table|chain|rule|set|element) +netdev +", r"\1 inet ingress_", text) + "\n"
 
 
-def _listed(text: str, lines: list[Origin]) -> str:
+def _listed(text: str, lines: list[Origin], report: Report) -> str:
     apart = ["unshare", "-n" if os.geteuid() == 0 else "-Urn"]
     script = 'PATH="$PATH:/usr/sbin"; nft -f "$0" >/dev/null && nft -s -p -y list ruleset'
     with NamedTemporaryFile("w", encoding="utf-8") as file:
@@ -108,12 +109,17 @@ def _listed(text: str, lines: list[Origin]) -> str:
     if done.returncode == 0:
         return done.stdout.decode(errors="replace")
     said = done.stderr.decode(errors="replace").strip()
-    if found := re.search(r":(\d+):[\d-]+: Error: (.*)", said):
+    if found := re.search(r":(\d+):[\d-]+: Error: (.*)(?:\n(.*)\n[ \t~]*(\^+))?", said):
         origin = lines[min(int(found[1]), len(lines)) - 1]
         hint = "import what `nft list ruleset` prints on the old router"
         if re.search(r"\bxt (match|target)\b", origin.text):
             hint = "iptables made this table: import what `iptables-save` prints"
-        raise origin.error(f"nft refuses this: {found[2]}", hint)
+        for gap in [note.origin for note in report.notes() if note.why == _NO_FILES][:1]:
+            hint = f"the include at {gap.file}:{gap.line} found no files: copy them, or {hint}"
+        # Under the line that it repeats, nft marks what it means.
+        marked = found[0].rpartition("\n")[2]
+        word = (found[3] or "")[marked.find("^") : marked.rfind("^") + 1].strip()
+        raise origin.error(f"nft refuses this: {found[2]}" + f" (at `{word}`)" * bool(word), hint)
     raise StateError(f"nft cannot be asked in a namespace of its own ({said[:200]}): be root")
 
 
