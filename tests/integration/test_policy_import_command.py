@@ -146,6 +146,19 @@ def test_empty_chains_are_not_kept():
     assert sorted(names) == [("chain", "END"), ("chain", "PREROUTING"), ("goto", "END")]
 
 
+@pytest.mark.parametrize(("mark", "is_told"), [("0x0/0xff", False), ("0", False), ("0x10", True)])
+def test_only_a_mark_that_is_set_may_be_for_routes(mark, is_told):
+    said, _ = run(f"*mangle\n-A FORWARD -j MARK --set-xmark {mark}\nCOMMIT\n")
+    assert ("`ip rule`" in said) == is_told
+
+
+def test_a_live_list_is_not_the_set_of_the_nft_file():
+    Path("sets").write_text("create guests hash:ip\n")
+    said, _ = run("-P FORWARD DROP\n-A FORWARD -m set --match-set guests src -j ACCEPT\n", "sets")
+    assert "fill it by `hafwctl set add guests`" in said
+    assert re.search("set guests_ of the nft file .* `hafwctl set` does not reach it", said)
+
+
 def test_nothing_is_replaced_unasked():
     Path("policy.yaml").write_text("mine")
     assert "--force replaces it" in run(KNOWN)[1]

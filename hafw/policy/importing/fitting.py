@@ -30,6 +30,7 @@ _COPY = re.compile(
 _SET = re.compile(rf"ct mark set (?:ct mark(?: & {_NUMBER})?(?: ([|^]) {_NUMBER})?|{_NUMBER})")
 _ASKED = re.compile(rf"(?<!set )ct mark(?! set)(?: & {_NUMBER})?(?: (?:([!=]=) )?{_NUMBER})?")
 _HIGH_MARK = re.compile(r"meta mark set (meta mark (& \w+ )?[|^] )?0x0*[1-9a-f]\w{4}")
+_CLEARED = re.compile(r"meta mark set (meta mark & \w+ \^ )?0x0+\b")
 _REVERSE_PATH = re.compile(r"(fib saddr(?: \. mark)?) \. iif oif (missing|0|exists|!= 0)")
 
 
@@ -76,7 +77,7 @@ def _reverse_path(places: Places, rule: Rule) -> Iterator[Rule]:
 
 def _marks(table: Table, report: Report, rule: Rule) -> Iterator[Rule]:
     """The upper 16 bits of the connection mark are hafw's."""
-    if "meta mark set" in str(rule):
+    if "meta mark set" in _CLEARED.sub("", str(rule)):
         why = "routes by mark are in no ruleset: set `ip rule` on each gateway, or use `uplinks`"
         report.add(WHOLE, "differs", why)
     parts: list[Part] = []

@@ -176,7 +176,7 @@ def _policy(
         for name, kept in table.named.items():
             if kept.kind in ("set", "map") and not (kept.elements or name in table.written):
                 why = f"{kept.kind} {name} of the nft file is empty: write its elements there"
-                report.add(WHOLE, "differs", why)
+                report.add(WHOLE, "differs", f"{why}; `hafwctl set` does not reach it")
         taken = [each.chain for each in judged.values()]
         left = [c for c in table.chains.values() if c.hook == "input" and c not in taken]
         verbs = {c.policy for c in left} | {rule.verb for rule in table.under(left)}
