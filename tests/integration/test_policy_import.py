@@ -201,6 +201,18 @@ def test_rules_that_no_later_packet_meets_are_in_policy_yaml_alone(tmp_path):
     assert not {(15, "nft"), (19, "nft"), (24, "nft")} & outcomes
 
 
+@pytest.mark.parametrize("how", ["-j", "-g"])
+def test_a_long_chain_that_many_rules_ask_is_there_once(how, tmp_path):
+    lines = ["*filter", ":FORWARD ACCEPT", ":usual -"]
+    lines += [f"-A FORWARD -s 192.0.2.{8 * n}/30 {how} usual" for n in range(20)]
+    lines += [f"-A usual -p tcp --dport {80 + n} -j {('DROP', 'ACCEPT')[n % 2]}" for n in range(8)]
+    lines += ["-A FORWARD -p tcp -j REJECT", "COMMIT", ""]
+    (original := tmp_path / "rules.v4").write_text("\n".join(lines))
+    assert imported([original], tmp_path).files["policy.yaml"].count("action:") < 50
+    with routers([original], tmp_path) as (old, new):
+        assert not differences(old, new, [original], how)
+
+
 @pytest.mark.parametrize("only_nft", [False, True])
 def test_what_the_router_refused_does_not_reach_a_standby(only_nft, tmp_path):
     """This router forwards everything, and the standby would see the packet come from the LAN."""

@@ -8,6 +8,7 @@ cannot be done the jump stays a step.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
@@ -30,6 +31,8 @@ from hafw.policy.importing.ruleset import DEVICE_KEYS, Chain, Match, Part, Rule,
 
 PIECES_MAX = 6
 """Rules of policy.yaml that one of the original may fall into."""
+SHORT_MAX, COPIES_MAX = 4, 100
+"""Steps of a filter's chain, and of its copies for all jumps to it. Above both it stays one."""
 JUMPS_DEEP_MAX = 16
 """As in the kernel."""
 STEPS_MAX = 200_000
@@ -93,6 +96,8 @@ class Walk:
             if named.elements and name not in table.written
         }
         self._count = 0
+        jumps = (rule for rule in table.rules() if rule.verb in ("jump", "goto"))
+        self._jumps = Counter(rule.verdict.split()[1] for rule in jumps)
 
     def steps(self) -> list[Step]:
         """The last one decides of all packets. Raises TangledError."""
@@ -126,12 +131,18 @@ class Walk:
             changes = any(s.has("effect") or s.verb == "jump" for s in inner)
             if step.has("limit", "effect", "log") or (step.rest and changes):
                 raise TangledError
+            if not (step.verb == "goto" and step.rest) and self._is_too_often(name, len(inner)):
+                raise TangledError
             found = [replace(s, rest=(*step.rest, *s.rest)) for s in inner]
         except TangledError:
             if step.verb == "goto" and step.rest:
                 raise
             found = [replace(step, verdict=f"jump {name}")]
         return [*found, replace(step, verdict="return")] if step.verb == "goto" else found
+
+    def _is_too_often(self, chain: str, steps: int) -> bool:
+        is_written = (self._base.type, self._state) == ("filter", "new")
+        return is_written and steps > SHORT_MAX and (self._jumps[chain] - 1) * steps > COPIES_MAX
 
     def _chain(self, chain: Chain, packets: Packets, depth: int) -> list[Step]:
         found: list[Step] = []
