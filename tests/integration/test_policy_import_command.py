@@ -159,6 +159,14 @@ def test_a_live_list_is_not_the_set_of_the_nft_file():
     assert re.search("set guests_ of the nft file .* `hafwctl set` does not reach it", said)
 
 
+@pytest.mark.parametrize(("target", "is_whole"), [("LOG", False), ("DROP", True)])
+def test_only_a_set_that_limits_logs_may_become_two(target, is_whole):
+    limit = "-m hashlimit --hashlimit 1/sec --hashlimit-mode srcip --hashlimit-name a"
+    rules = [f"-i eth0 {limit} -j {target}", "-i eth0 -j DROP", "-i eth1 -j ACCEPT"]
+    said, error = run("".join(f"-A FORWARD {rule}\n" for rule in rules))
+    assert (error, "policy.yaml accepts all" in said) == ("", is_whole)
+
+
 def test_nothing_is_replaced_unasked():
     Path("policy.yaml").write_text("mine")
     assert "--force replaces it" in run(KNOWN)[1]

@@ -204,11 +204,20 @@ def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
     if not any(table.written for table in tables):
         return False
     tried, rules = deepcopy(tables), Rules(deepcopy(wording), Report())
+    filled = [(t, name) for t in tried for name in t.written if not _is_for_logs(t, name)]
     judged = take_filters(tried, wording.places, wording.families, Report())
     list(rules.of(judged, {}))
     shorten_for_later(judged.values())
-    filled = [(table, name) for table in tried for name in table.written]
     return any(key in rules.moved and _prune(key[0]) and key[1] in key[0].named for key in filled)
+
+
+def _is_for_logs(table: Table, name: str) -> bool:
+    """Whether a set decides of nothing else."""
+    using = (rule for rule in table.rules() if f"@{name}" in str(rule).split())
+    return all(
+        not rule.verdict and kind_of(rule.parts[-1]) == "log" and str(rule).count("@") == 1
+        for rule in using
+    )
 
 
 def _prune(table: Table) -> bool:
