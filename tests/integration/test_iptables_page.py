@@ -495,7 +495,8 @@ def test_no_row_is_without_packets():
 
 def test_the_page_knows_what_is_imported(tmp_path):
     examples = {name: row for name, row in ROWS.items() if row[0]}
-    found = {name: by_import(name, row[0], tmp_path) for name, row in examples.items()}
+    rules = {name: row[0] + " -j DROP" * ("-j " not in row[0]) for name, row in examples.items()}
+    found = {name: by_import(name, rule, tmp_path) for name, rule in rules.items()}
     assert found == {name: row[2] for name, row in examples.items()}
 
 
