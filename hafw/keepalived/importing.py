@@ -121,6 +121,10 @@ def _ask_upstream(
         for group, segment in found:
             group.upstream.setdefault(segment, ping.address)
         if not any(group.upstream[segment] == ping.address for group, segment in found):
-            why = f"{ping.address} is on no segment, or not the only one there"
+            why = (
+                f"a segment has one upstream check, and {ping.address} would be its second"
+                if found
+                else f"{ping.address} is no other machine on a segment with known addresses"
+            )
             instead = "groups.NAME.upstream.SEGMENT, if you know behind which it is"
             left_out.append(LeftOut(ping.file, ping.line, "vrrp_script", why, instead))

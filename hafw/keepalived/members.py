@@ -72,8 +72,14 @@ def _here(members: list[Member], machine: Machine, installed: set[str]) -> Membe
     known = [member for member in members if member.vrrp is not None]
     held = {address.ip for found in machine.addresses.values() for address in found}
     likely = [member for member in known if _fits(member, machine)]
+    # A desk may have the same private address by chance, but hardly the device as well.
+    sending = [
+        member
+        for member in known
+        if any(i.device in machine.addresses and held & {*i.sources} for i in member.instances)
+    ]
     for chosen in (
-        [member for member in known if member.sources & held],
+        sending,
         [member for member in likely if member.vrrp and member.vrrp.file in installed],
         [member for member in likely if machine.name in _own_names(member)],
         likely if len(known) == 1 else [],

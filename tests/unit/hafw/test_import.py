@@ -151,6 +151,12 @@ def test_a_machine_that_is_no_node_gives_nothing(imported):
     assert "addresses: [FILL-IN/24]" in made.text
 
 
+def test_nor_does_one_that_has_a_nodes_address_and_not_its_device(imported):
+    files = {"a.conf": instance(device="eth1", more="unicast_src_ip 192.0.2.2")}
+    assert "desk" not in imported(files, machine("desk", eth0="192.0.2.2/24")).text
+    assert "desk" in imported(files, machine("desk", eth1="192.0.2.2/24")).text
+
+
 def test_a_vip_tells_the_prefix_length_of_its_segment(imported):
     script = 'vrrp_script up {\n script "/bin/ping -c1 203.0.113.1"\n}\n'
     track = " track_script {\n  up\n }"
