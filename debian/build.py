@@ -55,7 +55,7 @@ Description: {summary}
  too, after about a tenth of a second. hafw replaces keepalived, conntrackd and
  the scripts between them.
  .
- Installing starts nothing: write /etc/hafw/cluster.yaml first.
+ Installing starts nothing: hafwctl setup makes a cluster.
 """
 
 CHANGELOG = """\
@@ -188,7 +188,7 @@ def files(stage: Path, version: str) -> None:
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
     docs = share / "doc/hafw"
-    for folder in ("operating", "reference"):
+    for folder in ("operating", "reference", "internals", "adr"):
         shutil.copytree(ROOT / "docs" / folder, docs / folder)
     examples = re.findall(
         r"^```yaml\n(.*?)^```",

@@ -115,7 +115,7 @@ def test_what_it_does_to_a_machine(deb, machine):
     said = machine.run(*install)
     for word in ("Docker", "keepalived", "nftables.service", "hides the package's"):
         assert word in said
-    assert "next: write /etc/hafw/cluster.yaml" in said
+    assert "next: hafwctl setup" in said
     assert "firewalld" not in said
     assert machine.run("hafwctl", "--version") == "hafwctl 0.1.0\n"
     machine.run("getent", "passwd", "hafw")
