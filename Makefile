@@ -68,7 +68,7 @@ $(VENV)/.docker: $(VENV)/.installed
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
 
-drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 5 minutes)
+drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 8 minutes)
 	$(BIN)/hafwctl drill run power-cut freeze kill there-and-back
 
 drill-all: install

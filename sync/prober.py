@@ -93,7 +93,7 @@ class Prober:
                 if peer in half_dead
                 else f"all sync links to {name(peer)} are cut"
             )
-            + f": it is replicated with over {over} ({device(over)})"
+            + f": replication goes over {over} ({device(over)})"
             for peer, over in self._detour.away.items()
             if over
         ]

@@ -96,8 +96,7 @@ def check_bpffs(paths: NodePaths) -> None:
     _check_mount_namespace(paths)
     if not paths.bpf.is_dir():
         raise StateError(
-            f"{paths.bpf}: there is no gate for node {paths.node}; "
-            f"`python -m hafw.node.machine.setup --node {paths.node} --config FILE` makes it"
+            f"{paths.bpf}: there is no gate for node {paths.node}; hafwd makes it when it starts"
         )
     if not _is_bpffs(paths.bpf):
         raise StateError(

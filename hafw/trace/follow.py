@@ -37,7 +37,8 @@ DROPS = {
     "input_refused": "no rule with `to: self` accepts it",
     "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
     "spoofed": "its source belongs to another segment than the one that it comes by",
-    "blocked": "its source is blocked on this gateway: nft list table inet hafw_state",
+    "blocked": "its source is blocked: hafwctl set list blocked, or if nft has put it there, "
+    "nft list table inet hafw_state",
     "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
     "MAC is forwarded, unless the segment is in the group's own_next_hop",
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",

@@ -107,7 +107,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Document:
     tables["findings"].sort(key=lambda row: row["severity"] != FAILURE)
     if checks & {"differs", "status"}:
         heard = sorted(row["of"] for row in newest_reports(status))
-        seen = f"compared: {', '.join(heard)}" if heard[1:] else "no other node to compare with"
+        seen = f"looked at {', '.join(heard)}" if heard[1:] else "no other node to compare with"
         tables["subjects"].append(
             {"node": config.name, "subject": "cluster", "seen": [seen], "unknown": ""}
         )

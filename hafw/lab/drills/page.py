@@ -11,6 +11,11 @@ from hafw.report.page import Html, figures, page, reasons, table, tag, verdict
 
 REASONS_MAX = 3
 """Of each drill at the head of the page; its own section has all."""
+SUMMARY_LEGEND = (
+    "Outage, packets and unanswered are of the UDP probes; TCP stands still until its next "
+    "retransmission. Dual: two nodes were ACTIVE, by (a) their gates and (b) forwarded frames."
+)
+PROBE_LEGEND = "Before, after: right answers (of streams: bytes) before the first fault and since."
 LEGEND = (
     "In the timelines a dashed line is a fault. Answers: of all UDP probes together, each of "
     f"which asks once a millisecond. ACTIVE: the node's gate was open. {charts.LAG_LEGEND}"
@@ -40,7 +45,7 @@ def _parts(report: DrillReport) -> Iterator[Html]:
         _, times, word, *rest = text.summary(title, results)
         rows.append([tag("a", title, href=f"#drill-{number}"), times, verdict(word), *rest])
     yield table(text.SUMMARY_HEAD, rows)
-    yield tag("p", "Dual: two nodes were ACTIVE, by (a) their gates and (b) forwarded frames.")
+    yield tag("p", SUMMARY_LEGEND)
     if steps:
         yield tag("h2", "Distributions")
         yield from _distributions(report.drills, steps)
@@ -116,4 +121,5 @@ def _drill(result: DrillResult, which: str) -> Iterator[Html]:
             for *cells, fate in text.probe_rows(result.probes)
         ]
         yield table(text.PROBE_HEAD, rows)
+        yield tag("p", PROBE_LEGEND)
         yield tag("div", *(tag("div", tag("small", line)) for line in text.judge_lines(result)))
