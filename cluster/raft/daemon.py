@@ -296,7 +296,8 @@ class Raftd:
                 leader=self._config.node_name(facts.leader_id),
                 term=facts.term,
             )
-        if self._agrees():
+        # Without a leader nothing can be agreed on: that time does not count for the alarm.
+        if self._agrees() or not facts.leader_id:
             self._agreed_at = now
         elif facts.role == "leader" and facts.quorum:
             self._raft.propose(self._configured, self._configured_done)
