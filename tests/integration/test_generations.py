@@ -434,7 +434,7 @@ class TestKills:
 @long
 @pytest.mark.alone
 class TestLarge:
-    @pytest.mark.parametrize("more", ["", "source_ports: 7, "], ids=["a map", "each a rule"])
+    @pytest.mark.parametrize("more", ["", "except_source: 10.0.0.1, "], ids=["a map", "rules"])
     def test_udp_loses_nothing_while_80000_rules_are_applied(self, cluster, more):
         first = ip_address("198.18.0.0")
         rules = "".join(
@@ -444,6 +444,7 @@ class TestLarge:
         file = cluster.file("large", rules=rules)
         cluster.undisturbed(lambda: cluster.type(cluster.active(), f"policy apply {file}"))
         assert cluster.all_have("large")
+        assert (cluster.type("gw1", "policy history --json")[-1]["rules"] > 80_000) == bool(more)
 
 
 @long
