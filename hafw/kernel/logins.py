@@ -38,6 +38,14 @@ def sshd_port(connection: str) -> int:
     return SSH_PORT
 
 
+def clients(connection: str, logins: Iterable[Login]) -> tuple[IPv4Address | IPv6Address, ...]:
+    """First that of SSH_CONNECTION, which under mosh or tmux outlasts its socket."""
+    found = [login.client for login in logins]
+    with suppress(ValueError, IndexError):
+        found.insert(0, _plain(ip_address(connection.split()[0].partition("%")[0])))
+    return tuple(filter(_is_remote, dict.fromkeys(found)))
+
+
 def logins_in(lines: Iterable[str], port: int) -> list[Login]:
     """Without those from loopback and link-local addresses, which no policy names."""
     rows = (line.split()[1:4] for line in lines)
@@ -46,14 +54,21 @@ def logins_in(lines: Iterable[str], port: int) -> list[Login]:
         for local, remote, state in rows
         if state == _ESTABLISHED and _end(local)[1] == port
     )
-    return [one for one in found if not one.client.is_loopback and not one.client.is_link_local]
+    return [one for one in found if _is_remote(one.client)]
+
+
+def _is_remote(address: IPv4Address | IPv6Address) -> bool:
+    return not address.is_loopback and not address.is_link_local
 
 
 def _end(text: str) -> tuple[IPv4Address | IPv6Address, int]:
     """The address is in words of 32 bits, each in the machine's byte order."""
     digits, _, port = text.partition(":")
     words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
-    address = ip_address(struct.pack(f"={len(words)}I", *words))
-    # An IPv4 client of a socket that serves both families.
+    return _plain(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)
+
+
+def _plain(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    """An IPv4 client of a socket that serves both families."""
     mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
-    return mapped or address, int(port, 16)
+    return mapped or address

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hafw.cli.setup.plan import Address, Found, Interface, Machine
 from hafw.kernel.device_list import DeviceState, read_devices
-from hafw.kernel.logins import read_logins, sshd_port
+from hafw.kernel.logins import clients, read_logins, sshd_port
 
 _NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
 """Beginnings of what other programs, or hafw, have made."""
@@ -24,8 +24,9 @@ def read_machine() -> Machine:
     """Raises KernelError."""
     devices = usable_devices(read_devices())
     wan, routers = default_route(_lines("/proc/net/route"))
-    port = sshd_port(os.environ.get("SSH_CONNECTION", ""))
-    ssh = tuple(dict.fromkeys(login.client for login in read_logins(port)))
+    connection = os.environ.get("SSH_CONNECTION", "")
+    port = sshd_port(connection)
+    ssh = clients(connection, read_logins(port))
     known = wan if any(found.device == wan for found in devices) else None
     return Machine(devices, known, frozenset(routers), ssh, port)
 

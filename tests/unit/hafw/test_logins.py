@@ -4,6 +4,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.cli.setup.here import read_machine
 from hafw.kernel.logins import Login, logins_in, sshd_port
 
 LINES = [
@@ -27,3 +28,9 @@ def test_sessions_are_those_established_to_the_port_of_sshd(connection, clients,
     assert logins_in(LINES, sshd_port(connection)) == [
         Login(ip_address(client), 54321, ip_address("192.0.2.1"), port) for client in clients
     ]
+
+
+def test_setup_knows_a_client_whose_socket_is_gone(monkeypatch):
+    """As under mosh."""
+    monkeypatch.setenv("SSH_CONNECTION", "::ffff:192.0.2.51 54321 192.0.2.1 22")
+    assert read_machine().ssh[:1] == (ip_address("192.0.2.51"),)
