@@ -23,7 +23,8 @@ def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
     if host:
         last.append("Notes are about the host of this lab or container, and do not count.")
     if in_lab and findings:
-        last.append("In the lab, type the commands in: nsenter --net=/run/netns/hafw-NODE")
+        # Not nsenter: some write to /sys, which has to show the node's devices.
+        last.append("In the lab, type the commands in: ip netns exec hafw-NODE bash")
     blocks.append([line for text in last for line in paragraph(text, width)])
     return "\n\n".join("\n".join(block) for block in blocks)
 
