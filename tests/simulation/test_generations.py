@@ -27,7 +27,7 @@ async def offers_count_at_once(self, request, answer=Gateway.answer):
     return await answer(self, request)
 
 
-async def hears_nothing(self, names):
+async def hears_nothing(self, names, **_):
     return await self.machine.ask(names, Tell(Decision()))
 
 

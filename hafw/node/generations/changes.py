@@ -6,7 +6,7 @@ leads a change may die at any step, and holds no lock that would have to be brok
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -67,14 +67,22 @@ class Change:
         await self._meet(to_decide=False)
         return await self._ask_all(Try(pack))
 
-    async def apply(self, wanted: Generation, own: Generation | None) -> dict[str, Facts]:
-        """`own` is in force here and is no generation: it becomes the way back."""
+    async def apply(
+        self,
+        wanted: Generation,
+        own: Generation | None,
+        check_base: Callable[[Decision], Awaitable[None]] | None = None,
+    ) -> dict[str, Facts]:
+        """`own` is in force here and is no generation: it becomes the way back. `check_base` is
+        given the newest head that any gateway knows, and raises RefusedError to keep it."""
         head = await self._meet()
         if head.on_trial:
             raise RefusedError(
                 f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
                 "hafwctl policy confirm, or hafwctl policy rollback"
             )
+        if check_base:
+            await check_base(head)
         back = own.pack if own else head.pack
         if wanted.confirm_s and not back:
             raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
@@ -109,9 +117,9 @@ class Change:
         history = (*head.history[:-1], replace(last, confirm_s=0.0))
         return await self._loaded(await self._decide(history), may_undo=False)
 
-    async def undo(self, why: str) -> dict[str, Facts]:
+    async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, Facts]:
         """End the trial now. It takes no quorum."""
-        undone = self.gateway.head.undo(why)
+        undone = self.gateway.head.undo(why, keep_flows=keep_flows)
         await self.gateway.learn(undone)
         self._there = list(await self.gateway.exchange(self.names))
         return await self._loaded(undone, may_undo=False)
@@ -175,7 +183,8 @@ class Change:
         gateway, machine = self.gateway, self.gateway.machine
         until = machine.now() + LOADED_S
         while True:
-            answers = await gateway.exchange(self._there)
+            on_trial = decision.on_trial and gateway.head.rank == decision.rank
+            answers = await gateway.exchange(self._there, restart_trial=on_trial)
             if gateway.head.pack != decision.pack:
                 raise _overtaken(gateway.head)
             done = {name: answer.facts for name, answer in answers.items() if answer.followed}

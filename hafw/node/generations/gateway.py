@@ -9,6 +9,9 @@ but its `Machine`, and may be killed wherever it waits.
 The head only rises in rank, and gateways tell each other theirs: so all that hear each other end
 with the same one, with or without Raft. Raft decides only which offer becomes a head. It cannot
 make one up, for offers come from gateways alone. To undo takes nobody's consent.
+
+Each gateway times a trial on its own clock. The gateway that applies the policy restarts those
+clocks until all have loaded it. If that gateway disappears, the clocks simply run out.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ OFFERS_MAX = 8
 """The newest are kept. If Raft names one that nobody has any more, nothing changes."""
 RETRY_S, RETRY_S_MAX = 2.0, 120.0
 """After a load that failed; twice as long each time."""
+TRIAL_STEP_S = 0.4
+"""A trial is not extended by less, because each extension is written to the disk."""
 
 
 class Machine(Protocol):
@@ -93,8 +98,10 @@ class Gateway:
     async def answer(self, request: Tell | Try | Offer) -> Answer:
         """Raises HafwError to refuse."""
         match request:
-            case Tell(head):
+            case Tell(head, restart_trial):
                 await self.learn(head)
+                if restart_trial and head.rank == self.head.rank:
+                    await self._restart_trial()
                 return Answer(self.error, self.head, followed=not self.behind)
             case Try(pack):
                 await self.machine.fetch(pack)
@@ -121,9 +128,16 @@ class Gateway:
             if (offer.step, offer.id) == (step, id_):
                 await self.learn(offer)
 
-    async def exchange(self, names: Collection[str]) -> dict[str, Answer]:
+    async def _restart_trial(self) -> None:
+        ends = self.machine.now() + self.head.last.confirm_s
+        if self.head.on_trial and ends >= self.ledger.trial_ends + TRIAL_STEP_S:
+            await self.note(trial_ends=ends)
+
+    async def exchange(
+        self, names: Collection[str], *, restart_trial: bool = False
+    ) -> dict[str, Answer]:
         """Tell these gateways the head, and learn theirs."""
-        answers = await self.machine.ask(names, Tell(self.head))
+        answers = await self.machine.ask(names, Tell(self.head, restart_trial))
         for answer in answers.values():
             await self.learn(answer.head)
         return answers

@@ -36,6 +36,10 @@ class Generation(msgspec.Struct, frozen=True):
     at_s: float = 0.0
     confirm_s: float = 0.0
     undone: str = ""
+    keeps_flows: bool = False
+    """An operator ended the trial, so the gateways do not end the flows that it let in."""
+    is_rollback: bool = False
+    """It repeats an earlier generation; `file` was not read again."""
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -74,8 +78,9 @@ class Decision(msgspec.Struct, frozen=True):
                 return one
         raise RefusedError(f"there is no generation {number}: hafwctl policy history")
 
-    def undo(self, why: str) -> Decision:
-        return replace(self, history=(*self.history[:-1], replace(self.last, undone=why)))
+    def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
+        undone = replace(self.last, undone=why, keeps_flows=keep_flows)
+        return replace(self, history=(*self.history[:-1], undone))
 
 
 class Ledger(msgspec.Struct, frozen=True):
@@ -93,6 +98,8 @@ class Ledger(msgspec.Struct, frozen=True):
     file_hash: str = ""
     """Of that file when a generation was loaded last: another one means that it was edited."""
     version: int = 1
+    flushed: str = ""
+    """The rank of the last undone trial whose flows this gateway has ended."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
@@ -103,6 +110,8 @@ class Tell(_Request, frozen=True):
     """Answered with the other's `head`, and how far it has followed."""
 
     head: Decision
+    restart_trial: bool = False
+    """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
 
 
 class Try(_Request, frozen=True):
