@@ -1,6 +1,7 @@
-"""Modules that have moved keep their old names for whoever imports them.
+"""Imports by the module names of earlier releases.
 
-A finder behind all others: it is asked only for what is not there.
+An import finder, placed after all others, resolves the modules that have moved. Single names that
+have left their module are listed in `hafw._compat.aliases`.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ NEW_NAMES = _table()
 
 
 class _Finder:
-    """Finder and loader in one: the old name is bound to the module of the new one."""
+    """The finder and loader of moved modules.
+
+    The old name is bound to the new module itself. If names have left the module, the old name
+    gets a module of its own, with the new module's contents and those names."""
 
     def find_spec(
         self, name: str, _path: Sequence[str] | None = None, _target: ModuleType | None = None
@@ -102,7 +106,14 @@ class _Finder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(NEW_NAMES[module.__name__])
+        new = import_module(NEW_NAMES[module.__name__])
+        aliases = _aliases_of(module.__name__)
+        if not aliases:
+            sys.modules[module.__name__] = new
+            return
+        vars(module).update(item for item in vars(new).items() if not item[0].startswith("__"))
+        for name, (home, current) in aliases.items():
+            setattr(module, name, getattr(import_module(home), current))
 
     def get_code(self, name: str) -> CodeType | None:
         """For ``python -m``: a hafwd of the release before starts its workers so."""
@@ -117,12 +128,23 @@ def install() -> None:
         sys.meta_path.append(_Finder())
 
 
-def names_of(package: str, home: str) -> Callable[[str], Any]:
-    """A package's ``__getattr__``, if there was a module of its name: `home` has its names now."""
+def names_of(package: str, home: str | None = None) -> Callable[[str], Any]:
+    """Build the ``__getattr__`` of a module or package that has lost released names.
+
+    If a package replaced a module of the same name, `home` is the module with that code."""
 
     def find(name: str) -> Any:
-        if name.startswith("__") or find_spec(f"{package}.{name}") is not None:
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(home), name)
+        if not name.startswith("__"):
+            if alias := _aliases_of(package).get(name):
+                return getattr(import_module(alias[0]), alias[1])
+            if home is not None and find_spec(f"{package}.{name}") is None:
+                return getattr(import_module(home), name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return find
+
+
+def _aliases_of(module: str) -> dict[str, tuple[str, str]]:
+    """Look up the alias table, which is loaded only when a program needs it."""
+    found: dict[str, tuple[str, str]] = import_module("hafw._compat.aliases").aliases_of(module)
+    return found

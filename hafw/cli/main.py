@@ -15,6 +15,7 @@ import click
 from hafw.errors import HafwError
 
 EXIT_REFUSED = 1
+EXIT_USAGE = click.UsageError.exit_code
 EXIT_UNKNOWN = 3
 """Of `status` and `doctor`: whether all is well cannot be known here."""
 

@@ -34,6 +34,7 @@ from hafw.node.status.gather import (
 from hafw.node.status.rows import build_tables
 from hafw.node.status.sync_rows import resynced, verdicts
 from hafw.node.supervisor import ChildReport, ChildState
+from hafw.old_names import names_of
 from hafw.policy.stored.elements import live_sets
 
 if TYPE_CHECKING:
@@ -216,3 +217,7 @@ class Answers:
                 facts.daemon, "stopping", facts.pid, facts.up_s, facts.restarts, facts.reason
             )
         return facts
+
+
+if not TYPE_CHECKING:  # With a module's __getattr__, mypy would accept any name.
+    __getattr__ = names_of(__name__)

@@ -1,6 +1,13 @@
-"""What the first release offered is still there. The list was taken from its commit, 17b8730."""
+"""What the released commits offered is still there.
 
+released.json was taken from 17b8730. The functions and classes of 52ede1a are read from git."""
+
+import ast
+import inspect
+import io
 import json
+import subprocess
+import tarfile
 import tomllib
 from dataclasses import is_dataclass
 from importlib import import_module
@@ -15,13 +22,6 @@ from hafw.node.status.document import COLUMNS
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = json.loads(Path(__file__).with_name("released.json").read_text())
 
-GONE = {
-    # What this table did for each packet hafw_policy does.
-    "hafw.policy.cluster_table": ["TABLE", "cluster_table"],
-    # They listed by libnftables, which ends the process on some sets of other programs.
-    "hafw.policy.loaded": ["kernel_counts", "kernel_hash", "list_tables"],
-}
-
 
 @pytest.mark.parametrize("package", ["hafw", "cluster", "sync"])
 def test_every_module_is_imported_by_its_old_name(package):
@@ -29,7 +29,50 @@ def test_every_module_is_imported_by_its_old_name(package):
         if name.split(".")[0] == package:
             module = import_module(name)
             missing = [word for word in offered.split() if not hasattr(module, word)]
-            assert missing == GONE.get(name, []), name
+            assert missing == [], name
+
+
+def definitions(commit, package):
+    """Yield the module name and syntax tree of each public function and class of a commit."""
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}"]
+    archive = subprocess.check_output([*git, "archive", commit, package])
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        for file in files:
+            if file.name.endswith(".py"):
+                module = file.name[:-3].replace("/", ".").removesuffix(".__init__")
+                for node in ast.parse(files.extractfile(file).read()).body:
+                    if not getattr(node, "name", "_").startswith("_"):
+                        yield module, node
+
+
+def released_arguments(node):
+    """Return the positional and keyword-only arguments, or None if a decorator or base decides."""
+    if isinstance(node, ast.ClassDef):
+        for method in node.body:
+            if getattr(method, "name", "") == "__init__":
+                positional, keywords = released_arguments(method)
+                return positional[1:], keywords
+        return None
+    if node.decorator_list:
+        return None
+    positional = [*node.args.posonlyargs, *node.args.args]
+    return [one.arg for one in positional], [one.arg for one in node.args.kwonlyargs]
+
+
+@pytest.mark.parametrize("package", ["hafw", "cluster", "sync"])
+def test_functions_and_classes_of_52ede1a_keep_their_arguments(package):
+    broken = []
+    for module, node in definitions("52ede1a", package):
+        try:
+            current = getattr(import_module(module), node.name)
+            if arguments := released_arguments(node):
+                positional, keywords = arguments
+                signature = inspect.signature(current)
+                signature.bind(*positional, **dict.fromkeys(keywords))
+                assert list(signature.parameters)[: len(positional)] == positional
+        except (AssertionError, AttributeError, ImportError, TypeError) as error:
+            broken.append(f"{module}.{node.name}: {error}")
+    assert broken == []
 
 
 def test_programs_may_replace_a_field_of_its_values():

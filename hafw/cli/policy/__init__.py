@@ -1,8 +1,8 @@
 """hafwctl policy and hafwctl set."""
 
-from hafw.cli.policy.commands import policy
+from hafw.cli.policy.commands import apply, policy, show
 from hafw.cli.policy.importing import import_
 
-__all__ = ["policy"]
+__all__ = ["apply", "policy", "show"]
 
 policy.add_command(import_)

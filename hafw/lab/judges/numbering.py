@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
@@ -127,17 +127,7 @@ class Numbering:
         return record
 
     def serve(self) -> None:
-        """Answer each line on stdin by a record on stdout, in real time, until stdin ends."""
-
-        def on_request(_mask: int) -> None:
-            if os.read(0, 4096):
-                write_line(self.take())
-            else:
-                self._loop.stop()
-
-        self._loop.watch(0, on_request)
-        become_realtime()
-        self._loop.run()
+        serve_records(self._loop, self.take)
 
     def tick(self, now: int) -> None:
         for sender, frame in zip(self._senders, self.frames(self.seq, now), strict=True):
@@ -155,6 +145,20 @@ class Numbering:
             except OSError:
                 return
             self.on_frame(frame, number, _stamp_ns(ancillary))
+
+
+def serve_records(loop: Loop, take: Callable[[], FrameRecord]) -> None:
+    """Answer each line on stdin with a record on stdout, in real time, until stdin ends."""
+
+    def on_request(_mask: int) -> None:
+        if os.read(0, 4096):
+            write_line(take())
+        else:
+            loop.stop()
+
+    loop.watch(0, on_request)
+    become_realtime()
+    loop.run()
 
 
 def port_of(config: ClusterConfig, node: str, segment: str) -> str:

@@ -1,0 +1,14 @@
+"""Adapters for the released functions of `hafw.lab.probe_frames`."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Sequence
+
+from hafw.lab.judges.numbering import _open_catcher
+
+
+def open_catcher(port: str, rules: Sequence[tuple[int, int, int, int]]) -> socket.socket:
+    """Open a socket for the incoming frames of a port that pass a classic BPF program."""
+    return _open_catcher(port, b"".join(struct.pack("=HBBI", *rule) for rule in rules))

@@ -1,0 +1,72 @@
+"""Adapters for the released functions of `hafw.policy.cluster_table` and `hafw.policy.loaded`."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import Any
+
+from hafw.kernel.nftables import Nftables
+from hafw.policy.loaded import expected_counts
+from hafw.policy.tables.cluster_part import before_established, cluster_part, not_established
+from hafw.policy.tables.expressions import TableWriter
+from hafw.policy.tables.names import TABLES
+from hafw.policy.tables.own_protocols import peer_sets
+from hafw.policy.tables.site import Site
+from hafw.policy.tables.sources import sources_part
+from hafw.policy.tables.state_table import TABLE as STATE_TABLE
+
+TABLE = "hafw_cluster"
+Listing = list[dict[str, Any]]
+_VOLATILE_KEYS = ("handle", "packets", "bytes")
+
+
+def cluster_table(site: Site) -> TableWriter:
+    """Build a table with the rules that the cluster needs whatever the policy says.
+
+    A compiled policy has these rules in its own table, so hafwd never loads this one."""
+    table = TableWriter(TABLE)
+    sources_part(table, site)
+    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"vips{family}", of, [str(vip) for vip in site.all_vips(family)])
+        table.set(f"gateways{family}", of, [str(a) for a in site.other_gateways(family)])
+    peer_sets(table, site)
+    site.lists.declare(table)
+    for hook in ("forward", "input", "output"):
+        table.base_chain(hook, hook, -10)
+    cluster_part(table, site)
+    before_established(table, site)
+    not_established(table, site)
+    return table
+
+
+def list_tables(nft: Nftables) -> Listing:
+    """List everything in hafw's tables. Raises NftError, with ENOENT if a table is missing."""
+    return [
+        item for name in TABLES for item in nft.list_objects("table", family="inet", name=name)
+    ]
+
+
+def kernel_counts(listing: Listing) -> dict[str, int]:
+    """Count the objects of a listing by kind, in the form of `expected_counts`."""
+    return expected_counts({"nftables": [{"add": item} for item in listing]})
+
+
+def kernel_hash(listing: Listing) -> str:
+    """Hash a listing into 16 hex digits, leaving out what traffic changes."""
+    text = json.dumps([_stable(item) for item in listing], sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _stable(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_stable(part) for part in value]
+    if not isinstance(value, dict):
+        return value
+    kept = {key: _stable(part) for key, part in value.items() if key not in _VOLATILE_KEYS}
+    if kept.get("table") == STATE_TABLE or {"dynamic", "timeout"} & set(kept.get("flags", ())):
+        kept.pop("elem", None)
+    for key in ("elem", "set"):  # The kernel lists the elements of a set in any order.
+        if isinstance(kept.get(key), list):
+            kept[key].sort(key=lambda part: json.dumps(part, sort_keys=True))
+    return kept
