@@ -13,9 +13,8 @@ from sync.peers.transport import Transport
 from sync.snapshots.server import SnapshotServer
 from sync.wire.control import Probe, padded
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
-
-TCP_HEADERS_BYTES = 40
-"""Of IPv4 and TCP, without options: what an MTU counts beside a segment."""
+from sync.wire.socket_options import TCP_HEADERS_BYTES as TCP_HEADERS_BYTES  # A released name.
+from sync.wire.socket_options import segment_bytes
 
 
 class Prober:
@@ -53,8 +52,7 @@ class Prober:
         if fits != self._datagram_bytes:
             self._datagram_bytes = fits
             self._reader.fit(fits)
-            carried = fits + HEADERS_BYTES - TCP_HEADERS_BYTES
-            self._server.use_segments(None if fits == SIZES[0] else carried)
+            self._server.use_segments(segment_bytes(fits))
 
     def detour(self, *, now: float) -> None:
         """Whom links do not reach, as of now."""

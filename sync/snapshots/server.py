@@ -60,9 +60,10 @@ from sync.snapshots.messages import (
     join_expectation,
 )
 from sync.snapshots.table_server import TableServer
+from sync.wire.datagram import DATAGRAM_BYTES_MAX
 from sync.wire.delta import Delta, Upsert
 from sync.wire.delta_codec import encode_delta
-from sync.wire.socket_options import literal, segmented
+from sync.wire.socket_options import literal, segment_bytes, segmented
 
 
 class Serving(msgspec.Struct, frozen=True):
@@ -156,7 +157,8 @@ class SnapshotServer:
         self._router.setsockopt(zmq.ZAP_DOMAIN, b"hafw")
         self._router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         self._sealing: bytes | None = None
-        self._segment: int | None = None
+        # No probe is larger than this, so nothing says that the path carries the device's MTU.
+        self._segment: int | None = segment_bytes(DATAGRAM_BYTES_MAX)
         self.use_keys(ring)
 
     @property

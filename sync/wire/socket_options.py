@@ -6,6 +6,17 @@ import socket
 
 BACKLOG = 100
 """As ZMQ_BACKLOG."""
+TCP_HEADERS_BYTES = 40
+"""Of IPv4 and TCP, without options: what an MTU counts beside a segment."""
+_UDP_HEADERS_BYTES = 28
+
+
+def segment_bytes(datagram_bytes: int) -> int:
+    """Return the TCP segment size whose packets are as large as a UDP datagram of this size.
+
+    The result holds for IPv6 too, because both headers grow by the same 20 bytes.
+    """
+    return datagram_bytes + _UDP_HEADERS_BYTES - TCP_HEADERS_BYTES
 
 
 def is_ipv6(address: str) -> bool:

@@ -35,6 +35,9 @@ CONNECTIONS_MAX = 64
 """At a time; one more is closed."""
 CONNECT_S, GREET_S = 0.4, 3.0
 SERVE_S = 300.0
+SEGMENT_BYTES = 536
+"""The TCP segment size that every IPv4 path carries (RFC 9293, section 3.7.1). A switch with a
+smaller MTU than the interfaces drops larger packets silently, and hafwd does not probe links."""
 _IP_FREEBIND = 15
 _DEAD_MS = 5000
 _BROKEN = (OSError, EOFError, InvalidTag, HafwError)
@@ -154,6 +157,8 @@ def _bound(address: str, port: int) -> socket.socket:
     with socket.socket() as made:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
+        # The SYN,ACK announces the size, so it holds in both directions.
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
         made.bind((address, port))
         return made.dup()
 
