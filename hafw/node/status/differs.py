@@ -34,8 +34,8 @@ class Difference(msgspec.Struct, frozen=True):
     node: str
     others: tuple[str, ...]
     what: str
-    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, or the ``MAC address``, which should
-    differ."""
+    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, or the ``MAC address``, which
+    should differ."""
     text: str
     do: str
     loses: bool = False
@@ -54,6 +54,7 @@ def find_differences(reports: Iterable[Row]) -> list[Difference]:
               _routes_words),
         *_odd([r for r in gateways if r["sizes"]], _sizes_key, _same_sizes, "sizes",
               _sizes_words),
+        *_odd([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU", _mtus_words),
         *_same_macs(rows),
     ]  # fmt: skip
 
@@ -246,4 +247,35 @@ def _sizes_words(row: Row, usual: Row) -> tuple[str, str]:
     return (
         text,
         f"on {node}: sysctl -w {names[0]}={usual['sizes'][names[0]]}, and in /etc/sysctl.d",
+    )
+
+
+# ---- MTU ----------------------------------------------------------------------------------------
+
+
+def _mtus_key(row: Row) -> object:
+    return tuple(sorted(row["mtus"].items()))
+
+
+def _same_mtus(one: Row, other: Row) -> bool:
+    return not _segments_with_other_mtu(one, other)
+
+
+def _segments_with_other_mtu(one: Row, other: Row) -> list[str]:
+    """Compare only the segments on which both nodes have an interface."""
+    return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
+
+
+def _mtus_words(row: Row, usual: Row) -> tuple[str, str]:
+    node, other = row["of"], usual["of"]
+    names = _segments_with_other_mtu(row, usual)
+    pairs = ", ".join(
+        f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]
+    )
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return (
+        f"{node} has another MTU than {other} on {pairs}{more}: "
+        "connections with large packets may hang after a failover",
+        f"set the same MTU on {node} and {other}, with `ip link set INTERFACE mtu N` "
+        "and in the network configuration",
     )

@@ -49,7 +49,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     """What of the machine and of cluster.yaml should be alike on all gateways. `cluster_hash` is
     of what the file says, `cluster_file` of its bytes. `routes`: those that somebody set, in
     words; None: the kernel does not say. `defaults`: whether there is a default route, by family
-    (4 and 6). `macs`, by segment and link, must differ."""
+    (4 and 6). `macs`, by segment and link, must differ. `mtus` has the MTU of each segment."""
 
     release: str = ""
     cluster_hash: str = ""
@@ -58,6 +58,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     defaults: dict[int, bool] = msgspec.field(default_factory=dict)
     sizes: dict[str, int] = msgspec.field(default_factory=dict)
     macs: dict[str, str] = msgspec.field(default_factory=dict)
+    mtus: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class HeardFacts(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from typing import get_args
 from hafw.config.model import ClusterConfig, Comparable
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
-from hafw.kernel.device_list import mac_of
+from hafw.kernel.device_list import mac_of, mtu_of
 from hafw.kernel.routes import MAIN, Route, read_routes
 from hafw.kernel.rules import Rule, read_rules
 from hafw.node.status.facts import HostFacts
@@ -61,11 +61,13 @@ class HostReader:
             words = self._worded[1]
         node = self._config.nodes[self._node]
         devices = {name: port.device for name, port in node.segments.items()}
+        mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
         devices |= {name: port.device for name, port in node.links.items()}
         macs = {name: mac for name, device in devices.items() if (mac := mac_of(device))}
         return HostFacts(
-            self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs
-        )
+            self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
+            mtus,
+        )  # fmt: skip
 
     def words(self, routes: list[Route], rules: list[Rule]) -> tuple[str, ...]:
         """Without the routes that come with an address, should somebody have put one back."""

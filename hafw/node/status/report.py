@@ -123,6 +123,8 @@ class NodeReport(_Part, frozen=True):
     balance: dict[str, BalanceReport] = {}
     """Every group that is balanced by the cluster.yaml that it runs with."""
     traffic: TrafficReport | None = None
+    mtus: dict[str, int] = {}
+    """The MTU of its interface on each segment."""
 
 
 _encoder = msgspec.msgpack.Encoder()

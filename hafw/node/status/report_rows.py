@@ -46,6 +46,7 @@ def own_report(
         defaults=facts.host.defaults,
         sizes=facts.host.sizes,
         macs=facts.host.macs,
+        mtus=facts.host.mtus,
         drills=facts.drills,
         problems=[
             ProblemReport(
@@ -127,6 +128,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
         "route_names": [] if routes is None else routes.names,
         "sizes": report.sizes,
         "macs": report.macs,
+        "mtus": report.mtus,
         "balanced": list(report.balance),
         "problems": report.problem_count,
         "problem_texts": [

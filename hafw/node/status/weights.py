@@ -25,7 +25,7 @@ from hafw.node.status.report_rows import report_row
 DIFFERS_S = 15.0
 """A peer keeps its flows for so long after its last report that was alike: people change one node
 after the other. Not if it lacks a route: flows would end there."""
-_FORWARDING = ("cluster.yaml", "policy", "routes")
+_FORWARDING = ("cluster.yaml", "policy", "routes", "MTU")
 _NOT_ONLINE = {"draining": "drained", "maintenance": "in maintenance", "left": "has left"}
 
 

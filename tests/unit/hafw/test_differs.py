@@ -228,3 +228,16 @@ def test_a_segments_own_route_that_somebody_put_back_is_no_difference():
     ]
     reader = HostReader(config, None, "gw1")
     assert reader.words(there + back, []) == ("10.8.0.0/24 dev lan",)
+
+
+def test_segments_with_another_mtu_are_named():
+    usual = row("gw1", active=True, mtus={"lan": 9000, "wan": 1500, "dmz": 1500})
+    [(node, text, _)] = found(usual, row("gw2", mtus={"lan": 1500, "wan": 1500}))
+    assert node == "gw2"
+    assert "MTU than gw1 on lan (1500, not 9000):" in text
+
+
+@pytest.mark.parametrize("mtus", [{}, {"lan": 9000}], ids=["earlier release", "missing interface"])
+def test_an_unknown_mtu_is_no_difference(mtus):
+    usual = row("gw1", active=True, mtus={"lan": 9000, "wan": 1500})
+    assert found(usual, row("gw2", mtus=mtus)) == []
