@@ -18,7 +18,8 @@ from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.status.facts import HeardFacts, HostFacts
 from hafw.node.status.host import HostReader
-from hafw.node.status.report import NodeReport, change_number, decode_report, encode_report
+from hafw.node.status.peer_report import accept_report
+from hafw.node.status.report import NodeReport, change_number, encode_report
 
 HOST_S = 5.0
 """Between two looks at routes and sysctls."""
@@ -33,11 +34,13 @@ class Reporter:
     def __init__(
         self, config: ClusterConfig, config_file: Path, node: str, raft: RaftClient
     ) -> None:
-        self._raft = raft
+        self._config, self._node, self._raft = config, node, raft
         self._reader = HostReader(config, config_file, node)
         self._host_due = 0.0
         self.host = HostFacts()
         self.conntrack_peak = 0
+        self.refused = 0
+        """The number of reports that were malformed, or not of their sender."""
         self._numbers: dict[int, int] = {}
         self._heard: dict[int, tuple[NodeReport, float]] = {}
         """The last report of each node, and when it was made."""
@@ -72,12 +75,14 @@ class Reporter:
         return [HeardFacts(report, (now - at) * 1e3) for report, at in self._heard.values()]
 
     def _take(self, answer: ReportsReply, now: float) -> None:
+        peers = {node.id for name, node in self._config.nodes.items() if name != self._node}
         for said in answer.reports:
-            if said.number == self._numbers.get(said.node_id):
+            if said.node_id not in peers or said.number == self._numbers.get(said.node_id):
                 continue
             self._numbers[said.node_id] = said.number
-            report = decode_report(said.report)
+            report = accept_report(self._config, said.node_id, said.report)
             if report is None:  # Restarted, maybe as another release: what it said is void.
                 self._heard.pop(said.node_id, None)
+                self.refused += bool(said.report)
             else:
-                self._heard[said.node_id] = report, now - said.age_ms / 1e3
+                self._heard[said.node_id] = report, now - max(said.age_ms, 0.0) / 1e3

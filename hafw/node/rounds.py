@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.node.local.beat import beat
 from hafw.node.local.client import Unavailable
+from hafw.node.machine.endpoints import from_holder
 from hafw.node.status.gather import read_traffic
 from hafw.node.status.report import NodeReport
 from hafw.node.status.rows import build_report
@@ -130,8 +131,11 @@ class Rounds:
         node, self._report_at = self._node, time.monotonic() + REPORT_S
         if not isinstance(raft, Unavailable):
             await node.reporter.tell(replace(report, endpoints=node.tunnels.memory.told()))
+            groups = node.leased.groups if node.leased else []
+            holders = {group.group: group.holder_id for group in groups}
             for heard in node.reporter.heard():
-                node.tunnels.memory.heard(heard.report.endpoints)
+                sender, endpoints = heard.report.node, heard.report.endpoints
+                node.tunnels.memory.heard(from_holder(node.config, holders, sender, endpoints))
         if node.weights.groups:
             if not isinstance(raft, Unavailable):
                 await asyncio.to_thread(node.weights.learn, raft)

@@ -11,15 +11,18 @@ from hafw.messages import HEARS_NOBODY
 
 Row = dict[str, Any]
 
-_PATH = re.compile(r"no heartbeat from (\S+) on link (\S+)$")
+_PATH = re.compile(r"no heartbeat from ([\w-]+) on link ([\w-]+)$")
 _DEAD = re.compile(r"segment (\S+): no carrier on")
 _LACKS = re.compile(r"lacks [\d.]+/\d+ of segment (\S+)")  # Heartbeats go over IPv4.
-_INTERFACE = re.compile(r"(?:alarm of hafwd: )?node \S+, (?:segment|link) \S+: (\S+) (.*)")
+_INTERFACE = re.compile(
+    r"(?:alarm of hafwd: )?node \S+, (?:segment|link) \S+: (\w[\w.@-]{0,14}) (.*)"
+)
+"""The text may be a peer's and a command is built from it, so the device is one plain word."""
 _OTHER_KEYS = re.compile(r"(?:alarm of (\S+): )?\S+ (\S+) has other keys than the other nodes")
 _DIFFERENT_KEYS = re.compile(r"(?:alarm of (\S+): )?(\S+) and (\S+) have different keys")
 _UNHEARD = re.compile(r"no heartbeat from (\S+) on any link$")
 _DISAGREE = re.compile(r"nodes disagree about the holder: (.*)")
-_ADDRESS = "does not have the address "
+_ADDRESS = re.compile(r"does not have the address ([0-9a-f.:/]+)")
 _DOWN = re.compile(r"(hafw\S+) is down$")
 _SILENT = re.compile(r"(hafw\S+) is silent")
 _UNANSWERED = re.compile(r"(?:alarm of hafwd: )?(hafw\S+) \(pid \d+\) has not answered")
@@ -154,8 +157,8 @@ def _path(row: Row, pairs: list[frozenset[str]]) -> Row:
 
 def _interface(node: str, device: str, what: str) -> Row:
     command = f"ip link set {device} up"
-    if what.startswith(_ADDRESS):
-        command = f"ip addr add {what.removeprefix(_ADDRESS)} dev {device}"
+    if address := _ADDRESS.match(what):
+        command = f"ip addr add {address[1]} dev {device}"
     elif what == "is missing":
         command = "start what makes it (a tunnel's service), or mend its name in cluster.yaml"
     return {"problem": f"{device} {what}", "do": f"on {node}: {command}"}

@@ -48,6 +48,7 @@ from hafw.messages import (
 from hafw.node.local.api import Ping, Reply, Request, decode_reply
 from hafw.node.local.api import encode as encode_request
 from hafw.paths import NodePaths
+from hafw.untrusted import sanitized
 
 ASK_S = 0.5
 """How long a status answer is waited for."""
@@ -293,7 +294,8 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
             message = self.decoder(datagram)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return None
-        return message if isinstance(message, self.kind) else None
+        # Reasons in it may come from the heartbeats of other nodes.
+        return sanitized(message) if isinstance(message, self.kind) else None
 
     def down(self) -> Unavailable:
         return Unavailable("down", f"{self.daemon} is not running: nobody has {self.address}")

@@ -35,10 +35,10 @@ from hafw.messages import (
     RaftStatusRequest,
     ReportsReply,
     ReportsRequest,
-    decode_raft,
     encode_raft,
 )
 from hafw.node.local.client import ASK_S, Unavailable, readable
+from hafw.node.local.raft_answers import accept_answer
 from hafw.paths import NodePaths
 
 PROPOSE_S = 3.0
@@ -148,10 +148,10 @@ class RaftClient:
 
 def _receive(asking: socket.socket, kind: type[Answer], waited_s: float) -> Answer | Unavailable:
     try:
-        answer = decode_raft(asking.recv(PACKET_BYTES_MAX))
+        answer = accept_answer(asking.recv(PACKET_BYTES_MAX))
     except OSError:
         return Unavailable("silent", f"hafw-raftd did not answer in {waited_s:g} s")
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return Unavailable("silent", "hafw-raftd closed the connection without an answer")
     if isinstance(answer, kind):
         return answer

@@ -19,6 +19,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from hafw.config.model import ClusterConfig
+
 PEERS_MAX = 4096
 """Peers remembered; of more, those heard first are forgotten."""
 TOLD_MAX = 40
@@ -46,6 +48,23 @@ def taken_over(before: frozenset[int] | None, now: frozenset[int]) -> frozenset[
     """Groups whose tunnels have no sessions here yet. `before` is None when hafwd has just begun:
     what is ACTIVE then was so all the time, and its sessions would be cut."""
     return frozenset() if before is None else now - before
+
+
+def from_holder(
+    config: ClusterConfig, holders: Mapping[int, int], sender: str, peers: Iterable[PeerEndpoint]
+) -> list[PeerEndpoint]:
+    """Select the peers of those tunnels whose group the sender holds.
+
+    `holders` maps a group's index to the id of the node that has its lease. The sender's own claim
+    to be ACTIVE does not count.
+    """
+    sender_id = config.nodes[sender].id
+    held = {
+        name
+        for name, device in config.devices.items()
+        if device.group is not None and holders.get(config.groups[device.group].index) == sender_id
+    }
+    return [peer for peer in peers if peer.device in held]
 
 
 def read_peers(device: str, endpoints: str, handshakes: str, now_s: float) -> list[PeerEndpoint]:

@@ -4,7 +4,8 @@ While a group is ACTIVE here, its tunnels are asked each second where their peer
 (`hafw.node.machine.endpoints` has what becomes of it). When it becomes ACTIVE, each tunnel gets
 its own configuration again, with the last addresses: its peers are made anew, so that no handshake
 which a BACKUP tried in vain keeps the next one back (REKEY_TIMEOUT, 5 s), and those that had a
-session are called at once. On a gateway without `wg`, or without such a device, nothing runs.
+session are called at once. On a gateway without such a device nothing runs. Without `wg` a tunnel
+cannot be taken over, and an alarm says so.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import asyncio
 import shutil
 import socket
 import time
+from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 import structlog
@@ -21,6 +23,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
+from hafw.kernel.device_list import read_devices
 from hafw.node.machine.endpoints import EndpointMemory, read_peers, taken_over, with_endpoints
 from hafw.paths import NodePaths
 
@@ -28,6 +31,10 @@ LOOK_S = 0.1
 """Between two looks at the gate: so much is added to the outage of a tunnel."""
 PEERS_S = 1.0
 """Between two looks at the peers of an ACTIVE node."""
+MISSING_S = 5.0
+"""Between two checks whether `wg` has been installed."""
+_USERSPACE_SOCKETS = Path("/run/wireguard")
+"""wireguard-go and boringtun make a tun device, and a control socket of its name here."""
 COMMAND_S_MAX = 5.0
 CALLED_MAX = 200
 """Peers called by one command."""
@@ -44,6 +51,7 @@ class Tunnels:
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         self.memory = EndpointMemory()
+        self.alarms: list[str] = []
         self._paths, self._log = paths, log
         self._devices = [
             (name, device.on(node_name), config.groups[device.group].index)
@@ -54,8 +62,12 @@ class Tunnels:
 
     async def run(self) -> None:
         """For ever, if there is anything to do."""
-        if not self._devices or shutil.which("wg") is None:
+        if not self._devices:
             return
+        while shutil.which("wg") is None:
+            self.alarms = await asyncio.to_thread(self._alarms_without_wg)
+            await asyncio.sleep(MISSING_S)
+        self.alarms = []
         looked_at = 0.0
         while True:
             active = self._active_groups()
@@ -70,6 +82,27 @@ class Tunnels:
                     elif group in active:
                         await self._look(name, device)
             await asyncio.sleep(LOOK_S)
+
+    def _alarms_without_wg(self) -> list[str]:
+        """Name the WireGuard devices. Other devices of a group, such as PPP, do not need `wg`."""
+        try:
+            present = read_devices()
+        except HafwError:
+            return self.alarms
+        tunnels = sorted(
+            device.name
+            for device in present
+            if any(named(names, device.name) for _, names, _ in self._devices)
+            and (
+                device.kind == "wireguard" or (_USERSPACE_SOCKETS / f"{device.name}.sock").exists()
+            )
+        )
+        if not tunnels:
+            return []
+        return [
+            f"the program wg is not installed, so the WireGuard tunnels of {', '.join(tunnels)} "
+            "are not taken over, and their peers wait 15 s or longer after a failover"
+        ]
 
     def _active_groups(self) -> frozenset[int]:
         """By the kernel's gate: nobody needs to tell."""

@@ -38,8 +38,26 @@ def collect_status(
 def gather_tables(
     config: ClusterConfig, node: str, paths: NodePaths, *, hafwd: Unavailable
 ) -> Tables:
-    """Without its hafwd."""
+    """Without its hafwd. Raises StateError if the node runs on another machine."""
     from hafw.node.status.gather import gather_directly
     from hafw.node.status.rows import build_tables
 
+    require_local(node)
     return build_tables(config, gather_directly(config, node, paths, hafwd=hafwd))
+
+
+def require_local(node: str) -> None:
+    """Raise StateError if this machine runs another node, and has never started this one.
+
+    Its daemons and devices would all be missing here, which would look like an outage. The nodes
+    of a lab share one machine.
+    """
+    run_root = NodePaths(node).run.parent
+    started = sorted(path.parent.name for path in run_root.glob("*/hafwd.lock"))
+    if not started or node in started or (run_root / "lab" / "cluster.yaml").exists():
+        return
+    if not any(NodePaths(node).run.glob("*.lock")):  # A daemon may have been started by hand.
+        raise StateError(
+            f"{node} does not run on this machine, which is {' and '.join(started)}. Run the "
+            f"command on {node}, or see what {node} reports with hafwctl status, without --node"
+        )

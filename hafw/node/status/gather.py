@@ -35,7 +35,8 @@ from hafw.node.status.facts import (
     NodeFacts,
 )
 from hafw.node.status.host import HostReader
-from hafw.node.status.report import TrafficReport, decode_report
+from hafw.node.status.peer_report import accept_report
+from hafw.node.status.report import TrafficReport
 from hafw.paths import NodePaths
 from hafw.report.diary import Diary
 
@@ -82,14 +83,17 @@ def gather_directly(
         alarms=alarms,
         drills=Diary(paths).told(),
         host=host,
-        heard=_heard(RaftClient(paths).reports(ReportsRequest())),
+        heard=_heard(config, RaftClient(paths).reports(ReportsRequest())),
     )
 
 
-def _heard(answer: ReportsReply | Unavailable) -> list[HeardFacts]:
+def _heard(config: ClusterConfig, answer: ReportsReply | Unavailable) -> list[HeardFacts]:
     if isinstance(answer, Unavailable):
         return []
-    reports = [(decode_report(said.report), said.age_ms) for said in answer.reports]
+    reports = [
+        (accept_report(config, said.node_id, said.report), max(said.age_ms, 0.0))
+        for said in answer.reports
+    ]
     return [HeardFacts(report, age_ms) for report, age_ms in reports if report is not None]
 
 

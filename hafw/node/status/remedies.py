@@ -26,12 +26,13 @@ _LOOK: tuple[tuple[str, str], ...] = (
     (r"the lease of \d+ ms is too short for this machine", "hafwctl timers"),
     (r"^the clock runs|^metrics: ", ""),
     (r"^the voters: ", "hafwctl cluster voters"),
+    (r"^the program wg is not installed", "apt-get install wireguard-tools"),
     (r"should leave this node and cannot", "hafwctl cluster groups"),
 )
 
 
 _KEYS = "--force --from COPY && systemctl restart hafwd (COPY: the key folder of another node)"
-_OTHER_KEYS = re.compile(r"(gateway|witness) (\S+) has other keys than the other nodes")
+_OTHER_KEYS = re.compile(r"(gateway|witness) ([\w-]+) has other keys than the other nodes")
 _DIFFERENT_KEYS = re.compile(r"\S+ and \S+ have different keys")
 
 
@@ -47,6 +48,47 @@ def remedy_of(alarm: str) -> tuple[str, str]:
         if re.search(pattern, alarm):
             return LOOK, do
     return FAILURE, ""
+
+
+_FIXED_ADVICE = frozenset(
+    (
+        *(do for _, do in _LOOK),
+        "on another node: hafwctl status",
+        "look at cable, switch port and driver, at both ends: ip -s link; dmesg",
+    )
+)
+_DEVICE, _ADDRESS = r"\w[\w.@-]{0,14}", r"[0-9a-f]*[.:][0-9a-f.:]+(?:/\d+)?"
+_ADVICE_FOR_ITSELF = re.compile(
+    r"hafwctl status"
+    r"|(?:hafwd \w+ it, or: )?systemctl restart hafwd(?:; what it says: journalctl -u hafwd)?"
+    r"|kill -CONT \d+"
+    rf"|ip link set {_DEVICE} up(?:; if it is up: cable, switch port)?"
+    rf"|ip (?:addr|route) add {_ADDRESS} dev {_DEVICE}"
+    rf"|ip (?:-6 )?route add default via (?:{_ADDRESS}"
+    r"|ROUTER \(ROUTER: see `ip (?:-6 )?route` on another gateway\))"
+    rf"|sysctl -w net\.ipv[46]\.(?:ip_forward|conf\.{_DEVICE}\.forwarding)=1",
+    re.ASCII,
+)
+_ADVICE_ABOUT_OTHERS = re.compile(
+    r"if [\w-]+ is up, there: journalctl -u hafwd"
+    r"|a majority of the \d+ voters is needed, and [\w-]+ does not hear [\w-]+(?: and [\w-]+)*: "
+    r"start them, or mend the links to them"
+    rf"|on ([\w-]+): hafwctl key init --node \1(?: --witness)? {re.escape(_KEYS)}"
+    rf"|on the one that is not ACTIVE: hafwctl key init --node NODE {re.escape(_KEYS)}",
+    re.ASCII,
+)
+
+
+def is_known_advice(do: str, sender: str) -> bool:
+    """Tell whether advice in the report of `sender` is a sentence of this release.
+
+    Only names, addresses and numbers may vary. For any other advice, the operator is sent to
+    `hafwctl status` on that node.
+    """
+    command = do.removeprefix(f"on {sender}: ")
+    if command != do and _ADVICE_FOR_ITSELF.fullmatch(command):
+        return True
+    return do in _FIXED_ADVICE or bool(_ADVICE_ABOUT_OTHERS.fullmatch(do))
 
 
 _CARRIER = re.compile(r"no carrier on ([^;\s]+)")

@@ -1,0 +1,71 @@
+"""Validate what hafw-raftd answers, before anything that runs as root uses it. Pure.
+
+The daemon is unprivileged, and any member of the cluster can write into the state that it returns.
+Raft itself must apply commands exactly as every other release does, so the state is corrected
+here, on the reading side.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from msgspec.structs import replace
+
+from cluster.raft.state import Group, decode_state, encode
+from hafw.messages import HEARS_NOBODY, RaftMessage, RaftStatus, decode_raft
+from hafw.untrusted import sanitized
+
+_TIME_S_MAX = 1e11
+"""In the year 5138. `datetime` cannot represent times after the year 9999."""
+_NOT_OF_A_NAME = re.compile(r"^-|[^A-Za-z0-9_.-]")
+
+
+def accept_answer(packet: bytes) -> RaftMessage:
+    """Decode and validate one answer. Raises ValueError or RecursionError if it is malformed."""
+    answer = sanitized(decode_raft(packet))
+    if isinstance(answer, RaftStatus):
+        # That alarm is hafwd's own, and its last part is shown as a command to type.
+        alarms = [alarm for alarm in answer.alarms if not alarm.startswith(HEARS_NOBODY)]
+        return replace(answer, state=_accept_state(answer.state), alarms=alarms)
+    return answer
+
+
+@lru_cache(maxsize=1)
+def _accept_state(packed: bytes) -> bytes:
+    """Return the same bytes if the state needs no correction. Raises ValueError."""
+    received = decode_state(packed)
+    state = sanitized(received)
+    state = replace(
+        state,
+        members=tuple(
+            replace(member, name=_name(member.name), since_s=_time(member.since_s))
+            for member in state.members
+        ),
+        groups=tuple(map(_group, state.groups)),
+        history=tuple(
+            replace(move, group=_name(move.group), at_s=_time(move.at_s)) for move in state.history
+        ),
+        damped=tuple(
+            replace(at, group=_name(at.group), at_s=_time(at.at_s)) for at in state.damped
+        ),
+    )
+    return packed if state == received else encode(state)
+
+
+def _group(group: Group) -> Group:
+    return replace(
+        group,
+        name=_name(group.name),
+        order=tuple(map(_name, group.order)),
+        preferred=tuple(map(_name, group.preferred)),
+    )
+
+
+def _name(name: str) -> str:
+    """Make the name one word to a shell, because names appear in suggested commands."""
+    return _NOT_OF_A_NAME.sub("_", name)
+
+
+def _time(at_s: float) -> float:
+    return min(max(at_s, 0.0), _TIME_S_MAX)

@@ -1,0 +1,161 @@
+"""Validate the report of another node. Pure.
+
+Whoever has raft.key can send any bytes as a report: the witness, and the unprivileged hafw-raftd
+of each node. What `accept_report` returns reaches root's terminal, the metrics and `wg setconf`, and
+nothing after it checks again.
+
+A report of the wrong shape, or under another name or role than its sender has in cluster.yaml, is
+refused whole. Of any other report, only the invalid entries are left out, so that a later release
+may report things that this one does not know.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import datetime
+from ipaddress import IPv4Address, IPv6Address
+from typing import get_args
+
+from msgspec.structs import replace
+
+from hafw.config.fields import NAME_PATTERN
+from hafw.config.model import ClusterConfig, Comparable
+from hafw.node.machine.endpoints import PeerEndpoint
+from hafw.node.status.remedies import FAILURE, LOOK, is_known_advice
+from hafw.node.status.report import (
+    BalanceReport,
+    GroupReport,
+    NodeReport,
+    ProblemReport,
+    RouteReport,
+    TrafficReport,
+    decode_report,
+)
+from hafw.untrusted import sanitized
+
+TEXT_CHARS_MAX = 400
+_UPTIME_S_MAX = 1e10
+_YEARS = range(1970, 9000)
+_GROUP_ROLES = ("ACTIVE", "BACKUP", "-", "")
+_DRILL_KEYS = frozenset(("at", "what", "state", "why", "report"))
+
+_NAME = re.compile(NAME_PATTERN)
+_MAC = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2})+")
+_WIREGUARD_KEY = re.compile(r"[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=")
+"""32 bytes in base64. `wg` refuses a key whose two spare bits are set."""
+_ENDPOINT = re.compile(r"(?:([\d.]+)|\[([0-9a-f:.]+)(?:%[\w.-]{1,15})?\]):(\d{1,5})", re.ASCII)
+_ADDRESS = r"(?:\d+\.[\d.]+|[0-9a-f]*:[0-9a-f:.]+)(?:/\d+)?"
+_DEVICE = r"(?:device \d+|[\w.@+-]{1,32})"
+_ROUTE = re.compile(
+    rf"(?:(?:blackhole|unreachable|prohibit|throw) {_ADDRESS}"
+    rf"|(?:default|{_ADDRESS}) (?:via {_ADDRESS}(?:, {_ADDRESS})*|dev {_DEVICE}(?:, {_DEVICE})*))"
+    r"(?: table \d+)?"
+    rf"|rule (?:not )?from (?:{_ADDRESS}|all|all IPv6|its own address on \w+)(?: to {_ADDRESS})?"
+    rf"(?: fwmark [0-9a-fx/]+)?(?: iif {_DEVICE})?(?: oif {_DEVICE})? lookup \d+",
+    re.ASCII,
+)
+"""What `hafw.node.status.host` writes. `ip route add` commands are built from these names."""
+
+
+def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeReport | None:
+    """Decode and validate what the node with this id has sent. Return None if it is refused."""
+    report = decode_report(packed)
+    sender = None if report is None else config.nodes.get(report.node)
+    if report is None or sender is None or sender.id != sender_id:
+        return None
+    if report.role not in ("", sender.role):
+        return None
+    report = sanitized(report, TEXT_CHARS_MAX)
+    if sender.role != "gateway":
+        report = replace(report, groups=[], policy=None, endpoints=[], balance={}, traffic=None)
+    return replace(
+        report,
+        groups=[_group(group) for group in report.groups if group.name in config.groups],
+        routes=report.routes and _routes(report.routes),
+        defaults={family: has for family, has in report.defaults.items() if family in (4, 6)},
+        sizes={
+            name: size
+            for name, size in report.sizes.items()
+            if name in get_args(Comparable) and size >= 0
+        },
+        macs={
+            name: mac
+            for name, mac in report.macs.items()
+            if _NAME.fullmatch(name) and _MAC.fullmatch(mac)
+        },
+        problems=[_problem(report.node, problem) for problem in report.problems],
+        problem_count=max(report.problem_count, 0),
+        endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
+        drills=[drill for drill in report.drills if _is_drill(drill)],
+        balance={
+            name: _balance(config, group)
+            for name, group in report.balance.items()
+            if name in config.groups
+        },
+        traffic=report.traffic and _traffic(report.traffic),
+    )
+
+
+def _group(group: GroupReport) -> GroupReport:
+    role = group.role if group.role in _GROUP_ROLES else ""
+    return replace(group, role=role, lag=_count(group.lag))
+
+
+def _count(number: int | None) -> int | None:
+    return None if number is None or number < 0 else number
+
+
+def _routes(routes: RouteReport) -> RouteReport:
+    names = [name for name in routes.names if _ROUTE.fullmatch(name)]
+    return replace(routes, count=max(routes.count, 0), names=names)
+
+
+def _problem(sender: str, problem: ProblemReport) -> ProblemReport:
+    """Replace advice that this release would not give itself: the operator types it as root."""
+    is_known = not problem.do or is_known_advice(problem.do, sender)
+    return replace(
+        problem,
+        scope=problem.scope if _NAME.fullmatch(problem.scope) else sender,
+        severity=problem.severity if problem.severity in ("", LOOK) else FAILURE,
+        do=problem.do if is_known else f"on {sender}: hafwctl status",
+    )
+
+
+def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:
+    parts = _ENDPOINT.fullmatch(peer.endpoint)
+    if not (parts and peer.device in config.devices and _WIREGUARD_KEY.fullmatch(peer.key)):
+        return False
+    with suppress(ValueError):
+        address = IPv4Address(parts[1]) if parts[1] else IPv6Address(parts[2])
+        return not (address.is_unspecified or address.is_multicast) and 0 < int(parts[3]) < 1 << 16
+    return False
+
+
+def _is_drill(drill: dict[str, str]) -> bool:
+    if not drill.keys() >= _DRILL_KEYS:
+        return False
+    with suppress(ValueError):
+        at = datetime.fromisoformat(drill["at"])
+        return at.tzinfo is not None and at.year in _YEARS
+    return False
+
+
+def _balance(config: ClusterConfig, group: BalanceReport) -> BalanceReport:
+    owners = {
+        name: replace(owner, share=_fraction(owner.share), load=_fraction(owner.load))
+        for name, owner in group.owners.items()
+        if name in config.nodes and min(owner.flows, owner.packets) >= 0
+    }
+    return replace(group, carried=_count(group.carried), owners=owners)
+
+
+def _fraction(number: float) -> float:
+    return min(max(number, 0.0), 1.0)
+
+
+def _traffic(traffic: TrafficReport) -> TrafficReport | None:
+    """Round the time as the sender does, because rates are divided by differences of it."""
+    if not 0 <= traffic.at_s < _UPTIME_S_MAX or min(traffic.packets, traffic.bytes) < 0:
+        return None
+    return replace(traffic, at_s=round(traffic.at_s, 3), entries=_count(traffic.entries))

@@ -1,0 +1,262 @@
+"""Whatever a peer or hafw-raftd sends, root gets printable text, known commands and no crash."""
+
+import base64
+import json
+import math
+import random
+from datetime import UTC, datetime
+from functools import reduce
+from operator import getitem
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from cluster.raft.state import DampedNode, Move, encode
+from hafw.cli.live.events import Watcher
+from hafw.cli.live.screen import Seen, View, screen
+from hafw.cli.show.causes import causes
+from hafw.cli.show.glance import glance
+from hafw.cli.status import _shown
+from hafw.config.load import load_cluster
+from hafw.doctor.told import told
+from hafw.messages import HEARS_NOBODY, MoveReply, decode_leased, encode_raft
+from hafw.messages import encode as encode_message
+from hafw.metrics.catalogue import exposition, more_tables, samples_of
+from hafw.node.local.client import _Question
+from hafw.node.local.raft_answers import accept_answer
+from hafw.node.machine.endpoints import PeerEndpoint, from_holder
+from hafw.node.status.document import merge
+from hafw.node.status.facts import HeardFacts, HostFacts
+from hafw.node.status.peer_report import accept_report
+from hafw.node.status.remedies import unfit_remedy
+from hafw.node.status.report import (
+    BalanceReport,
+    GroupReport,
+    NodeReport,
+    OwnerReport,
+    PolicyReport,
+    ProblemReport,
+    RouteReport,
+    TrafficReport,
+    encode_report,
+)
+from hafw.node.status.rows import build_tables
+from tests.unit.hafw.node_facts import ASSIGNMENT, IDS, ROOT, facts, raft
+
+KEY = base64.b64encode(bytes(range(32))).decode()
+PEER = PeerEndpoint("vpn", KEY, "198.51.100.10:51820", live=True)
+SIZE = "net.netfilter.nf_conntrack_max"
+ROUTES = [
+    "default via 192.0.2.9",
+    "2001:db8:7::/48 via 2001:db8::1, fe80::1 table 7",
+    "10.9.0.0/16 dev lan",
+    "blackhole 10.8.0.0/16",
+    "rule not from its own address on wan to 10.0.0.0/8 fwmark 0x1/0xff iif lan lookup 7",
+    "rule from all IPv6 lookup 7",
+]
+DRILL = {
+    "at": "2030-01-01T00:00:00+00:00",
+    "what": "a",
+    "state": "passed",
+    "why": "",
+    "report": "",
+}
+REPORT = NodeReport(
+    "gw2", "gateway", "0.1.0",
+    groups=[GroupReport("main", "BACKUP", False, "behind", 2)],
+    unfit=["lan0 is down"],
+    policy=PolicyReport("in force", "ab", "cd", 3),
+    routes=RouteReport("ab", len(ROUTES), ROUTES),
+    defaults={4: True}, sizes={SIZE: 65536}, macs={"lan": "02:00:00:00:00:02"},
+    problems=[ProblemReport("gw2", "hafw-syncd is silent", "failure", "on gw2: kill -CONT 7")],
+    problem_count=1,
+    endpoints=[PEER, PeerEndpoint("vpn", KEY, "[fe80::1%wan0]:1")],
+    drills=[DRILL],
+    balance={"main": BalanceReport(1, {"gw1": OwnerReport(0.5, 3, 4, 0.1, ["sync0"], "no")})},
+    traffic=TrafficReport(1.0, 2, 3, 4),
+)  # fmt: skip
+HOST = HostFacts("0.1.0", "a", "a", (), {4: True}, {SIZE: 1}, {"lan": "02:00:00:00:00:01"})
+
+MARK = "foreign"
+"""In each text below that must not become part of a command."""
+TEXTS = [
+    "", "gw1", "wit", "ACTIVE", "x" * 5000, "a\nb", "\x1b[2J\x9b\u202e\x00",
+    "0001-01-01T00:00+23:00",
+    "2030-01-01T00:00", f"echo {MARK}", f"on gw2: echo {MARK}", f"on gw2: hafwctl status; {MARK}",
+    f"10.0.0.0/8 via $({MARK})", f"rule from all; {MARK}", f"default via {MARK}",
+    f"node gw2, link sync0: $({MARK}) is down", f"{HEARS_NOBODY}: {MARK}",
+    f"node gw2, link sync0: sync0 does not have the address 1; {MARK}",
+    f"no heartbeat from `{MARK}` on link sync0",
+    f"gateway `{MARK}` has other keys than the other nodes",
+]  # fmt: skip
+VALUES = {
+    str: TEXTS,
+    int: [-1, 0, 5, -(1 << 63), (1 << 64) - 1],
+    float: [math.nan, math.inf, -math.inf, 1e308, -1e308, 5e-324, 0.0],
+}
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory):
+    file = tmp_path_factory.mktemp("peers") / "cluster.yaml"
+    lab = (ROOT / "hafw/lab/cluster.yaml").read_text()
+    tunnel = "devices: {vpn: {device: wg0, group: main}}"
+    file.write_text(f"{lab}    balance: syn-owner\n{tunnel}\n")
+    return load_cluster(file)
+
+
+def accepted(config, report, sender="gw2"):
+    return accept_report(config, IDS[sender], encode_report(report))
+
+
+def test_what_a_gateway_really_reports_is_accepted_unchanged(config):
+    assert accepted(config, REPORT) == REPORT
+
+
+def test_a_report_must_have_the_name_and_role_of_its_sender(config):
+    assert accepted(config, REPORT, "wit") is None
+    assert accepted(config, replace(REPORT, node="wit"), "wit") is None
+    assert accepted(config, replace(REPORT, node="gw7")) is None
+    witness = accepted(config, replace(REPORT, node="wit", role="witness"), "wit")
+    assert (witness.endpoints, witness.groups, witness.policy) == ([], [], None)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"endpoint": f"198.51.100.10:1\n[Peer]\nPublicKey = {KEY}"},
+        *({"endpoint": text} for text in ("host.example:1", "198.51.100.10", "198.51.100.10:0")),
+        *({"endpoint": text} for text in ("198.51.100.10:65536", "1.2.3:4", "::1:5", "[:::]:5")),
+        {"key": f"{KEY}\n"},
+        {"key": "remove"},
+        {"device": "other"},
+    ],
+)
+def test_an_endpoint_is_an_address_and_a_port_of_a_key(config, wrong):
+    report = replace(REPORT, endpoints=[replace(PEER, **wrong), PEER])
+    assert accepted(config, report).endpoints == [PEER]
+
+
+@pytest.mark.parametrize(("holder", "taken"), [("gw2", [PEER]), ("gw1", []), (None, [])])
+def test_endpoints_come_from_the_holder_alone(config, holder, taken):
+    assert from_holder(config, {1: IDS.get(holder, 0)}, "gw2", [PEER]) == taken
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "segment lan: no carrier on lan0.7",
+        "lan0 lacks 2001:db8::2/64: ip addr add 2001:db8::2/64 dev lan0",
+        "IPv6 forwarding is off: sysctl -w net.ipv6.conf.all.forwarding=1",
+        "no default route: ip route add default via 192.0.2.9",
+    ],
+)
+def test_advice_that_this_release_gives_itself_is_passed_on(config, reason):
+    problem = ProblemReport("gw2", "cannot forward", "failure", unfit_remedy("gw2", reason)[1])
+    assert accepted(config, replace(REPORT, problems=[problem])).problems == [problem]
+    elsewhere = replace(problem, do=problem.do.replace("on gw2", "on gw1"))
+    [shown] = accepted(config, replace(REPORT, problems=[elsewhere])).problems
+    assert shown.do == "on gw2: hafwctl status"
+
+
+def test_the_reason_of_another_nodes_lease_daemon_is_printable():
+    question = _Question("hafw-leased", ROOT, b"", decode_leased, MoveReply)
+    assert question.decode(encode_message(MoveReply(False, False, 1, "a\x1b\nb"))).reason == "a  b"
+
+
+def test_a_state_that_needs_no_correction_keeps_its_bytes_and_garbage_is_refused():
+    assert accept_answer(encode_raft(raft("gw1"))) == raft("gw1")
+    with pytest.raises(ValueError, match="not a state"):
+        accept_answer(encode_raft(replace(raft("gw1"), state=b"\xc1")))
+
+
+# ---- drawn input --------------------------------------------------------------------------------
+
+
+def places(tree, path=()):
+    if isinstance(tree, dict | list):
+        for key in tree if isinstance(tree, dict) else range(len(tree)):
+            yield (*path, key)
+            yield from places(tree[key], (*path, key))
+
+
+def damaged(packed, rng):
+    """Replace, remove or rename a few parts. Most keep their type, so that decoding succeeds."""
+    tree = msgspec.msgpack.decode(packed)
+    for _ in range(rng.randint(1, 4)):
+        *path, key = rng.choice(list(places(tree)))
+        parent, dice = reduce(getitem, path, tree), rng.random()
+        if dice < 0.08:
+            del parent[key]
+        elif dice < 0.12:
+            parent[key] = rng.choice([None, [], {}, 7, "x"])
+        elif dice < 0.2 and isinstance(parent, dict):
+            parent[rng.choice(TEXTS)] = parent.pop(key)
+        elif type(parent[key]) in VALUES:
+            parent[key] = rng.choice(VALUES[type(parent[key])])
+    return msgspec.msgpack.encode(tree)
+
+
+def show_everywhere(config, node, seen):
+    """Feed the facts to status, metrics, doctor, watch and top."""
+    tables = build_tables(config, node)
+    document = merge("lab", [tables])
+    json.dumps(document, allow_nan=False)
+    findings = [finding for _, finding in told(document, ())]
+    seen.take(document)
+    Watcher().look(document, None)
+    texts = [
+        glance(document, width=100, now=datetime.now(UTC)),
+        _shown(document, "tsv", verbose=True).replace("\t", " "),
+        exposition("lab", "gw1", samples_of(more_tables(tables))),
+        *(
+            finding.problem
+            for finding in findings
+        ),
+        *(text for text, _ in screen(seen, View("c"), 100, 30)),
+    ]
+    assert all(line.isprintable() for text in texts for line in text.split("\n"))
+    commands = [row["do"] for row in causes(document["problems"])]
+    commands += [command for finding in findings for command in finding.commands]
+    assert MARK not in " ".join(commands)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_report_breaks_what_shows_it(config, seed):
+    rng, seen, count = random.Random(seed), Seen(dict.fromkeys(IDS, "gateway"), {}), 0
+    node = replace(facts("gw1", active=True), host=HOST)
+    for _ in range(150):
+        if report := accept_report(config, IDS["gw2"], damaged(encode_report(REPORT), rng)):
+            count += 1
+            show_everywhere(config, replace(node, heard=[HeardFacts(report, 1.0)]), seen)
+    assert count > 75
+
+
+@pytest.mark.parametrize("text", TEXTS, ids=range(len(TEXTS)))
+def test_no_text_becomes_a_command(config, text):
+    problems = [ProblemReport("gw2", text, "failure", text), ProblemReport(text, "a")]
+    report = replace(REPORT, problems=problems, routes=RouteReport("b", 1, [text]))
+    status = accept_answer(encode_raft(replace(raft("gw1"), alarms=[text])))
+    heard = [HeardFacts(accepted(config, report), 1.0)]
+    node = replace(facts("gw1", active=True), host=HOST, raft=status, heard=heard)
+    show_everywhere(config, node, Seen(dict.fromkeys(IDS, "gateway"), {}))
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_no_answer_of_raftd_breaks_what_shows_it(config, seed):
+    rng, seen, count = random.Random(seed), Seen(dict.fromkeys(IDS, "gateway"), {}), 0
+    state = replace(
+        ASSIGNMENT,
+        history=(Move("main", 1, 1, 2, 1.0, "a"), Move("main", 2, 2, 1, 2.0, "b")),
+        damped=(DampedNode("main", 2, 1, 3.0, "c"),),
+    )
+    for _ in range(150):
+        packet = encode_raft(replace(raft("gw1"), state=damaged(encode(state), rng)))
+        try:
+            status = accept_answer(damaged(packet, rng) if rng.random() < 0.3 else packet)
+        except ValueError:
+            continue
+        count += 1
+        show_everywhere(config, replace(facts("gw1", active=True), raft=status), seen)
+    assert count > 30
