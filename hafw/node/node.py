@@ -437,7 +437,7 @@ class Node:
             alarms.append(f"the node's devices cannot be set up: {self.devices.error}")
         alarms += self.others_chains.alarms(self.leased) + self.uplinks.alarms
         alarms += [*self.devices.others, *self.group_devices.alarms(), *self.relay.alarms()]
-        alarms += self.generations.alarms()
+        alarms += self.generations.alarms() + self.tunnels.alarms
         if self.policy.drift:
             alarms.append(f"policy: {self.policy.drift}")
         if self.policy.foreign_drops:
@@ -468,6 +468,7 @@ class Node:
     def counters(self) -> dict[str, int]:
         return {
             "conntrack_peak": self.reporter.conntrack_peak,
+            "reports_refused": self.reporter.refused,
             "devices_repaired": self.devices.repairs,
             "devices_set_up": self.devices.setups,
             "forwarding_repaired": self.forwarding.repairs,

@@ -210,10 +210,7 @@ def show_everywhere(config, node, seen):
         glance(document, width=100, now=datetime.now(UTC)),
         _shown(document, "tsv", verbose=True).replace("\t", " "),
         exposition("lab", "gw1", samples_of(more_tables(tables))),
-        *(
-            finding.problem
-            for finding in findings
-        ),
+        *(finding.problem for finding in findings),
         *(text for text, _ in screen(seen, View("c"), 100, 30)),
     ]
     assert all(line.isprintable() for text in texts for line in text.split("\n"))
