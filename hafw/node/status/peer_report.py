@@ -1,8 +1,8 @@
 """Validate the report of another node. Pure.
 
 Whoever has raft.key can send any bytes as a report: the witness, and the unprivileged hafw-raftd
-of each node. What `accept_report` returns reaches root's terminal, the metrics and `wg setconf`, and
-nothing after it checks again.
+of each node. What `accept_report` returns reaches root's terminal, the metrics and `wg setconf`,
+and nothing after it checks again.
 
 A report of the wrong shape, or under another name or role than its sender has in cluster.yaml, is
 refused whole. Of any other report, only the invalid entries are left out, so that a later release
