@@ -328,12 +328,14 @@ class RoleChange(Message, frozen=True):
     contiguous: bool
 
 
-class Fitness(Message, frozen=True):
+class Fitness(Message, frozen=True, omit_defaults=True):
     """Why this node cannot forward flows of a balanced group; empty: it can. Sent with each
-    `RoleChange`, and when it changes."""
+    `RoleChange`, and when it changes. `unheard` names, by node id, a segment of the group on which
+    that peer's heartbeats do not arrive."""
 
     group: int
     why_not: str
+    unheard: dict[int, str] = {}
 
 
 class PositionRequest(Message, frozen=True):
@@ -362,14 +364,16 @@ class Standing(Message, frozen=True):
     cleared: dict[int, int] = {}
 
 
-class Weights(Message, frozen=True):
+class Weights(Message, frozen=True, omit_defaults=True):
     """To syncd, of a balanced group; hafwd repeats it. Until the first one nothing is handed off.
     `weights` by node id; a node that is not named gets no flow, not even one that is pinned to
-    it. `least_packets`: the fewest after which a rule of the policy has a flow handed off."""
+    it. `least_packets`: the fewest after which a rule of the policy has a flow handed off.
+    `why_not` names, by id, the nodes that would not treat flows as the director does."""
 
     group: int
     weights: dict[int, int]
     least_packets: int | None = None
+    why_not: dict[int, str] = {}
 
 
 class Blocked(Message, frozen=True):
@@ -523,20 +527,22 @@ class OwnerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     packets: int
     """Of such flows, since this syncd started; some seconds behind."""
     load: float
-    """The part of its CPUs' time that goes into packets, damped: 0 to 1."""
+    """The part of its busiest CPU's time that goes into packets, damped: 0 to 1."""
     links: list[str]
     """Over which packets can be dispatched to it."""
     why_not: str = ""
     """It takes no flows, whatever its weight."""
 
 
-class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A balanced group on one node. `owners` is empty unless it is the director; `carried` counts
-    the flows that it forwards for another director."""
+    the flows that it forwards for another director. `staying` counts, by reason, the long flows
+    that a director does not hand off; the count is 0 where such flows are not counted."""
 
     group: int
     owners: list[OwnerStatus]
     carried: int
+    staying: dict[str, int] = {}
 
 
 class FlowRequest(Message, frozen=True):

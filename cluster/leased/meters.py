@@ -211,6 +211,20 @@ class LinkMeter:
             entry.sample_ns = now_ns + _SAMPLE_NS
             entry.round_trips.add(copy.round_trip_ns + now_ns - copy.at_ns, now_ns)
 
+    def unheard(self, peer: int, paths: Iterable[str]) -> str:
+        """Return the first of these paths that does not bring the peer's datagrams, if any.
+
+        Datagrams that other paths brought are counted, not time, so a late loop finds no fault.
+        """
+        count = self._counts.get(peer, 0)
+        for name in paths:
+            at = self._paths.get((peer, name))
+            if at is not None and (
+                not at.heard_ns or count - at.number > GONE_DATAGRAMS * at.turns
+            ):
+                return name
+        return ""
+
     def read_peer(self, peer: int, now_ns: int) -> Spread | None:
         """Round trips over the fastest path."""
         window = self._fastest.get(peer)

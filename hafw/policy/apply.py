@@ -39,6 +39,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     foreign_drops: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[Order, ...] | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -24,6 +24,7 @@ from hafw.kernel.nft_tables import file_tables
 from hafw.kernel.nftables import Nftables
 from hafw.paths import NodePaths
 from hafw.policy.apply import HASHED, PolicyResult, Ruleset, write_batch, write_ruleset
+from hafw.policy.checks.handoff import why_flows_stay
 from hafw.policy.checks.warned import policy_warnings
 from hafw.policy.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.door.entry import is_used
@@ -85,6 +86,7 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
         file=str(file),
         warnings=tuple(policy_warnings(policy, cluster)),
         least_packets=least_packets(policy, cluster) or UNSET,
+        flows_stay=why_flows_stay(policy, cluster) or UNSET,
         classifiers=orders(policy, cluster) or UNSET,
     )
     spare = b"" if by_door else zlib.compress(msgspec.json.encode(document), 1)

@@ -16,7 +16,8 @@ from sync.handoff.directing import Directing
 from sync.handoff.director import SILENT
 from sync.handoff.owning import Owning
 from sync.handoff.ports import Ports
-from sync.handoff.shares import Load
+from sync.handoff.routing import Routing
+from sync.handoff.shares import BusiestCpu
 from sync.handoff.site import Site
 from sync.handoff.windows import Windows
 from sync.wire.control import Answer, Order
@@ -25,6 +26,8 @@ TICK_S = 0.01
 """While there is work; else a heartbeat."""
 ALARM_SECONDS = 3
 """For so long a link has to fail probes while its owner answers."""
+NEW_IPSEC_POLICY = "the director is comparing its flows with a new IPsec policy"
+OLD_RELEASE = "its release does not compare routes, and cluster.yaml lets them differ"
 
 
 class Balance:
@@ -34,9 +37,13 @@ class Balance:
         self._site, self._ports = site, ports
         self._role = ports.roles[site.group]
         self.windows = Windows(ports.registry, ports.applier, self._leave_to_holder)
-        self._directing = Directing(site, ports, self.windows)
-        self._owning = Owning(site, ports, self.windows)
-        self._load = Load()
+        self._routing = Routing(site)
+        self._directing = Directing(site, ports, self.windows, self._routing)
+        self._owning = Owning(site, ports, self.windows, self._routing)
+        self._load = BusiestCpu()
+        self._unheard: dict[int, str] = {}
+        self._left_out: dict[int, str] = {}
+        self._routing_problem = ""
         self._unfit, self._fit_until = "", 0.0
         self._overrun_until = self._wipe_at = 0.0
         self._beat_at = self._second_at = self.next_at = 0.0
@@ -49,7 +56,9 @@ class Balance:
     def on_local(self, message: Fitness | Weights, *, now: float) -> None:
         if isinstance(message, Fitness):
             self._unfit, self._fit_until = message.why_not, now + LEASED_SILENT_S
+            self._unheard = message.unheard
             return
+        self._left_out = message.why_not
         self._directing.core.weights = message.weights
         usual = self._site.handoff_packets
         self._directing.table.report_from(min(message.least_packets or usual, usual))
@@ -92,7 +101,26 @@ class Balance:
         if now < self._overrun_until:
             return "it has lost conntrack events"
         synced = self._ports.has_replicas(self._site.group)
-        return self._unfit or self._problem or ("" if synced else "it is not synced yet")
+        deaf = self._unheard.get(self._role.last_holder_id)
+        return (
+            self._unfit
+            or self._problem
+            or self._routing_problem
+            or self._left_out.get(self._site.node)
+            or (f"it does not hear the director on {deaf}" if deaf else "")
+            or ("" if synced else "it is not synced yet")
+        )
+
+    def _why_barred(self, node: int) -> str:
+        """Return why this director gives a node no flows, whatever the node says of itself."""
+        answer = self._directing.core.peers[node].answer
+        if node in self._unheard:
+            return f"the director does not hear it on {self._unheard[node]}"
+        if self._directing.checks_ipsec:
+            return NEW_IPSEC_POLICY
+        if answer is not None and not answer.compares_paths and self._site.routes_may_differ:
+            return OLD_RELEASE
+        return self._routing_problem or self._left_out.get(node, "")
 
     # -- time
 
@@ -108,8 +136,7 @@ class Balance:
         directing, beat_s = self._directing, self._site.beat_s
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + beat_s, now + beat_s / 2)
-            if self._directs:
-                directing.probe(now=now)
+            self._every_beat(now)
         if now >= self._second_at:
             self._every_second(now)
         busy = self._owning.tick(now=now)
@@ -123,6 +150,19 @@ class Balance:
         before, self._logged = self._logged, [(o.node_id, o.why_not, o.links) for o in owners]
         return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
 
+    def _every_beat(self, now: float) -> None:
+        directing = self._directing
+        try:
+            self._routing.poll()
+            self._routing_problem = ""
+        except KernelError as error:
+            self._routing_problem = str(error)
+        if self._directs:
+            directing.probe(now=now)
+            for node in directing.core.peers:
+                why = self._why_barred(node)
+                directing.carry_out(directing.core.on_barred(node, why, now=now), now)
+
     def _every_second(self, now: float) -> None:
         directing = self._directing
         self._second_at = now + 1.0
@@ -134,7 +174,7 @@ class Balance:
             self._owning.look_at_devices()
             directing.links.look_at_devices()
             with Path("/proc/stat").open(encoding="ascii") as file:
-                self._load.sample(file.readline())
+                self._load.sample(file)
         except (KernelError, OSError) as error:
             self._problem = str(error)
             directing.carry_out(directing.core.lose_all(), now)
@@ -156,7 +196,10 @@ class Balance:
 
     def status(self, *, now: float) -> BalanceStatus:
         owners = self._directing.owners(now=now) if self._role.active else []
-        return BalanceStatus(self._site.group, owners, len(self._owning.core.flows))
+        staying = dict(+self._directing.staying) if owners else {}
+        if owners and self._site.ipv4_stays:
+            staying[self._site.ipv4_stays] = 0
+        return BalanceStatus(self._site.group, owners, len(self._owning.core.flows), staying)
 
     def counters(self) -> Counter[str]:
         return self._directing.core.counters + self.windows.counters

@@ -7,6 +7,8 @@ gets its timeout again while the kernel counts packets. Its mark names the owner
 
 from __future__ import annotations
 
+import math
+import secrets  # noqa: TID251 (a shell)
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -17,6 +19,7 @@ import msgspec
 
 from hafw.errors import KernelError
 from hafw.flow import (
+    AF_INET,
     IPPROTO_TCP,
     IPPROTO_UDP,
     IPS_ASSURED,
@@ -41,10 +44,11 @@ from sync.conntrack.requests import build_update
 from sync.flows.registry import Flag, Record
 from sync.groups.closings import UNANSWERED_S
 from sync.groups.own_pass import normal_timeout_s
-from sync.handoff.director import Director, Dispatch, Effect, Open, Send, TakeBack
+from sync.handoff.director import REST_S, Director, Dispatch, Effect, Open, Send, TakeBack
 from sync.handoff.links import Links
 from sync.handoff.ports import Ports
 from sync.handoff.programs import FLOWS_MAX, STOP_SYN, STOP_UNUSUAL, pack_tuple
+from sync.handoff.routing import Recheck, RoutedFlow, Routing
 from sync.handoff.site import Site
 from sync.handoff.tables import DispatchTable
 from sync.handoff.windows import Windows
@@ -61,6 +65,11 @@ SILENT_S_MAX = 240.0
 """A flow comes back after half of its timeout without a packet, or after this."""
 TIMEOUT_S_MIN = 20
 OPEN = TCP_STATES.index("ESTABLISHED")
+RETRIES_PER_S = 200
+"""Flows that an owner has refused for their path are offered again at this rate at most."""
+OTHER_PATH = "flows stay on the director if an owner has other routes or IPsec policies for them"
+REROUTED = "flows whose route has just changed stay on the director for some seconds"
+UNUSUAL = "TCP flows with fragments or IP options stay on the director"
 
 
 class LongFlow(msgspec.Struct):
@@ -73,13 +82,19 @@ class LongFlow(msgspec.Struct):
     """Its contribution in the registry."""
     timeout_s: int
     stays: str
-    """Why it is never handed off."""
+    """Why it is not handed off."""
     since: float
     """It is where it is."""
     heard_at: float
     refreshed_at: float = 0.0
     packets: int = 0
     owner: int = 0
+    routed: RoutedFlow | None = None
+    """None if the flow stays whatever its routes are."""
+    path: int | str = 0
+    """What `Routing.path` returned for it."""
+    retry_at: float = math.inf
+    """When it is judged again, if it stays because of its path."""
 
     @property
     def slot(self) -> int:
@@ -94,12 +109,23 @@ def is_alive(record: Record | None, life: int) -> bool:
 class Directing:
     """Of one group. Raises KernelError and OSError when it is made."""
 
-    def __init__(self, site: Site, ports: Ports, windows: Windows) -> None:
+    def __init__(
+        self, site: Site, ports: Ports, windows: Windows, routing: Routing | None = None
+    ) -> None:
+        self._routing = routing or Routing(site)
+        self._recheck = Recheck(self._routing)
+        self.staying: Counter[str] = Counter()
+        """The number of long flows that are not handed off, by reason."""
         self._site, self._ports, self._windows = site, ports, windows
         self.table = DispatchTable(site)
         self.links = Links(site)
         self.core = Director(
-            site.group, site.node, site.peers, poll_s=site.beat_s * 0.9, patience_s=site.patience_s
+            site.group,
+            site.node,
+            site.peers,
+            poll_s=site.beat_s * 0.9,
+            patience_s=site.patience_s,
+            first_number=secrets.randbits(61),
         )
         self.flows: dict[int, LongFlow] = {}
         self._by_tuple: dict[Tuple, LongFlow] = {}
@@ -123,6 +149,7 @@ class Directing:
     def tick(self, *, now: float) -> bool:
         """Whether more is to be done."""
         self.core.offers_max = offers_room(self._ports.datagram_bytes())
+        self._check_paths(now)
         effects = self.core.tick(now=now)
         self.carry_out(effects, now)
         while self._leaving and next(iter(self._leaving.values())) <= now:
@@ -131,7 +158,34 @@ class Directing:
             isinstance(one, TakeBack) or (isinstance(one, Send) and one.order.offers)
             for one in effects
         )
-        return self._look(now) | self._take_reports(now) | moves
+        return self._look(now) | self._take_reports(now) | moves | self._recheck.busy
+
+    @property
+    def checks_ipsec(self) -> bool:
+        """Whether some flows have not been compared with a new IPsec policy yet."""
+        return self._recheck.done < self._routing.ipsec_version
+
+    def _check_paths(self, now: float) -> None:
+        """Take back the flows whose path on this node has changed."""
+        for number in self._recheck.step(self.flows, now=now):
+            flow = self.flows.get(number)
+            if flow is None or flow.routed is None:
+                continue
+            if (path := self._routing.path(flow.routed, as_director=True)) != flow.path:
+                flow.path, flow.retry_at = path, now + REST_S
+                self._keep(flow, path if isinstance(path, str) else REROUTED, now)
+
+    def _keep(self, flow: LongFlow, why: str, now: float) -> None:
+        """Take the flow back if an owner has it, and offer it to none."""
+        self._set_stays(flow, why)
+        self.carry_out(self.core.remove(flow.number), now)
+
+    def _set_stays(self, flow: LongFlow, why: str) -> None:
+        if flow.stays:
+            self.staying[flow.stays] -= 1
+        if why:
+            self.staying[why] += 1
+        flow.stays = why
 
     def wipe(self, *, now: float) -> bool:
         """A tick while all is `void`."""
@@ -179,14 +233,30 @@ class Directing:
         return True
 
     def _consider(self, entry: FlowEntry, now: float) -> None:
+        if entry.key.orig in self._by_tuple or entry.reply in self._by_tuple:
+            return
+        (sent, first), (answered, second) = map(self.table.seen, (entry.key.orig, entry.reply))
+        wanted = wished_packets(mark_wish(entry.mark), self._site.handoff_packets)
+        # One direction that comes another way (a tunnel, another group) would not follow.
+        if sent and answered and sent + answered >= wanted:
+            self._track(entry, first << 8 | second, now)
+
+    def _retry(self, flow: LongFlow, now: float) -> None:
+        """Judge a flow again, under a new number."""
+        assert flow.routed is not None
+        entry = self._entry(flow)
+        self._forget(flow, now)
+        if entry is not None:
+            self._track(entry, flow.routed.ingress, now)
+        if (again := self._by_tuple.get(flow.key.orig)) is not None:
+            again.since, again.heard_at = flow.since, flow.heard_at
+
+    def _track(self, entry: FlowEntry, ingress: int, now: float) -> None:
+        """Put a long flow into the kernel's map, and offer it unless it has to stay."""
         record, wish = self._ports.registry.get(entry.key), mark_wish(entry.mark)
         if not record or record.group != self._site.group or not entry.status & IPS_SEEN_REPLY:
             return
         tuples = entry.key.orig, entry.reply
-        # One direction that comes another way (a tunnel, another group) would not follow.
-        counts = [0 if one in self._by_tuple else self.table.counted(one) for one in tuples]
-        if not all(counts) or sum(counts) < wished_packets(wish, self._site.handoff_packets):
-            return
         if not is_alive(
             record, self._ports.registry.hashes.contribution(entry, record.incarnation)
         ):
@@ -202,7 +272,11 @@ class Directing:
             stays = f"flows with a timeout below {TIMEOUT_S_MIN} s stay on the director"
         number = self._free.popleft() if self._free else len(self.flows)
         life = record.contribution
-        flow = LongFlow(number, entry.key, entry.reply, life, timeout_s, stays, now, now)
+        flow = LongFlow(number, entry.key, entry.reply, life, timeout_s, "", now, now)
+        if not stays:
+            flow.routed = RoutedFlow.of(entry, ingress)
+            flow.path = self._routing.path(flow.routed, as_director=True)
+        self._set_stays(flow, flow.path if isinstance(flow.path, str) else stays)
         self.flows[number] = self._by_tuple[tuples[0]] = self._by_tuple[tuples[1]] = flow
         self._looks.append((now + LOOK_S, number))
         try:
@@ -211,12 +285,13 @@ class Directing:
             self.core.counters["handoff_no_room"] += 1
             self._forget(flow, now)
             return
-        if not stays:
-            self.core.add(Offer(number, pack_tuple(tuples[0]), life), wished_owner(wish))
+        if not stays and isinstance(flow.path, int):
+            offer = Offer(number, pack_tuple(tuples[0]), life, flow.path)
+            self.core.add(offer, wished_owner(wish))
 
     def _forget(self, flow: LongFlow, now: float) -> None:
         self._count(flow, now)
-        self.carry_out(self.core.remove(flow.number), now)
+        self._keep(flow, "", now)
         tuples = flow.key.orig, flow.reply
         self.table.remove(tuples)
         for one in tuples:
@@ -247,8 +322,10 @@ class Directing:
             return
         self._looks.append((now + LOOK_S, flow.number))
         if stop == STOP_UNUSUAL:
-            flow.stays = "TCP flows with fragments or IP options stay on the director"
-            self.carry_out(self.core.remove(flow.number), now)
+            flow.routed = None
+            self._keep(flow, UNUSUAL, now)
+        elif now >= flow.retry_at:
+            self._retry(flow, now)
         elif flow.owner and flow.heard_at - flow.refreshed_at > flow.timeout_s / 4:
             self._ports.applier.apply([SetTimeout(flow.key, _refreshed(flow, now))])
 
@@ -311,6 +388,11 @@ class Directing:
         flow = self.flows.get(end.flow)
         if flow is None:
             return
+        if end.other_path:
+            self.core.counters["handoff_other_path"] += 1
+            self._keep(flow, OTHER_PATH, now)
+            flow.retry_at = now + max(REST_S, self.staying[OTHER_PATH] / RETRIES_PER_S)
+            return
         self.core.counters["handoff_closed" if end.tcp_state else "handoff_entries_gone"] += 1
         entry = self._entry(flow)
         closes = entry and entry.tcp and OPEN <= entry.tcp.state < end.tcp_state
@@ -369,16 +451,28 @@ class Directing:
             if not flow.stays and (pinned := wished_owner(wish)):
                 why = f"its rule pins it to {self._site.node_name(pinned)}"
                 why += "" if flow.owner else ", which does not take it now: see hafwctl status"
+            elif not flow.stays and not flow.owner and (idle := self._idle_owners(now)):
+                why = idle
             return FlowReply(True, why, now - flow.since)
         counts = [self.table.counted(one) for one in (entry.key.orig, entry.reply)]
         wanted = wished_packets(wish, self._site.handoff_packets)
         if entry.tcp is not None and entry.tcp.state > OPEN:
             return FlowReply(True, "flows that close stay on the director")
+        if entry.key.orig.family == AF_INET and self._site.ipv4_stays and not all(counts):
+            return FlowReply(True, self._site.ipv4_stays)
         return FlowReply(
             True,
             f"a hand-off needs {wanted} packets of TCP, UDP or ping, in both directions by the "
             f"group's virtual MAC; it has had {counts[0]} and {counts[1]} lately",
         )
+
+    def _idle_owners(self, now: float) -> str:
+        """Return why no other node takes flows; empty if one does."""
+        reasons = {node: peer.why_not(now) for node, peer in self.core.peers.items()}
+        if not all(reasons.values()):
+            return ""
+        name = self._site.node_name
+        return "; ".join(f"{name(node)} takes no flows: {why}" for node, why in reasons.items())
 
 
 def _refreshed(flow: LongFlow, now: float) -> int:

@@ -87,6 +87,8 @@ class Peer(msgspec.Struct):
     answer: Answer | None = None
     trusted_until: float = 0.0
     linked: bool = False
+    barred: str = ""
+    """Why the director itself gives it no flows."""
     lost: bool = False
     """Nothing is dispatched to it, and its flows are being taken back."""
 
@@ -97,15 +99,24 @@ class Peer(msgspec.Struct):
     def why_not(self, now: float) -> str:
         if self.answer is None or now >= self.trusted_until:
             return SILENT
-        return self.answer.why_not or ("" if self.linked else NO_LINK)
+        return self.answer.why_not or self.barred or ("" if self.linked else NO_LINK)
 
 
 class Director:
     """Of one group."""
 
     def __init__(
-        self, group: int, node: int, peers: Iterable[int], *, poll_s: float, patience_s: float
+        self,
+        group: int,
+        node: int,
+        peers: Iterable[int],
+        *,
+        poll_s: float,
+        patience_s: float,
+        first_number: int = 0,
     ) -> None:
+        """`first_number` is drawn at each start, so that a late answer to an earlier process does
+        not confirm an order of this one."""
         self._group, self._node = group, node
         self._poll_s, self._patience_s = poll_s, patience_s
         self.peers = {peer: Peer(peer) for peer in peers}
@@ -118,7 +129,7 @@ class Director:
         """What may be offered, by whom it is pinned to."""
         self._resting: deque[tuple[float, int]] = deque()
         self._unpinned = 0
-        self._number = 0
+        self._number = first_number
         self.counters: Counter[str] = Counter()
 
     def add(self, offer: Offer, pinned: int = 0) -> None:
@@ -154,6 +165,11 @@ class Director:
     def on_links(self, node: int, *, linked: bool, now: float) -> list[Effect]:
         """Whether any link brings dispatched packets to it."""
         self.peers[node].linked = linked
+        return self._judge(self.peers[node], now)
+
+    def on_barred(self, node: int, why: str, *, now: float) -> list[Effect]:
+        """Take all flows back from a node and give it none, until `why` is empty again."""
+        self.peers[node].barred = why
         return self._judge(self.peers[node], now)
 
     def lose_all(self) -> list[Effect]:

@@ -86,8 +86,9 @@ class Owner:
         for end in ends:
             del self._ends[end.flow]
         self._last = Answer(
-            self.director, order.group, order.number, self._run, why_not, load, macs, refused, ends
-        )
+            self.director, order.group, order.number, self._run, why_not, load, macs, refused,
+            ends, compares_paths=True,
+        )  # fmt: skip
         return self._last
 
     def on_end(self, end: End, *, now: float) -> None:

@@ -25,6 +25,7 @@ from sync.handoff.directing import OPEN, is_alive
 from sync.handoff.owner import Admit, Effect, Owner, Prepare, Release
 from sync.handoff.ports import Ports
 from sync.handoff.programs import unpack_tuple
+from sync.handoff.routing import Recheck, RoutedFlow, Routing, ingress_of
 from sync.handoff.site import Site
 from sync.handoff.tables import AdmitTable, mac_bytes
 from sync.handoff.windows import Windows
@@ -32,12 +33,22 @@ from sync.wire.control import WHY_BYTES_MAX, Answer, End, Offer, Order, ends_roo
 
 LOOSENED_PER_TICK = 400
 RESTORED_PER_TICK = 40
+REROUTED_MAX = 64
+"""If a change of the routes concerns more flows than this, all flows are given back at once."""
+ROUTES_CHANGED = "its routes have just changed"
 
 
 class Owning:
     """Of one group. Raises KernelError when it is made."""
 
-    def __init__(self, site: Site, ports: Ports, windows: Windows) -> None:
+    def __init__(
+        self, site: Site, ports: Ports, windows: Windows, routing: Routing | None = None
+    ) -> None:
+        self._routing = routing or Routing(site)
+        self._recheck = Recheck(self._routing)
+        self._paths: dict[int, tuple[RoutedFlow, int]] = {}
+        """The flows that were accepted for their path, with that path."""
+        self._rerouted, self._rerouted_until = 0, 0.0
         self._site, self._ports, self._windows = site, ports, windows
         self._table = AdmitTable(site)
         self.core = Owner(run=1 + secrets.randbits(62), patience_s=site.patience_s)
@@ -57,6 +68,7 @@ class Owning:
     def on_order(
         self, director: int, session: int, order: Order, *, why_not: str, load: float, now: float
     ) -> None:
+        why_not = why_not or (ROUTES_CHANGED if now < self._rerouted_until else "")
         why_not = why_not.encode()[:WHY_BYTES_MAX].decode(errors="ignore")
         offers = self._carry_out(self.core.on_order(director, session, order, now=now))
         if offers is not None:
@@ -87,6 +99,7 @@ class Owning:
     def tick(self, *, now: float) -> bool:
         """Whether more is to be done."""
         self._carry_out(self.core.tick(now=now))
+        self._check_paths(now)
         count = min(len(self.released), LOOSENED_PER_TICK)
         keys = [self.released.popitem()[0] for _ in range(count)]
         self._ports.applier.apply([Loosen(key) for key in keys if key.orig.proto == IPPROTO_TCP])
@@ -100,9 +113,22 @@ class Owning:
                 self._loose[key] = now + self._site.patience_s
         for _ in range(RESTORED_PER_TICK):
             if not self._loose or next(iter(self._loose.values())) > now:
-                return bool(self.released)
+                return bool(self.released) or self._recheck.busy
             self._restore(self._loose.popitem(last=False)[0])
         return True
+
+    def _check_paths(self, now: float) -> None:
+        """Give back the flows that this node does not route as the director does any more."""
+        for number in self._recheck.step(self._paths, now=now):
+            routed, path = self._paths.get(number, (None, 0))
+            if routed is not None and self._routing.path(routed, as_director=False) != path:
+                del self._paths[number]
+                self.core.on_end(End(number, other_path=True), now=now)
+                self._rerouted += 1
+        if self._rerouted > REROUTED_MAX:
+            self._rerouted, self._rerouted_until = 0, now + self._site.patience_s
+        if not self._recheck.busy:
+            self._rerouted = 0
 
     def explain(self, key: FlowKey, *, now: float) -> FlowReply:
         if key not in self._flows:
@@ -119,6 +145,7 @@ class Owning:
                 case Release(number):
                     key = self._keys.pop(number)
                     del self._flows[key]
+                    self._paths.pop(number, None)
                     self.released[key] = None
                 case Answer():
                     self._ports.send(effect)
@@ -138,6 +165,10 @@ class Owning:
             return False
         if registry.hashes.contribution(entry, record.incarnation) != offer.life:
             return False
+        routed = RoutedFlow.of(entry, ingress_of(offer.path))
+        if offer.path and self._routing.path(routed, as_director=False) != offer.path:
+            self.core.on_end(End(offer.flow, other_path=True), now=now)
+            return False
         if entry.tcp is not None:
             taught = (entry.tcp.flags_orig | entry.tcp.flags_reply) & TCP_FLAG_MAXACK_SET
             used = taught or not is_liberal(entry) or key in self._loose or key in self.released
@@ -148,6 +179,8 @@ class Owning:
         self._loose.pop(key, None)
         registry.set(key, Flag.HANDED)
         self._keys[offer.flow], self._flows[key] = key, (offer.flow, now)
+        if offer.path:
+            self._paths[offer.flow] = routed, offer.path
         return True
 
     def _restore(self, key: FlowKey) -> None:

@@ -83,7 +83,7 @@ _HEAD = struct.Struct("!BBxxHH")
 
 class Maps(msgspec.Struct, frozen=True):
     """Descriptors. `known`, by family: tuple -> slot. `young`: tuple, filled up to 40 bytes ->
-    packets, and at how many it is reported next."""
+    packets, at how many it is reported next, and the place of the segment where it came in."""
 
     page: int
     known: dict[int, int]
@@ -161,7 +161,7 @@ def dispatch_program(maps: Maps, address: bytes, *, ipv4: bool = True) -> bytes:
         *_parse(maps, "second", "next", ipv4=ipv4),
         a.Label("looked up"), a.jump_equal(_R0, 0, "young"),
         *_known(maps, address),
-        *_young(maps),
+        *_young(maps, address[5]),
         *_ends("next", _NEXT),
         *_ends("drop", _DROP),
     ])  # fmt: skip
@@ -257,16 +257,17 @@ def _known(maps: Maps, address: bytes) -> _Code:
     ]  # fmt: skip
 
 
-def _young(maps: Maps) -> _Code:
+def _young(maps: Maps, segment: int) -> _Code:
     """A tuple is reported again when its packets have grown by half."""
     of_key = [*a.load_map(_R1, maps.young), *_on_stack(_R2, _KEY)]
     return [
         a.Label("young"), a.jump_not_zero(_STOP, "next"),
         *of_key, a.call(_LOOKUP), a.jump_not_zero(_R0, "count"),
-        a.store64(_STACK, _SCRATCH, _STOP),
+        a.store64(_STACK, _SCRATCH, _STOP), a.store32(_STACK, _SCRATCH + 8, _STOP),
         *of_key, *_on_stack(_R3, _SCRATCH), a.mov_imm(_R4, 0), a.call(_UPDATE),
         *of_key, a.call(_LOOKUP), a.jump_equal(_R0, 0, "next"),
         a.Label("count"), a.load32(_R2, _R0, 0), a.add_imm(_R2, 1), a.store32(_R0, 0, _R2),
+        a.mov_imm(_R1, segment), a.store8(_R0, 8, _R1),
         *a.load_map_value(_R1, maps.page, REPORT_FROM), a.load32(_R1, _R1, 0),
         a.jump_lt(_R2, _R1, "next"),
         a.load32(_R1, _R0, 4), a.jump_lt(_R2, _R1, "next"),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 
 LOAD_EASY = 0.6
 """Up to this load a node has its whole weight."""
@@ -32,17 +33,37 @@ def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
 
 
 class Load:
-    """The part of a machine's CPU time that goes into interrupts, where packets are forwarded."""
+    """The part of a CPU's time that goes into interrupts, where packets are forwarded."""
 
     def __init__(self) -> None:
         self.value = 0.0
         self._last: tuple[int, int] | None = None
 
     def sample(self, line: str) -> None:
-        """The first of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal."""
+        """Take a line of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal."""
         ticks = [int(word) for word in line.split()[1:9]]
         busy, total = ticks[5] + ticks[6], sum(ticks)
         if self._last is not None and total > self._last[1]:
             part = (busy - self._last[0]) / (total - self._last[1])
             self.value += (min(max(part, 0.0), 1.0) - self.value) / LOAD_SAMPLES
         self._last = busy, total
+
+
+class BusiestCpu:
+    """The highest `Load` of the machine's CPUs: one saturated CPU already drops packets."""
+
+    def __init__(self) -> None:
+        self.value = 0.0
+        self._loads: defaultdict[str, Load] = defaultdict(Load)
+
+    def sample(self, lines: Iterable[str]) -> None:
+        """Take the lines of /proc/stat. A CPU that is offline has no line and does not count."""
+        values = []
+        for line in lines:
+            name = line.partition(" ")[0]
+            if not name.startswith("cpu"):
+                break
+            if name != "cpu":
+                self._loads[name].sample(line)
+                values.append(self._loads[name].value)
+        self.value = max(values, default=0.0)

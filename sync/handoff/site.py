@@ -6,6 +6,7 @@ import hashlib
 
 import msgspec
 
+from hafw.config.balance import segments_without_ipv4_handoff, why_ipv4_stays
 from hafw.config.gated_devices import judged_devices
 from hafw.config.model import ClusterConfig
 from sync.handoff.programs import SEGMENTS_MAX
@@ -41,11 +42,15 @@ class Site:
         """The other candidates, and their links."""
         names = sorted(group.vips)[:SEGMENTS_MAX]
         judged = judged_devices(config, node_name)
+        outside = segments_without_ipv4_handoff(config, node_name, group)
+        self.ipv4_stays = why_ipv4_stays(outside)
+        self.routes_may_differ = bool(config.may_differ.routes) or any(
+            each.routes or each.addresses for each in config.groups.values()
+        )
         self.segments: list[Segment] = []
         for name in names:
             port = node.segments[name]
-            vips = [vip for vip in group.vips[name] if vip.version == 4]
-            inside = all(any(vip in own.network for own in port.addresses) for vip in vips)
+            inside = name not in outside
             segment = Segment(port.device, group.device(name), port.device in judged, inside)
             self.segments.append(segment)
         said = " ".join((config.name, str(group.index), *names))

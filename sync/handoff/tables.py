@@ -49,7 +49,7 @@ class DispatchTable:
             family: bpf.Map("hafw_known", "hash", size, 4, 2 * p.FLOWS_MAX)
             for family, size in p.TUPLE_BYTES.items()
         }
-        self._young = bpf.Map("hafw_young", "lru", _WHOLE, 8, YOUNG_MAX)
+        self._young = bpf.Map("hafw_young", "lru", _WHOLE, 12, YOUNG_MAX)
         self._reports = bpf.Map("hafw_reports", "queue", 0, _WHOLE, REPORTS_MAX)
         known = {family: one.fd for family, one in self._known.items()}
         self._maps = p.Maps(self._page.fd, known, self._young.fd, self._reports.fd)
@@ -87,8 +87,12 @@ class DispatchTable:
         return None if packed is None else p.unpack_tuple(packed)
 
     def counted(self, one: Tuple) -> int:
+        return self.seen(one)[0]
+
+    def seen(self, one: Tuple) -> tuple[int, int]:
+        """Return the tuple's packets, and the place of the segment where the last one came in."""
         value = self._young.get(p.pack_tuple(one).ljust(_WHOLE, b"\0"))
-        return 0 if value is None else int.from_bytes(value[:4], sys.byteorder)
+        return (0, 0) if value is None else (int.from_bytes(value[:4], sys.byteorder), value[8])
 
     # -- known flows
 

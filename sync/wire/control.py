@@ -96,11 +96,13 @@ class Probe(msgspec.Struct, frozen=True, array_like=True):
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
     """A flow: the director's number for it, its original tuple (`sync.handoff.programs`), and its
-    contribution."""
+    contribution. `path` is how the director routes it (`sync.handoff.routing`); 0 if the
+    director's release does not say."""
 
     flow: Seq
     orig: Annotated[bytes, msgspec.Meta(max_length=40)]
     life: int
+    path: Seq = 0
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -116,16 +118,19 @@ class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class End(msgspec.Struct, frozen=True, array_like=True):
     """Take this flow back: it closes, and is in this state; or, with 0, its entry is gone.
-    `doubtful`: the kernel did not know the windows, so anybody may have sent that."""
+    `doubtful`: the kernel did not know the windows, so anybody may have sent that.
+    `other_path`: the flow is alive, but the owner would not route it as the director does."""
 
     flow: Seq
     tcp_state: Annotated[int, msgspec.Meta(ge=0, le=8)] = 0
     doubtful: bool = False
+    other_path: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """To the order of this number, which was carried out if it named this run. `why_not`: the
-    owner can have no flows. `macs`: of its links, by their names."""
+    owner can have no flows. `macs`: of its links, by their names. `compares_paths`: its release
+    refuses an offer whose `path` is not its own."""
 
     to: NodeId
     group: GroupIndex
@@ -136,6 +141,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     macs: list[Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]]
     refused: list[Seq]
     ends: list[End]
+    compares_paths: bool = False
 
 
 Control = Beacon | Nack | Challenge | ChallengeReply | Probe | Order | Answer
@@ -183,14 +189,14 @@ def nack_ranges(datagram_bytes: int) -> int:
 
 
 def offers_room(datagram_bytes: int) -> int:
-    """How many offers an order may have: 63 bytes each at most, as seven releases."""
-    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 63
+    """How many offers an order may have: 70 bytes each at most, more than seven releases."""
+    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 70
 
 
 def ends_room(datagram_bytes: int) -> int:
     """How many ends an answer may have, beside eight links and a refusal of each offer."""
-    rest = 104 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
-    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 12
+    rest = 105 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
+    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 13
 
 
 def padded(probe: Probe, payload_bytes: int) -> Probe:

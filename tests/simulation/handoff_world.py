@@ -68,7 +68,9 @@ class World:
 
     def start_director(self):
         self.session += 1
-        self.director = self.kinds[0](1, 1, self.nodes, poll_s=0.02, patience_s=PATIENCE_S)
+        self.director = self.kinds[0](
+            1, 1, self.nodes, poll_s=0.02, patience_s=PATIENCE_S, first_number=self.session << 32
+        )
         self.director.offers_max = self.rng.choice((1, 7))
         self.owner_of, self.deadlines, self.numbers, self.counting = {}, {}, {}, count()
         for flow in self.packets:

@@ -8,6 +8,7 @@ also for the next hafwd: it is kept in a file.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -83,7 +84,10 @@ class WeightKeeper:
             elif lasts or any(at.loses for at in found):
                 self.unlike[peer] = f"differs in {', '.join(at.what for at in found)}"
 
-    def messages(self, least_packets: int | None) -> list[Weights]:
+    def messages(
+        self, least_packets: int | None, flows_stay: Mapping[str, str] | None = None
+    ) -> list[Weights]:
+        """`flows_stay`: the groups whose flows the policy keeps on the director, and why."""
         return [
             Weights(
                 self._config.groups[group].index,
@@ -93,6 +97,14 @@ class WeightKeeper:
                     if not not_online(self.state, name) and name not in self.unlike
                 },
                 least_packets,
+                self._why_not(group, (flows_stay or {}).get(group, "")),
             )
             for group in self.groups
         ]
+
+    def _why_not(self, group: str, policy_reason: str) -> dict[int, str]:
+        return {
+            self._config.nodes[name].id: why
+            for name in self._config.groups[group].order
+            if (why := policy_reason or self.unlike.get(name))
+        }

@@ -8,6 +8,7 @@ from itertools import chain, islice
 from hafw.config.model import ClusterConfig
 from hafw.policy.checks.closed_dnat import refused_translations
 from hafw.policy.checks.coverage import unanswered
+from hafw.policy.checks.handoff import handoff_warnings
 from hafw.policy.checks.nft_files import file_warnings
 from hafw.policy.checks.shadowed import late_parts
 from hafw.policy.checks.unmet import unmet_conditions
@@ -21,6 +22,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     found = chain(
         refused_translations(policy, cluster),
         file_warnings(policy, cluster),
+        handoff_warnings(policy, cluster),
         unanswered(policy, cluster),
         late_parts(policy, cluster),
         unmet_conditions(policy, cluster),
