@@ -24,9 +24,11 @@ MTU_MIN = SIZES[0] + HEADERS_BYTES
 _SERVICES = {
     "nftables": "flushes hafw's tables when it is stopped or restarted",
     "firewalld": "drops what hafw's policy accepts",
-    "keepalived": "may be started at a boot in place of hafwd",
-    "conntrackd": "may be started at a boot in place of hafwd",
+    "keepalived": "may claim the VIPs while another gateway is ACTIVE",
+    "conntrackd": "may overwrite the connections that hafw replicates",
 }
+_RIVALS = ("keepalived", "conntrackd")
+"""Installing their packages enables and starts them beside a running hafwd."""
 _INTO_POLICY = "Move what is meant into policy.yaml (hafwctl policy import), then delete it there."
 
 
@@ -97,7 +99,8 @@ def rules(examined: Examined) -> Said:
         wanted_by = Path("/etc/systemd/system").glob("*.wants")
         if any((folder / f"{unit}.service").is_symlink() for folder in wanted_by):
             problem = f"{unit}.service is enabled, and {harm}"
-            yield Finding("service", problem, [f"systemctl disable {unit}"], machine=True)
+            now = "--now " if unit in _RIVALS else ""
+            yield Finding("service", problem, [f"systemctl disable {now}{unit}"], machine=True)
     for family in ("ip", "ip6"):
         yield from _legacy(family)
 

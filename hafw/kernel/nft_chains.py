@@ -16,7 +16,7 @@ from functools import cache
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
-from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
+from hafw.kernel.nft_tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX
 
 _GETCHAIN, _GETRULE = 4, 7
 
@@ -69,7 +69,7 @@ def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
         if (
             4 not in chain
             or table.startswith(FILE_TABLE_PREFIX)
-            or (family == "inet" and table in ours)
+            or (family == "inet" and table in (*ours, BOOT_TABLE))
         ):
             continue
         hook = attributes(chain[4])

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
-from hafw.kernel.nft_tables import FILE_TABLE_PREFIX
+from hafw.kernel.nft_tables import BOOT_TABLE, FILE_TABLE_PREFIX
 
 _GETCHAIN, _GETRULE = 4, 7
 _FAMILIES = {1: (4, 6), 2: (4,), 10: (6,)}
@@ -126,7 +126,7 @@ def _dead_ends(ours: Collection[str], packet: _Packet) -> Iterator[DeadEnd]:
         if number not in _FAMILIES or not {4, 5} <= chain.keys():
             continue
         table, name = text(chain[1]), text(chain[3])
-        if (number == 1 and table in ours) or table.startswith(FILE_TABLE_PREFIX):
+        if (number == 1 and table in (*ours, BOOT_TABLE)) or table.startswith(FILE_TABLE_PREFIX):
             continue
         if _HOOKS.get(_number(attributes(chain[4])[1])) != packet.hook:
             continue

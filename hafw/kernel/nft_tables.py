@@ -17,6 +17,8 @@ from hafw.kernel.netlink import attributes, dump_nftables, text
 
 OWN_TABLES = ("hafw_policy", "hafw_state")
 """All are loaded and replaced in one transaction: a policy is in force if they are there."""
+BOOT_TABLE = "hafw_boot"
+"""The inet table that protects a booting gateway. It disappears once a policy is in force."""
 FILE_TABLE_PREFIX = "hafw_nft_"
 """Stands before the name that a policy's nft file gives a table: others may have that name."""
 FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
