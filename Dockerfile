@@ -9,6 +9,8 @@ COPY requirements*.txt ./
 RUN python3 -m venv /opt/hafw && /opt/hafw/bin/pip install --require-hashes -r requirements-run.txt -r requirements-classifier.txt \
     && python3 -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r requirements.txt
 COPY . .
+# The build context has no git history. Without this argument the version is a hash of the sources.
+ARG HAFW_VERSION=
 RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
     && /opt/hafw/bin/pip install --no-deps /wheels/*.whl && /opt/hafw/bin/pip uninstall -y pip
 

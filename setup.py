@@ -1,8 +1,10 @@
-"""What pyproject.toml cannot say: the native codec, built where Cython and a C compiler are.
+"""What pyproject.toml cannot say: the version, which comes from git, and the native codec.
 
-Where they are not, the installation succeeds without it and syncd runs its reference codec.
+Without Cython or a C compiler the installation still succeeds, and syncd runs its reference codec.
 """
 
+import os
+import runpy
 import sys
 from pathlib import Path
 
@@ -49,4 +51,12 @@ def extensions() -> list[Extension]:
     return built
 
 
-setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCodec})
+def version() -> str:
+    """Return HAFW_VERSION if it is set, as for a build without git history."""
+    if given := os.environ.get("HAFW_VERSION"):
+        return given
+    root = Path(__file__).resolve().parent
+    return str(runpy.run_path(str(root / "hafw/version.py"))["source_version"](root))
+
+
+setup(version=version(), ext_modules=extensions(), cmdclass={"build_ext": BuildCodec})

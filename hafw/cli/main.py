@@ -79,9 +79,9 @@ class LazyGroup(click.Group):
 def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
     if not value or ctx.resilient_parsing:
         return
-    from importlib.metadata import version
+    from hafw.version import running_version
 
-    click.echo(f"hafwctl {version('hafw')}")
+    click.echo(f"hafwctl {running_version()}")
     ctx.exit()
 
 

@@ -20,7 +20,7 @@ def gateway(wheel, tmp_path_factory):
     """A machine on which the commands of "Without the package" have been typed. It has no network:
     the packages that pip asks for lie beside the wheel."""
     folder = tmp_path_factory.mktemp("copied")
-    for file in (wheel, ROOT / "requirements-run.txt", ROOT / "debian/hafwd.service"):
+    for file in (wheel, ROOT / "requirements-run.txt", *ROOT.glob("debian/*.service")):
         shutil.copy(file, folder)
     done = run(
         sys.executable, "-m", "pip", "download", "-q", "--require-hashes",
@@ -64,6 +64,7 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
 
 def test_without_a_compiler_the_wheel_is_whole_but_for_the_native_codec(wheel, tmp_path):
     built, said = build_wheel(copy_tree(tmp_path / "tree"), tmp_path, "CC=false")
+    assert built.name.split("-")[1] == wheel.name.split("-")[1], "the sdist keeps the version"
     assert "WITHOUT THE NATIVE CODEC" in said
     names = zipfile.ZipFile(built).namelist()
     whole = zipfile.ZipFile(wheel).namelist()
@@ -90,7 +91,7 @@ def test_console_script_answers_help(script, gateway):
 
 
 def test_the_unit_starts_what_was_installed_and_it_can_be_removed(gateway):
-    unit = gateway.sh("cat /etc/systemd/system/hafwd.service")
+    unit = gateway.sh("cd /etc/systemd/system; cat hafwd.service hafw-boot.service")
     for program in re.findall(r"^Exec\w+=[-+!@:]*(\S+)", unit, re.MULTILINE):
         gateway.sh(f"test -x {program}")
     gateway.sh(f"cat > /etc/hafw/cluster.yaml <<'END'\n{CLUSTER}END")

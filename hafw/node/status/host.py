@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import get_args
@@ -20,6 +19,7 @@ from hafw.kernel.device_list import mac_of, mtu_of
 from hafw.kernel.routes import MAIN, Route, read_routes
 from hafw.kernel.rules import Rule, read_rules
 from hafw.node.status.facts import HostFacts
+from hafw.version import running_version
 
 TABLES_MAX = 8
 """Beside the main one, of those that rules name."""
@@ -40,9 +40,7 @@ class HostReader:
         # Without what is left at its default: a later release has more keys.
         said = config.model_dump(mode="json", exclude_defaults=True)
         self._cluster_hash = _hash(json.dumps(said, sort_keys=True).encode())
-        self._release = ""
-        with suppress(PackageNotFoundError):
-            self._release = version("hafw")
+        self._release = running_version()
 
     def read(self) -> HostFacts:
         sizes = {}

@@ -20,6 +20,7 @@ from hafw.node.keepers.keys import init_keys
 from hafw.node.keepers.policy import PolicyRecord
 from hafw.node.local.client import Unavailable
 from hafw.paths import NodePaths
+from hafw.version import running_version
 
 ROOT = Path(__file__).resolve().parents[3]
 HEAVY = ("pydantic", "zmq", "pyroute2", "rich", "msgspec", "structlog", "ruamel", "asyncio")
@@ -80,7 +81,7 @@ def test_help_is_fast():
 
 
 def test_version():
-    assert hafwctl("--version").stdout == "hafwctl 0.1.0\n"
+    assert hafwctl("--version").stdout == f"hafwctl {running_version()}\n"
 
 
 @pytest.mark.parametrize("command", sorted(_COMMANDS))

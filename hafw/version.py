@@ -1,0 +1,74 @@
+"""The version of this build. setup.py runs this file too, so it imports nothing from hafw. Shell.
+
+``0.1.0.post815+g1a2b3c4`` is the 815th commit, 1a2b3c4, so later commits sort higher for pip and
+for dpkg. ``.dirty`` is appended if tracked files have changed. Sources without git history get a
+hash of their contents: ``0.1.0+src1a2b3c4``.
+
+The version is for people. Nodes decide what they can exchange by the versions of their protocols.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import subprocess
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+RELEASE = "0.1.0"
+_PACKAGES = ("cluster", "hafw", "sync")
+_SOURCES = (".py", ".pyx", ".pxi")
+
+
+@cache
+def running_version() -> str:
+    """Return the version of the code that runs, which in a checkout changes with each commit."""
+    from importlib.metadata import PackageNotFoundError, version
+
+    root = Path(__file__).resolve().parents[1]
+    if not (root / "setup.py").exists():
+        with suppress(PackageNotFoundError):
+            return version("hafw")
+    return source_version(root)
+
+
+def source_version(root: Path) -> str:
+    """Return the version of a checkout, an unpacked sdist or a plain copy of the sources."""
+    return _from_git(root) or _from_sdist(root) or _from_contents(root)
+
+
+def _from_git(root: Path) -> str | None:
+    if not (root / ".git").exists():  # Else git would answer for a repository around this one.
+        return None
+
+    def git(*words: str) -> str:
+        # The directory may belong to another user, but its code is trusted: it is running.
+        command = ["git", "-c", f"safe.directory={root}", "--no-optional-locks", *words]
+        done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True)
+        return done.stdout.strip()
+
+    try:
+        count, commit = git("rev-list", "--count", "HEAD"), git("rev-parse", "HEAD")[:7]
+        dirty = ".dirty" if git("status", "--porcelain", "--untracked-files=no") else ""
+    except (OSError, subprocess.CalledProcessError):
+        return None
+    return f"{RELEASE}.post{count}+g{commit}{dirty}"
+
+
+def _from_sdist(root: Path) -> str | None:
+    try:
+        found = re.search(r"(?m)^Version: (\S+)$", (root / "PKG-INFO").read_text("utf-8"))
+    except OSError:
+        return None
+    return found[1] if found else None
+
+
+def _from_contents(root: Path) -> str:
+    digest = hashlib.sha256()
+    for package in _PACKAGES:
+        for file in sorted((root / package).rglob("*")):
+            if file.suffix in _SOURCES:
+                digest.update(hashlib.sha256(file.read_bytes()).digest())
+    # With a letter first, PEP 440 does not take the hash for a number and drop its leading zeros.
+    return f"{RELEASE}+src{digest.hexdigest()[:7]}"
