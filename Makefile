@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Debian's is built with all optimizations, what lies before it in PATH often is not.
 PYTHON ?= /usr/bin/python3
-DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping conntrack kmod procps util-linux \
+DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping netbase conntrack kmod procps util-linux \
   gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
   iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import gzip
 import hashlib
+import json
 import os
 import platform
 import re
@@ -30,6 +31,7 @@ ROOT = HERE.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 HOME = "usr/lib/hafw"
 """Where the scripts and the maintainer scripts expect it."""
+FUTURE_RELEASES = {"forky": 14, "duke": 15}
 MAINTAINER = "hafw maintainers <maintainers@hafw.invalid>"
 SCRIPT = """\
 #!/{home}/bin/python3
@@ -89,8 +91,9 @@ def main() -> None:
         stage.mkdir()
         python = system_python()
         environment(stage, options.wheel, python)
-        version = f"{PROJECT['version']}{release()}"
-        files(stage, version)
+        upstream = options.wheel.name.split("-")[1]
+        version = f"{upstream}{release(platform.freedesktop_os_release())}"
+        files(stage, upstream, version)
         compile_all(stage, python)
         control(stage, version, python)
         options.into.mkdir(exist_ok=True)
@@ -104,10 +107,15 @@ def system_python() -> tuple[int, int]:
     return int(found[0]), int(found[1])
 
 
-def release() -> str:
-    """``+deb12``: packages of the next release are newer, and replace this one."""
-    facts = platform.freedesktop_os_release()
-    return f"+deb{facts['VERSION_ID']}" if facts["ID"] == "debian" else f"+{facts['ID']}"
+def release(facts: dict[str, str]) -> str:
+    """Return a suffix like ``+deb12`` for this os-release(5), so that the package for the next
+    release of Debian is newer. Debian testing has a code name but no number yet."""
+    if facts["ID"] != "debian":
+        return f"+{facts['ID']}"
+    if "VERSION_ID" in facts:
+        return f"+deb{facts['VERSION_ID']}"
+    name = facts.get("VERSION_CODENAME", "sid")
+    return f"+deb{FUTURE_RELEASES[name]}~{name}" if name in FUTURE_RELEASES else f"+deb{name}"
 
 
 # ---- the environment ----------------------------------------------------------------------------
@@ -173,7 +181,7 @@ def compile_all(stage: Path, python: tuple[int, int]) -> None:
 # ---- everything else ----------------------------------------------------------------------------
 
 
-def files(stage: Path, version: str) -> None:
+def files(stage: Path, upstream: str, version: str) -> None:
     for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
         put(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
     put(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
@@ -183,7 +191,7 @@ def files(stage: Path, version: str) -> None:
     put(share / "zsh/vendor-completions/_hafwctl", completion.zsh())
     put(share / "fish/vendor_completions.d/hafwctl.fish", completion.fish())
     hafwd = Path(sys.executable).parent / "hafwd"
-    for name, page in manual.pages(hafwd, PROJECT["version"]).items():
+    for name, page in manual.pages(hafwd, upstream).items():
         put_zipped(share / f"man/man8/{name}.gz", page)
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
@@ -199,7 +207,7 @@ def files(stage: Path, version: str) -> None:
         put(docs / "examples" / name, example)
     put(docs / "copyright", copyright_text(stage))
     date = run("git", "-C", ROOT, "log", "-1", "--format=%cD")
-    changes = CHANGELOG.format(version, PROJECT["version"], MAINTAINER, date)
+    changes = CHANGELOG.format(version, upstream, MAINTAINER, date)
     put_zipped(docs / "changelog.gz", changes)
     put(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
 
@@ -239,7 +247,22 @@ def copyright_text(stage: Path) -> str:
             if re.match(r"(?i)licen[sc]e|copying|notice|authors", p.name)
         ]
         lines += [f"  /{path.relative_to(stage)}" for path in sorted(texts) if path.is_file()]
+        lines += [f"  contains {part}" for part in components(file.parent)]
     return "\n".join(lines) + "\n"
+
+
+def components(dist_info: Path) -> list[str]:
+    """List what a wheel was built from, by its CycloneDX bills of materials (PEP 770)."""
+    found = set()
+    for file in dist_info.glob("sboms/*.json"):
+        for part in json.loads(file.read_text()).get("components", []):
+            names = [
+                one.get("expression") or one["license"].get("id") or one["license"]["name"]
+                for one in part.get("licenses", [])
+            ]
+            licenses = f": {', '.join(names)}" if names else ""
+            found.add(f"{part['name']} {part.get('version', '')}".strip() + licenses)
+    return sorted(found)
 
 
 def depends(python: tuple[int, int]) -> list[str]:
@@ -249,10 +272,11 @@ def depends(python: tuple[int, int]) -> list[str]:
     major, minor = python
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
-        *("ethtool", "libnetfilter-queue1", "libnfnetlink0"),
+        *("ethtool", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
         f"libc6 (>= {libc})",
-        f"python3 (>= {major}.{minor}~)",
-        f"python3 (<< {major}.{minor + 1}~)",
+        # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old
+        # interpreter stays installed beside the new one for as long as a package depends on it.
+        f"python{major}.{minor}",
     ]
 
 

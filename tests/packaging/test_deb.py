@@ -3,11 +3,13 @@ on a copy of this machine. There is no systemd, as in a container."""
 
 import os
 import re
+import runpy
+from itertools import pairwise
 
 import pytest
 
 from tests.integration.waiting import wait_for
-from tests.packaging.building import run
+from tests.packaging.building import ROOT, run
 
 pytestmark = pytest.mark.online
 SCRIPTS = ("hafwctl", "hafwd", "hafw-leased", "hafw-syncd", "hafw-raftd")
@@ -37,6 +39,36 @@ def unpacked(deb, tmp_path_factory):
     folder = tmp_path_factory.mktemp("unpacked")
     assert run("dpkg-deb", "-x", deb, folder).returncode == 0
     return folder
+
+
+def field(deb, name):
+    return run("dpkg-deb", "--field", deb, name).stdout.strip()
+
+
+def test_it_depends_on_netbase_and_does_not_block_a_newer_default_python(deb):
+    """apt removes a package that blocks a release upgrade, and with hafw all filtering."""
+    depends = field(deb, "Depends").split(", ")
+    assert "netbase" in depends
+    assert [one for one in depends if re.fullmatch(r"python3\.\d+", one)]
+    assert not [one for one in depends if re.search(r"\((<|=)", one)]
+
+
+def test_debian_testing_sorts_between_two_releases(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "debian")
+    release = runpy.run_path(ROOT / "debian/build.py")["release"]
+    systems = ({"VERSION_ID": "13"}, {"VERSION_CODENAME": "forky"}, {"VERSION_ID": "14"})
+    for older, newer in pairwise(f"1{release({'ID': 'debian'} | one)}" for one in systems):
+        assert run("dpkg", "--compare-versions", older, "lt", newer).returncode == 0
+
+
+def test_the_copyright_file_names_everything_that_is_bundled(unpacked):
+    text = (unpacked / "usr/share/doc/hafw/copyright").read_text()
+    (packages,) = unpacked.glob("usr/lib/hafw/lib/*/site-packages")
+    libraries = {file.name.partition("-")[0] for file in packages.glob("*.libs/*")}
+    assert "libzmq" in libraries
+    for name in (*libraries, "OpenSSL", "libffi"):
+        assert f"\n{name}, " in text
+    assert "contains pyo3 " in text
 
 
 def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
@@ -117,7 +149,10 @@ def test_what_it_does_to_a_machine(deb, machine):
         assert word in said
     assert "next: hafwctl setup" in said
     assert "firewalld" not in said
-    assert machine.run("hafwctl", "--version") == "hafwctl 0.1.0\n"
+    assert (
+        machine.run("hafwctl", "--version")
+        == f"hafwctl {field(deb, 'Version').rpartition('+')[0]}\n"
+    )
     machine.run("getent", "passwd", "hafw")
     machine.sh("test ! -e /run/hafw")
 
@@ -147,7 +182,15 @@ def test_what_it_does_to_a_machine(deb, machine):
     assert machine.sh(pid) == leased
     assert machine.run(*forwarding) == "1\n"
 
-    machine.run("dpkg", "--no-triggers", "-r", "hafw")
+    enabled = "/etc/systemd/system/multi-user.target.wants/hafwd.service"
+    machine.sh(f"""
+      rm /etc/systemd/system/hafwd.service
+      ln -s /usr/lib/systemd/system/hafwd.service {enabled}
+      mkdir -p /run/systemd/system /usr/local/fake
+      printf '#!/bin/sh\\necho "$@" >>/tmp/systemctl\\n' >/usr/local/fake/systemctl
+      chmod +x /usr/local/fake/systemctl""")
+    assert "NOT FILTERED" in machine.sh("PATH=/usr/local/fake:$PATH dpkg --no-triggers -r hafw")
+    machine.sh(f"rm -r /run/systemd; test -L {enabled}; ! grep disable /tmp/systemctl")
     assert hafwd.wait(timeout=30) == 0
     hafwd.stdout.close()
     assert machine.run(*forwarding) == "0\n"
@@ -161,3 +204,4 @@ def test_what_it_does_to_a_machine(deb, machine):
     said = machine.run("dpkg", "--no-triggers", "-P", "hafw")
     assert "/etc/hafw, with the keys" in said
     machine.sh("test ! -e /etc/hafw && test ! -e /var/lib/hafw && test ! -e /etc/default/hafw")
+    machine.sh(f"test ! -L {enabled}")
