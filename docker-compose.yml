@@ -1,11 +1,8 @@
 # The lab's cluster in containers: `docker compose up --build`. See docs/operating/lab.md.
 # Addresses and devices are those of hafw/lab/cluster.yaml; each container names its devices itself.
 x-host: &host
-  image: hafw
-  build:
-    context: .
-    args:
-      BASE: ${HAFW_BASE:-debian:12-slim}
+  image: hafw  # The service gw1 builds it.
+  pull_policy: never
   cap_add: [NET_ADMIN]
   volumes:
     - ./hafw/lab/cluster.yaml:/etc/hafw/cluster.yaml:ro
@@ -31,10 +28,21 @@ x-gateway: &gateway
 # The gateways translate sources, and Docker's own rule would do so again on the bridge.
 x-options: &options
   com.docker.network.bridge.enable_ip_masquerade: "false"
+  # Docker 28 drops packets for a container that come from another bridge, as the client's do for
+  # the server. Docker 27 needs HAFW_GATEWAY_MODE=nat; earlier versions ignore these options.
+  com.docker.network.bridge.gateway_mode_ipv4: ${HAFW_GATEWAY_MODE:-nat-unprotected}
+  com.docker.network.bridge.gateway_mode_ipv6: ${HAFW_GATEWAY_MODE:-nat-unprotected}
 
 services:
   gw1:
     <<: *gateway
+    # One service alone builds the image: parallel builds of one tag fail.
+    build:
+      context: .
+      args:
+        BASE: ${HAFW_BASE:-debian:12-slim}
+        HAFW_VERSION: ${HAFW_VERSION:-}
+    pull_policy: build
     command: gw1
     environment: {HAFW_NODE: gw1}
     networks:
