@@ -10,7 +10,7 @@ from hafw.config.load import load_cluster
 from hafw.instance import write_atomically
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.keyring import Keyring, RingKey, encode_keyring
-from hafw.node.generations.channel import Channel
+from hafw.node.generations.channel import CONNECTIONS_MAX, Channel
 from hafw.paths import NodePaths
 from tests.integration.own_lab import FOLDER
 
@@ -51,3 +51,51 @@ def test_megabytes_over_the_second_link(tmp_path, monkeypatch, sync, raft, answe
     with empty_namespace() as space, entered(space):
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         assert asyncio.run(ask()) == ((True, 1, 0) if answered else (False, 0, 1))
+
+
+def test_idle_connections_make_room_for_a_gateway(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    monkeypatch.setattr("hafw.node.generations.channel.GREET_S", 60)
+    config = load_cluster(FOLDER / "cluster.yaml")
+    addresses = {
+        node: str(config.nodes[node].links["sync1"].address.ip) for node in ("gw1", "gw2")
+    }
+
+    async def ask():
+        asked, may_answer = asyncio.Event(), asyncio.Event()
+
+        async def answer(said):
+            if said == b"before":
+                asked.set()
+                await may_answer.wait()
+            return said
+
+        async def idle():
+            reader, writer = await asyncio.open_connection(addresses["gw1"], config.raft.port)
+            await reader.read(1)
+            return reader, writer
+
+        server, client = (Channel(config, NodePaths(node), answer) for node in addresses)
+        await server.listen()
+        slow = asyncio.create_task(client.ask("gw1", b"before", 20))
+        await asked.wait()
+        idlers = [await idle() for _ in range(2 * CONNECTIONS_MAX)]
+        answers = [await client.ask("gw1", b"after", 20)]
+        may_answer.set()
+        answers.append(await slow)
+        async with asyncio.timeout(5):
+            await idlers[0][0].read()  # The oldest was closed.
+        for _, writer in idlers:
+            writer.close()
+        server.close()
+        return answers
+
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        for node, address in addresses.items():
+            paths = NodePaths(node)
+            paths.etc.mkdir()
+            write_atomically(paths.sync_key, SYNC, mode=0o600)
+            write_atomically(paths.raft_key, RAFT, mode=0o600)
+            subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
+        assert asyncio.run(ask()) == [b"after", b"before"]

@@ -32,7 +32,7 @@ from hafw.paths import NodePaths
 GREETING = b"hafP1"
 MESSAGE_BYTES_MAX = 128 << 20
 CONNECTIONS_MAX = 64
-"""At a time; one more is closed."""
+"""At the limit, the oldest connection that has not authenticated makes room for a new one."""
 CONNECT_S, GREET_S = 0.4, 3.0
 SERVE_S = 300.0
 SEGMENT_BYTES = 536
@@ -53,7 +53,9 @@ class Channel:
         self._links = config.nodes[paths.node].links
         self._good_link: dict[str, str] = {}
         self._servers: dict[str, asyncio.Server] = {}
-        self._open = self.refused = 0
+        self._authenticated = self.refused = 0
+        self._unauthenticated: list[asyncio.StreamWriter] = []
+        """Oldest first."""
         self.error = ""
         """Why it cannot listen."""
 
@@ -108,21 +110,36 @@ class Channel:
             return await _read(reader, cipher, 2)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open += 1
         try:
-            if self._open > CONNECTIONS_MAX:
-                raise PeerError("busy")
-            _notice_death(writer)
-            async with asyncio.timeout(GREET_S):
-                cipher = await self._greet(reader, writer)
-            async with asyncio.timeout(SERVE_S):
-                writer.write(_seal(cipher, 2, await self._answer(await _read(reader, cipher, 0))))
-                await writer.drain()
+            cipher = await self._admit(reader, writer)
+            self._authenticated += 1
+            try:
+                async with asyncio.timeout(SERVE_S):
+                    answer = await self._answer(await _read(reader, cipher, 0))
+                    writer.write(_seal(cipher, 2, answer))
+                    await writer.drain()
+            finally:
+                self._authenticated -= 1
         except _BROKEN:
             self.refused += 1
         finally:
-            self._open -= 1
             writer.close()
+
+    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+        """Authenticate a new connection. Idle connections cannot keep a gateway out."""
+        waiting = self._unauthenticated
+        if self._authenticated + len(waiting) >= CONNECTIONS_MAX:
+            if not waiting:
+                raise PeerError("busy")
+            waiting.pop(0).transport.abort()
+        waiting.append(writer)
+        try:
+            _notice_death(writer)
+            async with asyncio.timeout(GREET_S):
+                return await self._greet(reader, writer)
+        finally:
+            if writer in waiting:
+                waiting.remove(writer)
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
         greeting = GREETING + os.urandom(32)
