@@ -24,11 +24,16 @@ def check(file: Path, cluster: Path | None) -> None:
 
     Loads nothing, asks nobody, needs no root. Every problem is named with its line and with what
     would be right. `nft:` conditions are tried in a namespace of their own, where the machine lets
-    people make one.
+    people make one. For root on a gateway, a cluster.yaml must also fit the policy generation in
+    force, because a boot loads that.
     """
     from hafw.cli.check_file import check_file
 
     report = check_file(file, cluster)
+    if report.kind == "cluster" and not report.problems and file.is_file():
+        from hafw.cli.check_generation import check_generation
+
+        check_generation(file, report)
     for line in report.lines:
         click.echo(f"hafwctl: error: {line}", err=True)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):

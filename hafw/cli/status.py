@@ -297,8 +297,15 @@ def _stream(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def with_cluster_generation(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a row of the table ``policy`` for people. In JSON, ``generation`` counts the loads
+    of one node; people get the number that apply, history and rollback use."""
+    shown = {key: value for key, value in row.items() if key != "cluster_generation"}
+    return shown | {"generation": row.get("cluster_generation")}
+
+
 def _policy(row: dict[str, Any]) -> dict[str, Any]:
-    return {**row, "hash": row["hash"][:12] if row["hash"] else None}
+    return {**with_cluster_generation(row), "hash": row["hash"][:12] if row["hash"] else None}
 
 
 def _lease(row: dict[str, Any]) -> dict[str, Any]:

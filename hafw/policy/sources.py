@@ -85,7 +85,7 @@ class Sources:
             if (included := _INCLUDE.fullmatch(line.text)) is None:
                 yield line
                 continue
-            for other in self._matching(str(PurePath(included[1]))):
+            for other in self.matching(str(PurePath(included[1]))):
                 self._includes += 1
                 if other in (*within, name) or self._includes > INCLUDES_MAX:
                     raise line.error(
@@ -93,7 +93,7 @@ class Sources:
                     )
                 yield from self.nft_lines(other, (*within, name))
 
-    def _matching(self, pattern: str) -> list[str]:
+    def matching(self, pattern: str) -> list[str]:
         """What a pattern has found is kept under its name, for whoever has the pack alone."""
         if not is_pattern(pattern):
             return [pattern]

@@ -161,6 +161,8 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
     node = cluster.active()
     file = tmp_path / "policy.yaml"
     file.write_text(big_policy(cluster, 20_000))
+    original = tmp_path / "original.yaml"  # An apply updates the lab's own file.
+    original.write_text(cluster.lab.config_file.with_name("policy.yaml").read_text())
     hafwctl = Path(sys.executable).parent / "hafwctl"
 
     def load():
@@ -171,7 +173,6 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
         before, after = renewals_during(cluster, load)
         assert before == after
     finally:
-        original = cluster.lab.config_file.parent / "policy.yaml"
         code, output = cluster.run(node, hafwctl, "policy", "apply", original, timeout_s=120)
         assert code == 0, output
 

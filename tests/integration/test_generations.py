@@ -45,6 +45,11 @@ class Cluster(Running):
         super().__init__(lab)
         self.folder, self.configured = folder, lab.config_file.with_name("policy.yaml")
 
+    def current_files(self):
+        """Drop the unapplied edits that an earlier test has left."""
+        for node in self.gateways:
+            self.type(node, f"policy show --to {self.configured.parent}")
+
     def file(self, name, more="", rules=""):
         file = self.folder / f"{name}.yaml"
         file.write_text(policy(name, rules) + more)
@@ -204,6 +209,43 @@ class TestWithAWitness:
             assert "ssh" not in cluster.type(node, f"policy check {hidden}")
             assert "no new ssh" in cluster.type(node, f"policy check {cluster.file('shut')}")
 
+    def test_an_edit_of_an_older_generation_is_refused(self, cluster):
+        cluster.current_files()
+        copy = cluster.folder / "working-copy/policy.yaml"
+        cluster.type("gw2", f"policy show --to {copy.parent}")
+        rule = "  - {from: lan, source: 192.0.2.66, action: drop}\n"
+        [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
+        assert rule in cluster.configured.read_text()
+        copy.write_text(copy.read_text() + "log_refused: true\n")
+        assert "based on an older generation" in cluster.type("gw2", f"policy apply {copy}", 1)
+        assert cluster.all_have("newer")
+        assert "reverts changes" in cluster.type("gw2", f"policy apply {copy} --force")
+        assert cluster.configured.read_text() == copy.read_text()
+        shown = cluster.type("gw2", "policy show")
+        assert re.search(rf"[0-9a-f]{{12}}\W+{row['cluster_generation'] + 1}\b", shown), shown
+
+    @long
+    def test_flows_that_only_a_trial_let_in_end_with_it(self, cluster):
+        active, server = cluster.active(), lab_addresses(cluster.lab.config)[0].server
+        rule = "  - {from: lan, to: wan, services: ping, action: drop}\n"
+        cluster.type(active, f"policy apply {cluster.file('no-ping', rules=rule)}")
+        wrong = cluster.file("wrong")
+
+        def has_flow(protocol="icmp"):
+            return server in cluster.run(active, "conntrack", "-L", "-p", protocol)[1]
+
+        cluster.type(active, f"policy apply {wrong} --confirm 1m")
+        assert cluster.pings(server)
+        cluster.type(cluster.backup(), "policy rollback --flush-changed")
+        assert not has_flow()
+
+        cluster.type(active, f"policy apply {wrong} --confirm 4s")
+        assert cluster.pings(server)
+        cluster.run("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
+        wait_for("the flow ends", lambda: not has_flow())
+        assert has_flow("udp"), "both policies let it in"
+        cluster.type(active, "policy rollback")
+
     def test_what_one_kernel_refuses_is_in_force_nowhere(self, cluster):
         before = cluster.type("gw1", "policy show --json"), cluster.has("gw1")
         with cluster.refusing("gw2"):
@@ -271,6 +313,7 @@ class TestWithAWitness:
 
     @long
     def test_a_reload_loads_an_edited_file_here_and_an_old_one_not(self, cluster):
+        cluster.configured.write_text(policy("old"))
         [_, row] = cluster.type("gw1", f"policy apply {cluster.file('agreed')} --json")
         cluster.signal("gw2", "hafwd", signal.SIGHUP)
         wait_for(
@@ -282,6 +325,11 @@ class TestWithAWitness:
         )
         assert cluster.has("gw2") == "agreed"
         assert "is not the policy in force" in str(cluster.type("gw2", "status --json", None))
+        cluster.configured.write_text(policy("stale"))
+        cluster.signal("gw2", "hafwd", signal.SIGHUP)
+        wait_for("a refusal", lambda: "the reload did not load" in cluster.status("gw2"))
+        assert cluster.has("gw2") == "agreed"
+        cluster.current_files()
         cluster.configured.write_text(policy("edited"))
         cluster.signal("gw2", "hafwd", signal.SIGHUP)
         wait_for("the edited file", lambda: cluster.ledger("gw2").own_file)
@@ -305,18 +353,26 @@ class TestWithAWitness:
         wait_for("it follows", lambda: cluster.has(other) == "forced", 40)
 
     @long
-    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_the_file(self, cluster):
+    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
         node, config = cluster.backup(), cluster.lab.config_file
         text = config.read_text()
+        cluster.current_files()
         config.write_text(text + "devices: {spare: {device: spare0}}\n")
         cluster.configured.write_text(policy("former").replace("[lan]", "[lan]\n  more: [spare]"))
         try:
             cluster.type("gw1", "policy apply")
         finally:
             config.write_text(text)
-        cluster.configured.write_text(policy("mended"))
+        assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
         cluster.lab.power_off(node)
         cluster.lab.start(node)
+        wait_for(
+            "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
+        )
+        [row] = cluster.type(node, "policy show --json", 1)
+        assert (row["state"], row["cluster_generation"]) == ("failed", None)
+        assert cluster.has(node) == "", "no older policy, which may be more open"
+        cluster.configured.write_text(policy("mended"))
         wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
         assert cluster.has(node) == "mended"
         wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import UTC, datetime
 from difflib import unified_diff
+from glob import glob
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.stored.store import Store
-from hafw.policy.stored.terms import Decision, Generation
+from hafw.policy.stored.terms import Decision, Generation, name_of
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -75,6 +76,8 @@ def check(
     result = _change(scope, verb="check", file=str(file), **how)
     for name in result["away"]:
         warn(f"{name} has not tried it")
+    for warning in result.get("warnings", ()):
+        warn(warning)
     rows = [{"node": name, **facts} for name, facts in result["done"].items()]
     _show([{key: row[key] for key in row if key != "generation"} for row in rows], fmt)
     click.echo(f"Fine on {', '.join(result['done'])}. Nothing was changed.", err=True)
@@ -86,11 +89,13 @@ def check(
 @_trial
 @_flush
 @click.option("--local", is_flag=True, help="On this gateway alone, until the next generation.")
+@click.option("--force", is_flag=True, help="Even if FILE is based on an older generation.")
 @_together
 def apply(
     file: Path | None,
     flush: bool,
     local: bool,
+    force: bool,
     node: str | None,
     config_file: Path | None,
     fmt: str,
@@ -101,6 +106,9 @@ def apply(
     Each tries it in its kernel first, and keeps it with all files that it names, also over a
     reboot. A gateway that is down loads it before it forwards again. --node, but not HAFW_NODE,
     means --local.
+
+    Each gateway updates its policy.yaml and the files that it names, unless they were edited. An
+    edit that would revert the changes of a newer generation is refused.
     """
     scope = find_scope(node, config_file)
     file = _meant(scope, file)
@@ -111,18 +119,17 @@ def apply(
         raise click.UsageError(
             "--confirm, --flush-changed and --without take no --local or --node"
         )
-    if flush and how["confirm_s"]:
-        raise click.UsageError(
-            "--flush-changed does not go with --confirm, for it could not be undone. Leave it out "
-            "now, and later: hafwctl policy confirm --flush-changed"
-        )
-    result = {} if local else _change(scope, verb="apply", file=str(file), **how)
+    _refuse_flush_on_trial(flush, how["confirm_s"])
+    result = {} if local else _change(scope, verb="apply", file=str(file), force=force, **how)
     if "done" in result:
         _tell(scope, result, fmt, flush=flush)
     elif flush:
         raise RefusedError(f"--flush-changed takes all gateways: {result['alone']}")
     else:
-        _show(_apply_here(scope, file), fmt)
+        rows = _apply_here(scope, file)
+        if fmt == "pretty":  # A local load is no generation; the key counts this node's loads.
+            rows = [{key: row[key] for key in row if key != "generation"} for row in rows]
+        _show(rows, fmt)
         if not local:
             warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
         _warn_of_lockout(scope)
@@ -143,13 +150,20 @@ def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, *
 @policy.command()
 @_number
 @_trial
+@_flush
 @_together
 def rollback(
-    generation: int | None, node: str | None, config_file: Path | None, fmt: str, **how: Any
+    generation: int | None,
+    flush: bool,
+    node: str | None,
+    config_file: Path | None,
+    fmt: str,
+    **how: Any,
 ) -> None:
     """Go back to the policy of before, or to that of a GENERATION."""
+    _refuse_flush_on_trial(flush, how["confirm_s"])
     scope = find_scope(node, config_file)
-    _tell(scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=False)
+    _tell(scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush)
 
 
 @policy.command()
@@ -231,20 +245,28 @@ def show(
     scope = find_scope(node, config_file)
     if text or folder or generation is not None:
         texts = _texts(a_gateway(scope), None if generation is None else str(generation))
-        (_, main), *named = texts.items()
         if folder:
-            _write(folder, [(Path(scope.config().policy).name, main), *named])
+            _write(scope, folder, texts, in_force=generation is None)
         else:
-            click.echo(main, nl=False)
+            click.echo(next(iter(texts.values())), nl=False)
         return
-    from hafw.cli.status import collect
+    from hafw.cli.status import collect, with_cluster_generation
 
     rows = collect(scope)["policy"]
     if not rows:
         raise RefusedError("there is no gateway among the nodes asked: a witness has no policy")
-    click.echo(render(rows, fmt), nl=False)
+    shown = [with_cluster_generation(row) for row in rows] if fmt == "pretty" else rows
+    click.echo(render(shown, fmt), nl=False)
     if any(row["state"] not in ("in force", "recorded") for row in rows):
         raise RefusedError("a policy is not in force as it should be")
+
+
+def _refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
+    if flush and confirm_s:
+        raise click.UsageError(
+            "--flush-changed does not go with --confirm, for it could not be undone. Leave it out "
+            "now, and later: hafwctl policy confirm --flush-changed"
+        )
 
 
 def _meant(scope: Scope, file: Path | None) -> Path:
@@ -291,6 +313,8 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
         for row in rows:
             row["generation"] = row.pop("cluster_generation")
     _show(rows, fmt)
+    for warning in result.get("warnings", ()):
+        warn(warning)
     for name in result["away"]:
         warn(f"{name} is not known to have it: it loads it when it is back")
     words = f"Generation {loaded.number} is in force."
@@ -299,11 +323,12 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
     click.echo(words, err=True)
     if left_s is None:  # A trial ends by itself.
         _warn_of_lockout(scope)
-    if flush and loaded.back:
+    replaced = head.last.pack if head.last.undone else loaded.back
+    if flush and replaced:
         from hafw.cli.traffic.changed import flush_changed
 
         store = Store(a_gateway(scope))
-        flush_changed(scope, store.path(loaded.back), store.path(loaded.pack))
+        flush_changed(scope, store.path(replaced), store.path(loaded.pack))
 
 
 def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
@@ -352,16 +377,35 @@ def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
     return unpack(content)
 
 
-def _write(folder: Path, texts: list[tuple[str, str]]) -> None:
+def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force: bool) -> None:
+    """Write a generation's files, or none of them if one would replace something else."""
+    from hafw.node.generations.policy_files import MAIN, PolicyFiles, by_name, write_file
     from hafw.policy.sources import is_pattern
 
-    for name, text in texts:
-        if is_pattern(name):
-            continue
-        file = folder / name
-        if not file.resolve().is_relative_to(folder.resolve()):
-            file = folder / "elsewhere" / file.resolve().relative_to("/")
-            warn(f"the policy names {name}, outside of {folder}: copy {file} there")
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text, encoding="utf-8")
+    paths, texts = a_gateway(scope), by_name(unpacked)
+    configured = scope.config_file.parent / scope.config().policy
+    files, head = PolicyFiles(paths, scope.config_file, configured), Store(paths).ledger().head
+    main = directory / configured.name
+    targets: dict[Path, str] = {}
+    for name in (name for name in texts if not is_pattern(name)):
+        file = main if name == MAIN else directory / name
+        if not file.resolve().is_relative_to(directory.resolve()):
+            file = directory / "elsewhere" / file.resolve().relative_to("/")
+            warn(f"the policy names {name or main}, outside of {directory}: copy {file} there")
+        why = "is also the policy file" if name != MAIN and file == main else ""
+        if why := why or files.why_protected(file, texts):
+            raise RefusedError(f"{file} {why} (nothing was written): use another directory")
+        targets[file] = texts[name]
+    for file, text in targets.items():
+        try:
+            write_file(file, text)
+        except OSError as error:
+            raise StateError(f"cannot write {file}: {error.strerror}") from None
         click.echo(file)
+    for pattern in filter(is_pattern, texts):
+        for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
+            warn(f"{directory / name} is not part of the generation, but {pattern} includes it")
+    # To fetch an older generation by its number is a deliberate edit of the current one.
+    pack = name_of(paths.loaded_pack.read_bytes()) if in_force else head.pack
+    if head.step and main in targets and (base := head.generation_of(pack)):
+        files.record_written(main, base)

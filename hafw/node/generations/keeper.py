@@ -1,4 +1,4 @@
-"""The cluster's policy and live lists in hafwd: the `Machine` of a `Gateway`, its two tasks, and
+"""The cluster's policy and live lists in hafwd: the `Machine` of a `Gateway`, its tasks, and
 what `status` says of it. Shell.
 
 A gateway that starts asks the others, and loads what they have before hafw-leased runs. One that
@@ -25,16 +25,17 @@ from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.node.generations.channel import Channel
 from hafw.node.generations.gateway import Gateway
 from hafw.node.generations.live_lists import LiveLists
+from hafw.node.generations.policy_files import PolicyFiles
 from hafw.node.keepers.policy import PolicyKeeper, hash_of_files
 from hafw.node.local.beat import until_beat_s
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 from hafw.policy.apply import LOAD_S_MAX
-from hafw.policy.sources import Sources, unpack
 from hafw.policy.stored.store import LEDGER, Store, sealed
 from hafw.policy.stored.terms import (
     Answer,
+    Decision,
     Facts,
     GetPack,
     Offer,
@@ -52,6 +53,8 @@ START_S = 3.0
 TELL_S, SEND_S = 5.0, 30.0
 FAILING_S = 15.0
 """A gateway that cannot load what another has loaded gives its groups away after this long."""
+FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
+"""Ending the flows of an undone trial fails while a group has no ACTIVE gateway."""
 BEHIND = "it lacks the cluster's policy: hafwctl policy show"
 
 
@@ -76,6 +79,7 @@ class GenerationKeeper:
         self.store = Store(paths)
         self.channel = Channel(config, paths, self._serve)
         self.lists = LiveLists(config, self.store, policy)
+        self.files = PolicyFiles(paths, policy.config_file, policy.configured)
         self.gateway = Gateway(self, self.store.ledger(), booted=policy.record is None)
         own = self.has_own or self.gateway.ledger.own_file
         if self.gateway.behind or (self.gateway.head.step and not own):
@@ -86,7 +90,11 @@ class GenerationKeeper:
         """The last of each gateway that answers."""
         self._offered = self._logged = ""
         self._well_at = self._known_at = self.now()
-        self._keeping = asyncio.Lock()
+        self._keeping, self._updating = asyncio.Lock(), asyncio.Lock()
+        self._files_error = self._fallback_tried = self._flush_failed = ""
+        self._refused_reload = ""
+        """The head's rank when a reload last refused to load a stale edit."""
+        self._to_flush = asyncio.Event()
         self._to_follow, self._to_ask = asyncio.Event(), asyncio.Event()
         self.devices_ready = asyncio.Event()
         self._asked = self.started = False
@@ -155,11 +163,27 @@ class GenerationKeeper:
         return Facts(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
 
     async def load(self, pack: str) -> None:
-        if await self.policy.ensure(self.store.path(pack)):
+        loaded = await self.policy.ensure(self.store.path(pack))
+        if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
-        elif self.gateway.ledger.file_hash and not self.started:
-            return  # A boot: what was edited before it is edited still.
-        await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+        if pack == self.gateway.head.pack:
+            await self._update_files()
+        # At a boot, what was edited before it is edited still.
+        if loaded or self.started or not self.gateway.ledger.file_hash:
+            await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+
+    async def _update_files(self) -> None:
+        """Bring the configured policy files up to date, unless an operator has edited them."""
+        async with self._updating:
+            try:
+                current = await asyncio.to_thread(self.files.update, self.gateway.head)
+            except StateError as error:
+                self._files_error = str(error)
+                self._log.warning("policy_files_not_updated", error=self._files_error)
+                return
+            self._files_error = ""
+            if current and self._edited():
+                await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
 
     async def _ask(self, name: str, request: Request) -> Answer | None:
         if name == self.paths.node:
@@ -207,16 +231,30 @@ class GenerationKeeper:
             await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
-        """SIGHUP loads an edited file here alone, as ever. One that is merely old must not push
-        the cluster's generation aside."""
+        """SIGHUP loads an edited file on this gateway alone. A file that is merely old, or an
+        edit of an old one, must not push the cluster's generation aside."""
         ledger, file = self.gateway.ledger, self.policy.configured
-        if ledger.head.step and not (ledger.own_file or self._edited()):
-            file = self.store.path(ledger.head.pack)
+        self._refused_reload = ""
+        if ledger.head.step and not ledger.own_file:
+            await self._update_files()
+            edited = self._edited()
+            if edited and await self._is_stale():
+                self._refused_reload = ledger.head.rank
+                self._log.error("stale_policy_file_not_loaded", file=str(file))
+            if self._refused_reload or not edited:
+                file = self.store.path(ledger.head.pack)
         if await load(file):
             await self.loaded_by_hand()
 
     def _edited(self) -> bool:
         return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
+
+    async def _is_stale(self) -> bool:
+        """Return whether the configured files would revert changes of the generation in force."""
+        found = await asyncio.to_thread(
+            self.files.reverted, self.policy.configured, self.gateway.head
+        )
+        return found is not None and found.refuse
 
     @property
     def has_own(self) -> bool:
@@ -227,7 +265,7 @@ class GenerationKeeper:
     async def loaded_by_hand(self) -> None:
         """It stays until the next generation."""
         if self.gateway.head.step and self.has_own:
-            self.gateway.error = ""
+            self.gateway.error = self._refused_reload = ""
             own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
             await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
 
@@ -241,6 +279,7 @@ class GenerationKeeper:
             await self.channel.listen()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep_asking())
+                group.create_task(self._flush_undone_trials())
                 await self._keep_following()
         finally:
             self.channel.close()
@@ -252,25 +291,66 @@ class GenerationKeeper:
                 await gateway.follow()
                 if gateway.error not in ("", said):
                     self._log.error("generation_not_loaded", error=gateway.error)
-                    await self._make_do()
                 said = gateway.error
+                if said and not self.policy.in_force:
+                    await self._fall_back()
+                if self._flush_due(gateway.head):
+                    self._to_flush.set()
                 await self.lists.look()
                 if not self.started and self._asked and (said or not gateway.behind):
                     self.started = True
                     self._decide()
+                    if gateway.head.step and not (gateway.behind or self.has_own):
+                        await self._update_files()
             left_s = gateway.trial_left_s or until_beat_s()
             await _woken(self._to_follow, min(left_s, until_beat_s() if self.started else 0.02))
 
-    async def _make_do(self) -> None:
-        """A boot, and the generation is refused: cluster.yaml or the kernel is another one, or the
-        disk has lost it. Any policy of this cluster is better than no gateway."""
-        head = self.gateway.head
-        files = [self.store.path(head.last.back)] if head.last.back else []
-        files.insert(0 if self._edited() else len(files), self.policy.configured)
-        for file in files:
-            if not self.policy.in_force:
-                with suppress(RefusedError):
-                    await self.policy.ensure(file)
+    async def _fall_back(self) -> None:
+        """Load the configured file at a boot that cannot load the generation, but only if the file
+        equals the generation or was edited on top of it. An older policy may be more open, so
+        the gateway rather does not forward."""
+        head, file = self.gateway.head, self.policy.configured
+        attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
+        if attempt == self._fallback_tried:
+            return
+        self._fallback_tried = attempt
+        is_generation = await asyncio.to_thread(self.files.is_generation, head)
+        if is_generation or (self._edited() and not await self._is_stale()):
+            with suppress(RefusedError):
+                await self.policy.ensure(file)
+                self._log.warning("policy_file_loaded_instead", file=str(file))
+                self._decide()
+
+    def _flush_due(self, head: Decision) -> bool:
+        last, gateway = head.last, self.gateway
+        expired = last.confirm_s and last.undone and not last.keeps_flows
+        restored = head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_own
+        done = head.rank in (gateway.ledger.flushed, self._flush_failed)
+        return bool(expired and restored and last.pack != last.back and self.started and not done)
+
+    async def _flush_undone_trials(self) -> None:
+        """End the flows that only a trial let in, unless an operator rolled the trial back.
+        Every gateway does it for the whole cluster, because any of them may fail meanwhile."""
+        while True:
+            await self._to_flush.wait()
+            self._to_flush.clear()
+            head = self.gateway.head
+            for _ in range(FLUSH_TRIES):
+                if not self._flush_due(head):
+                    break
+                with suppress(StateError):
+                    await self.fetch(head.last.pack)
+                packs = (str(self.store.path(pack)) for pack in (head.last.pack, head.pack))
+                result = await self.policy.run_module("hafw.cli.policy.undone_trial", *packs)
+                if not result.error:
+                    flows = result.stdout.decode().strip()
+                    self._log.info("trial_flows_ended", number=head.last.number, flows=flows)
+                    await self.gateway.note(flushed=head.rank)
+                    break
+                self._log.warning("trial_flows_not_ended", error=result.error)
+                await asyncio.sleep(FLUSH_RETRY_S)
+            else:
+                self._flush_failed = head.rank
 
     async def _keep_asking(self) -> None:
         await self.devices_ready.wait()
@@ -345,7 +425,8 @@ class GenerationKeeper:
         return {pack for one in known for pack in (one.pack, one.back) if pack}
 
     async def _tidy(self) -> None:
-        await asyncio.to_thread(self.store.tidy, self._packs())
+        base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
+        await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
         if not self.gateway.head.step:
             return
         if not self.store.path(LEDGER).exists():
@@ -360,9 +441,16 @@ class GenerationKeeper:
     def facts(self) -> PolicyFacts:
         facts, left_s = self.policy.facts(), self.gateway.trial_left_s
         if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
-            facts = replace(facts, file=loaded.file, cluster_generation=loaded.number)
-        if self.gateway.error and facts.state == "in force":
-            facts = replace(facts, state="kept", error=self.gateway.error)
+            number = None if facts.hash is None else loaded.number
+            facts = replace(facts, file=loaded.file, cluster_generation=number)
+        if self.gateway.error and facts.state in ("in force", "failed"):
+            wanted = self.gateway.head.generation_of(self.gateway.head.pack)
+            name = f"generation {wanted.number}" if wanted else "the generation"
+            error = f"{name} cannot be loaded: {self.gateway.error}"
+            if facts.state == "failed":
+                facts = replace(facts, file=str(self.policy.configured), error=error)
+            else:
+                facts = replace(facts, state="kept", error=error)
         return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
 
     def alarms(self) -> list[str]:
@@ -378,6 +466,11 @@ class GenerationKeeper:
                 "Raft knows of a newer policy than any gateway that answers: start the one that "
                 "has it, or: hafwctl policy apply FILE"
             )
+        if self._refused_reload == gateway.head.rank:
+            alarms.append(
+                f"the reload did not load {self.policy.configured}, because it lacks changes of "
+                "the generation in force: hafwctl policy diff"
+            )
         if self.store.error:
             alarms.append(f"policy and live lists are not kept for a boot: {self.store.error}")
         return alarms + [
@@ -391,23 +484,17 @@ class GenerationKeeper:
             notes.append(f"generation {head.last.number} was undone: {head.last.undone}")
         if head.step and self.has_own:
             notes.append("its policy was loaded here alone; for all: hafwctl policy apply FILE")
-        elif head.step and not await asyncio.to_thread(self._is_file, head.pack):
-            notes.append(f"{file} is not the policy in force: hafwctl policy diff")
+        elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
+            why = f" ({self._files_error})" if self._files_error else ""
+            notes.append(f"{file} is not the policy in force{why}: hafwctl policy diff")
+        if self._flush_failed == head.rank:
+            notes.append(
+                f"flows that generation {head.last.number} let in could not be ended: "
+                "hafwctl conntrack delete"
+            )
         if count := self.lists.blocked:
             notes.append(f"blocked addresses and networks: {count:,}; hafwctl set list blocked")
         return notes
-
-    def _is_file(self, pack: str) -> bool:
-        """Whether the configured file, and those that it names, say what the pack says."""
-        with suppress(HafwError):
-            (_, policy), *named = unpack(self.store.pack(pack) or b"").items()
-            own = Sources(self.policy.configured)
-            return own.text(own.policy) == policy and all(
-                own.text(name, fallback="latin-1") == text
-                for name, text in named
-                if not {*name} & {*"*?["}
-            )
-        return False
 
 
 async def _woken(event: asyncio.Event, within_s: float) -> None:

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import msgspec
 
-from hafw.errors import RefusedError
+from hafw.errors import RefusedError, StateError
 from hafw.node.generations.changes import UNCHANGED, Change, NotTogetherError
 from hafw.node.generations.keeper import GenerationKeeper
 from hafw.node.local import api
@@ -38,8 +38,9 @@ async def change_policy(
     names = [name for name in keeper.names if name not in request.without]
     two_node = keeper.config.quorum == "two-node"
     change = Change(keeper.gateway, names, uuid4().hex, now_ms() / 1e3, two_node)
+    warnings: list[str] = []
     try:
-        done = await _carry_out(keeper, change, request)
+        done = await _carry_out(keeper, change, request, warnings)
     except NotTogetherError as error:
         if as_ever and not keeper.gateway.head.step and not any(map(shares, error.silent)):
             return {"alone": error.why}
@@ -55,18 +56,19 @@ async def change_policy(
         "away": [name for name in keeper.names if name not in done],
         "head": msgspec.to_builtins(keeper.gateway.head),
         "confirm_left_s": keeper.gateway.trial_left_s,
+        "warnings": warnings,
     }
 
 
 async def _carry_out(
-    keeper: GenerationKeeper, change: Change, request: api.PolicyChange
+    keeper: GenerationKeeper, change: Change, request: api.PolicyChange, warnings: list[str]
 ) -> dict[str, Facts]:
     head, by = keeper.gateway.head, f"{request.user}@{keeper.paths.node}"
     if request.verb == "confirm":
         return await change.confirm()
     if request.verb == "rollback":
         if head.on_trial and request.number is None:
-            return await change.undo(f"rolled back by {by}")
+            return await change.undo(f"rolled back by {by}", keep_flows=True)
         former = _former(head, request.number, has_own=keeper.has_own)
         pack, file = former.pack, former.file
     else:
@@ -74,10 +76,33 @@ async def _carry_out(
             pack, file = await keeper.policy.pack(Path(request.file)), request.file
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
+
+    async def check_base(newest: Decision) -> None:
+        with suppress(StateError):
+            if newest.step:
+                await keeper.fetch(newest.pack)
+        found = await asyncio.to_thread(keeper.files.reverted, Path(file), newest, pack)
+        if found is None:
+            return
+        changes = f"changes of generation {found.generation.number} by {found.generation.by}"
+        if found.refuse and request.verb == "apply" and not request.force:
+            raise RefusedError(
+                f"{file} is based on an older generation and would revert {changes} {UNCHANGED}. "
+                f"To compare: hafwctl policy diff {file}. To get the current files, save your "
+                f"edit, then: hafwctl policy show --to {Path(file).parent}. To apply it all the "
+                "same: --force"
+            )
+        warnings.append(f"{file} reverts {changes}")
+
     if request.verb == "check":
-        return await change.check(pack)
-    wanted = Generation(0, pack, file=file, by=by, confirm_s=request.confirm_s)
-    return await change.apply(wanted, await _own(keeper))
+        tried = await change.check(pack)
+        await check_base(keeper.gateway.head)
+        return tried
+    is_rollback = request.verb == "rollback"
+    wanted = Generation(
+        0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
+    )
+    return await change.apply(wanted, await _own(keeper), None if is_rollback else check_base)
 
 
 def _former(head: Decision, number: int | None, *, has_own: bool) -> Generation:

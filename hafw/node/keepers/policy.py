@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
@@ -42,6 +43,7 @@ from hafw.policy.stored.elements import filling
 HEAVY_BYTES = 1 << 18
 """A smaller ruleset is put back without waiting for a long lease."""
 VERIFY_S_MAX = 60.0
+MODULE_S_MAX = 600.0
 TURN_S_MAX = 5.0
 """So long a load by hand waits for one that is going on, before it is refused."""
 
@@ -111,7 +113,7 @@ class PolicyKeeper:
     ) -> None:
         self._paths = paths
         self.configured = configured
-        self._config_file = config_file
+        self.config_file = config_file
         self._command = command
         self._cpus = cpus
         self._in_kernel = in_kernel
@@ -120,6 +122,7 @@ class PolicyKeeper:
         self._failure: _Failure | None = None
         self._present = in_kernel()
         self._current = configured
+        self._generation_file: Path | None = None
         if self._present and self.record is not None:
             self._current = Path(self.record.file)
         self._turn, self._trying = asyncio.Lock(), asyncio.Lock()
@@ -163,14 +166,15 @@ class PolicyKeeper:
         """What to load at start, or after somebody removed the tables: what was in force last,
         else the configured file. A hafwd that is restarted does not go back to another policy by
         itself, not even if the file was removed meanwhile and the kernel still has it."""
-        if self._present or self._current.exists():
+        if self._present or self._current.exists() or self._current == self._generation_file:
             return self._current
         return self.configured
 
     def begin_with(self, file: Path) -> None:
-        """In place of the configured file, if it is there."""
-        if file.is_file():
-            self._current = file
+        """Start with this generation's pack. If the pack is lost, the configured file does not
+        take its place unchecked, because it may be older."""
+        if file.is_file() or not self._present:
+            self._current = self._generation_file = file
 
     def up_to_date(self) -> bool:
         """The loaded policy is what the files say now."""
@@ -257,6 +261,16 @@ class PolicyKeeper:
     async def pack(self, file: Path) -> str:
         """Bring `file` with all that it names into the store; its name there. RefusedError."""
         return self._accepted(await self._work(file, "--pack")).hash
+
+    async def run_module(self, module: str, *arguments: str) -> WorkerResult:
+        """Run a Python module that compiles policies, with a long lease as for a load."""
+        node = ["--node", self._paths.node, "--config", str(self.config_file)]
+        async with self._heavy.piece():
+            return await run_worker(
+                [sys.executable, "-m", module, *node, *arguments],
+                timeout_s=MODULE_S_MAX,
+                cpus=self._cpus,
+            )
 
     def _accepted(self, result: WorkerResult) -> PolicyResult:
         report = parse_result(result.stdout)
@@ -414,7 +428,7 @@ class PolicyKeeper:
         return self._paths.staged / f"{source}.tried"
 
     def _source(self, file: Path) -> str:
-        return hash_of_files(file, self._config_file, seed=_compiler_hash())
+        return hash_of_files(file, self.config_file, seed=_compiler_hash())
 
 
 def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:

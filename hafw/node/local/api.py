@@ -37,7 +37,7 @@ class PolicyApply(_Request, frozen=True):
     file: str
 
 
-class PolicyChange(_Request, frozen=True):
+class PolicyChange(_Request, frozen=True, omit_defaults=True):
     """For all gateways but those `without`. Answered with ``done`` (facts by gateway), ``away``,
     ``head`` and ``confirm_left_s``; or with ``alone``: why each must load it by itself."""
 
@@ -47,6 +47,8 @@ class PolicyChange(_Request, frozen=True):
     number: int | None = None
     confirm_s: float = 0.0
     without: tuple[str, ...] = ()
+    force: bool = False
+    """Apply `file` even if it reverts changes that were made since its base generation."""
 
 
 class SetChange(_Request, frozen=True):

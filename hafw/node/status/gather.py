@@ -38,6 +38,7 @@ from hafw.node.status.host import HostReader
 from hafw.node.status.peer_report import accept_report
 from hafw.node.status.report import TrafficReport
 from hafw.paths import NodePaths
+from hafw.policy.stored.store import Store
 from hafw.report.diary import Diary
 
 
@@ -232,6 +233,7 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         there, error = True, f"whether it is still there is unknown: {failure}"
     if not there:
         return PolicyFacts("gone", file=record.file, error="hafwd is down: nobody loads it again")
+    loaded = Store(paths).ledger().head.generation_of(Path(record.file).name)
     return PolicyFacts(
         "recorded",
         record.hash,
@@ -241,4 +243,5 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         record.loaded_at,
         error=error,
         source=record.source,
+        cluster_generation=loaded.number if loaded else None,
     )

@@ -21,8 +21,8 @@ from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.stored.terms import Ledger, name_of
 
-LEDGER, LISTS = "ledger", "lists"
-_CHANGING = (LEDGER, LISTS)
+LEDGER, LISTS, BASES = "ledger", "lists", "bases"
+_CHANGING = (LEDGER, LISTS, BASES)
 UNUSED_S = 600.0
 """A file that nothing names may belong to a change that is going on, for so long."""
 Stored = TypeVar("Stored")
@@ -95,7 +95,7 @@ class Store:
 
     def tidy(self, packs: Collection[str]) -> None:
         """Bring to the disk what belongs there, and remove what is not needed any more."""
-        needed = {LEDGER, LISTS, *packs}
+        needed = {*_CHANGING, *packs}
         with self._writing, suppress(OSError, StateError):
             for file in (*self._disk.glob("*"), *self._memory.glob("*")):
                 unused = file.name not in needed or file != self.path(file.name)

@@ -1,0 +1,32 @@
+"""End the flows that only an undone trial let in: ``python -m hafw.cli.policy.undone_trial``.
+
+hafwd runs this worker when it has gone back from a trial that no operator rolled back. It does
+what ``hafwctl policy rollback --flush-changed`` does, and prints the number of ended flows.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from hafw.cli.traffic.changed import flush_changed
+from hafw.cli.where import Scope
+from hafw.errors import HafwError
+
+
+@click.command()
+@click.option("--node", required=True)
+@click.option("--config", required=True, type=Path)
+@click.argument("trial", type=Path)
+@click.argument("restored", type=Path)
+def main(node: str, config: Path, trial: Path, restored: Path) -> None:
+    try:
+        click.echo(flush_changed(Scope([node], config), trial, restored))
+    except HafwError as error:
+        click.echo(f"hafw: error: {error}", err=True)
+        raise SystemExit(1) from None
+
+
+if __name__ == "__main__":
+    main()
