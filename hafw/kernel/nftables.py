@@ -20,9 +20,11 @@ from typing import Any, Self
 import msgspec
 
 from hafw.errors import KernelError
+from hafw.kernel.nft_protocols import with_protocol_numbers
 
 LIBRARY = "libnftables.so.1"
 _OUTPUT_JSON = 1 << 4  # nftables/libnftables.h: NFT_CTX_OUTPUT_JSON
+_UNKNOWN_PROTOCOL = "Could not resolve protocol name"
 _POSITION = re.compile(r"^internal:0:0-0: (Error: )?", re.MULTILINE)
 
 
@@ -92,6 +94,14 @@ class Nftables:
     def json_cmd(self, document: dict[str, Any], *, dry_run: bool = False) -> list[Any]:
         """Run one document as one transaction; the listing it asks for, if any. Raises NftError:
         then nothing of it is in force."""
+        try:
+            return self._json(document, dry_run)
+        except NftError as error:
+            if _UNKNOWN_PROTOCOL not in error.message:
+                raise
+        return self._json(with_protocol_numbers(document), dry_run)  # No /etc/protocols.
+
+    def _json(self, document: dict[str, Any], dry_run: bool) -> list[Any]:
         assert self._context, "used after close"
         self._lib.nft_ctx_set_dry_run(self._context, dry_run)
         result = self._lib.nft_run_cmd_from_buffer(self._context, msgspec.json.encode(document))

@@ -1,0 +1,41 @@
+"""A minimal system has no /etc/protocols, and a policy loads there all the same."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hafw.kernel.nft_protocols import NUMBERS, with_protocol_numbers
+from hafw.policy.file.fields import IP_PROTOCOLS
+
+pytestmark = pytest.mark.integration
+GOLDEN = Path(__file__).resolve().parents[1] / "unit/hafw/golden/policy_everything.jsonl"
+LOAD = """
+import json, sys
+from hafw.kernel.nft_dump import read_tables
+from hafw.kernel.nft_tables import OWN_TABLES
+from hafw.kernel.nftables import Nftables
+Nftables().json_cmd({"nftables": [json.loads(line) for line in sys.stdin]})
+print(read_tables(OWN_TABLES).digest())
+"""
+
+
+def loaded(preparation):
+    """Return the digest of the rules in the kernel of a machine that is prepared in this way."""
+    script = f'{preparation}; exec "$0" -c "$1"'
+    command = ["unshare", "--mount", "--net", "sh", "-ec", script, sys.executable, LOAD]
+    return subprocess.check_output(command, input=GOLDEN.read_bytes())
+
+
+def test_the_kernel_gets_the_same_rules():
+    assert loaded("mount --bind /dev/null /etc/protocols") == loaded("true")
+
+
+def test_every_protocol_that_a_policy_can_name_has_its_number():
+    assert IP_PROTOCOLS.items() <= NUMBERS.items()
+
+
+def test_a_named_set_of_protocols_is_converted_and_an_interface_is_not():
+    sets = [{"set": {"type": kind, "elem": ["gre"]}} for kind in ("inet_proto", "ifname")]
+    assert [one["set"]["elem"] for one in with_protocol_numbers(sets)] == [[47], ["gre"]]
