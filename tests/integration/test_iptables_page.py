@@ -269,6 +269,7 @@ def by_import(name, rule, folder):
     for family in FAMILIES.get(name, (4, 6)):
         said = of_family(rule, family).replace("hosts", f"hosts{family}")
         texts[f"rules.v{family}"] = f"*{table}\n-A {hook.upper()} {said}\nCOMMIT\n"
+        texts[f"rules.v{family}"] += "*filter\n:INPUT ACCEPT\nCOMMIT\n" * (table != "filter")
     for file, text in texts.items():
         (folder / file).write_text(text)
     made = import_policy([folder / file for file in texts], CLUSTER, devices={}, addresses={})

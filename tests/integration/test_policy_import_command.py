@@ -17,12 +17,19 @@ RULESETS = Path(__file__).with_name("rulesets")
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/import.md"
 DEVICES = "--device eth0=wan --device eth1=lan"
 KNOWN = "-P FORWARD DROP\n-A FORWARD -m state --state ESTABLISHED -j ACCEPT\n"
+OPEN_FILTER = "*filter\n:INPUT ACCEPT\n:FORWARD ACCEPT\n:OUTPUT ACCEPT\nCOMMIT\n"
 
 
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HAFW_CONFIG", str(LAB / "cluster.yaml"))
+
+
+def whole(rules):
+    """Complete the lines of `iptables -S` with the policies that they lack."""
+    lacking = [name for name in ("INPUT", "FORWARD", "OUTPUT") if f"-P {name}" not in rules]
+    return rules + "".join(f"-P {name} ACCEPT\n" for name in lacking)
 
 
 def run(text, flags=DEVICES):
@@ -50,7 +57,7 @@ def test_every_rule_is_reported_and_a_lost_drop_fails():
     rules = ["-m string --string a -j DROP", "-m u32 --u32 0=1 -j ACCEPT", "-i eth1 -j ACCEPT"]
     rules += ["-i tun0 -j ACCEPT", "-j TTL --ttl-set 9"]
     text = KNOWN + "".join(f"-A FORWARD {rule}\n" for rule in rules)
-    said, error = run(text, f"{DEVICES} --device tun0=none --json")
+    said, error = run(whole(text), f"{DEVICES} --device tun0=none --json")
     rows = json.loads(said)
     assert list(rows[0]) == ["outcome", "file", "line", "rule", "why"]
     assert sorted((row["line"], row["outcome"]) for row in rows if row["line"]) == [
@@ -63,7 +70,7 @@ def test_every_rule_is_reported_and_a_lost_drop_fails():
 
 def test_devices_and_the_router_s_address_are_found():
     said, error = run(
-        f"{KNOWN}-A FORWARD -i eth0 -s 192.0.2.0/24 -j DROP\n"
+        f"{whole(KNOWN)}-A FORWARD -i eth0 -s 192.0.2.0/24 -j DROP\n"
         "-A FORWARD -i eth1 -s 192.0.2.0/25 -o eth+ -j ACCEPT\n"
         "-A INPUT -d 198.51.100.77 -m state --state NEW -j DROP\n"
         "*nat\n-A POSTROUTING -o eth0 -j SNAT --to 198.51.100.77\nCOMMIT\n",
@@ -82,13 +89,13 @@ def test_of_two_devices_with_a_segment_s_addresses_neither_is_guessed():
 
 
 def test_the_rules_of_an_alias_stay_without_effect():
-    said, error = run(f"{KNOWN}-A FORWARD -i eth0:1 -j ACCEPT\n")
+    said, error = run(f"{whole(KNOWN)}-A FORWARD -i eth0:1 -j ACCEPT\n")
     assert (error, "accept" in written().partition("# Through it")[2]) == ("", False)
     assert "eth0:1 is gone (an alias" in said
 
 
 def test_an_address_that_may_have_been_the_router_s_is_asked_for():
-    text = "-A INPUT -d 2001:db8:1::77 -m state --state NEW -j DROP\n"
+    text = whole("-A INPUT -d 2001:db8:1::77 -m state --state NEW -j DROP\n")
     said, error = run(text)
     assert "--address 2001:db8:1::77=lan" in said
     assert "may let more pass" in error
@@ -97,7 +104,7 @@ def test_an_address_that_may_have_been_the_router_s_is_asked_for():
 
 
 def test_ipsets_become_lists():
-    text = f"{KNOWN}-A FORWARD -m set ! --match-set Bad_Nets src -j ACCEPT\n"
+    text = f"{whole(KNOWN)}-A FORWARD -m set ! --match-set Bad_Nets src -j ACCEPT\n"
     assert "may let more pass" in run(text)[1]
     assert "bad-nets: {live: true}" in written()
     networks = [f"10.{n}.0.0/24" for n in range(50)]
@@ -125,14 +132,14 @@ def test_each_group_masquerades_as_its_own_vip():
     cluster = (LAB / "cluster.yaml").read_text() + second + "devices: {dial: {device: ppp*}}\n"
     Path("cluster.yaml").write_text(cluster)
     text = "*nat\n-A POSTROUTING ! -o lan0 ! -o ppp+ -j MASQUERADE\nCOMMIT\n"
-    assert run(text, "--config cluster.yaml")[1] == ""
+    assert run(text + OPEN_FILTER, "--config cluster.yaml")[1] == ""
     found = re.findall(r"== (\w+) snat ip to (.*)", Path("policy.nft").read_text())
     assert found == [("0x10000000", "198.51.100.254"), ("0x20000000", "198.51.100.253")]
 
 
 @pytest.mark.parametrize(("flag", "outcome"), [("", "left out"), ("--nft", "nft")])
 def test_a_rule_that_only_counts_is_not_lost_in_silence(flag, outcome):
-    said, error = run(f"-A FORWARD -s 192.0.2.10\n{KNOWN}", f"--json {flag}")
+    said, error = run(f"-A FORWARD -s 192.0.2.10\n{whole(KNOWN)}", f"--json {flag}")
     assert [row["outcome"] for row in json.loads(said) if row["line"] == 1] == [outcome]
     assert error == ""
 
@@ -141,7 +148,7 @@ def test_empty_chains_are_not_kept():
     chains = "".join(f"-N {name}\n" for name in ("OUTER", "INNER", "END"))
     rules = ["OUTER -j INNER", "PREROUTING -j OUTER", "PREROUTING -p udp -g END"]
     rules += ["PREROUTING -j TTL --ttl-set 9"]
-    assert run(f"*mangle\n{chains}-A " + "\n-A ".join(rules) + "\nCOMMIT\n")[1] == ""
+    assert run(f"*mangle\n{chains}-A " + "\n-A ".join(rules) + f"\nCOMMIT\n{OPEN_FILTER}")[1] == ""
     names = re.findall(r"(\w+) mangle_(\w+)", Path("policy.nft").read_text())
     assert sorted(names) == [("chain", "END"), ("chain", "PREROUTING"), ("goto", "END")]
 
@@ -163,7 +170,7 @@ def test_a_live_list_is_not_the_set_of_the_nft_file():
 def test_only_a_set_that_limits_logs_may_become_two(target, is_whole):
     limit = "-m hashlimit --hashlimit 1/sec --hashlimit-mode srcip --hashlimit-name a"
     rules = [f"-i eth0 {limit} -j {target}", "-i eth0 -j DROP", "-i eth1 -j ACCEPT"]
-    said, error = run("".join(f"-A FORWARD {rule}\n" for rule in rules))
+    said, error = run(whole("".join(f"-A FORWARD {rule}\n" for rule in rules)))
     assert (error, "policy.yaml accepts all" in said) == ("", is_whole)
 
 

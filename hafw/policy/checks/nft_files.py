@@ -8,7 +8,11 @@ from fnmatch import fnmatchcase
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.file.model import Policy
+from hafw.policy.file.nft_text import Line
 from hafw.policy.tables.site import Site
+
+NO_VIP = "where there is no VIP"
+"""The comment of a `masquerade` that follows the rules for all segments with a VIP."""
 
 
 def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
@@ -19,11 +23,16 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     kinds = {
         rf"\biifname[\s!={{]*\$(?:{segments})_out\b": "forwarded packets come in by other devices "
         "than they leave by; write $..._in",
-        r"\bmasquerade\b": "masquerade takes the device's own address, which dies with its node; "
-        "on a segment write snat ip to $SEGMENT_vip4",
         r"\bct\s+mark\s+(?:[!=]=\s*|eq\s+|ne\s+|v?map\s*)?[\d{$@]": "hafw's bits are in the ct "
         "mark, too; compare ct mark & 0xffff",
     }
+    for line in files.lines if files.says("masquerade") else ():
+        if _masquerades_on_a_segment(line, cluster):
+            yield (
+                f"{line.file}:{line.number}: masquerade takes the device's own address, which "
+                "dies with its node; on a segment write snat ip to $SEGMENT_vip4"
+            )
+            break
     for pattern, words in kinds.items():
         if found := files.find(pattern):
             yield f"{found[0].file}:{found[0].number}: {words}"
@@ -50,6 +59,16 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
                     f"{virtual}, not {device}; write iifname ${segment}_in"
                 )
                 break
+
+
+def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
+    """Return whether the line may do so. A tunnel or bridge of `devices` has no VIP to take."""
+    if not re.search(r"\bmasquerade\b", line.code) or f'comment "{NO_VIP}"' in line.text:
+        return False
+    ways = re.findall(r"\boifname\s+(\{[^}]*\}|[^\s!]+)", line.text.partition("#")[0])
+    devices = {f"${name.replace('-', '_')}_out" for name in cluster.devices}
+    devices |= {each.device for each in cluster.devices.values()}
+    return not any({*re.findall(r'[^\s{},"]+', way)} <= devices for way in ways)
 
 
 def _unused_chains(policy: Policy) -> Iterator[str]:

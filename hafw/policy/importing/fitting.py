@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from hafw.flow import GROUP_MASK, GROUP_SHIFT, MARK_MASK, USER_MARK_MASK
+from hafw.policy.checks.nft_files import NO_VIP
 from hafw.policy.importing.mapping import Places
 from hafw.policy.importing.report import WHOLE, Report
 from hafw.policy.importing.ruleset import (
@@ -205,7 +206,7 @@ def _as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
         return
     if own or any(all((d in m.values) != m.negated for m in ways) for d in places.cluster.devices):
         ported = "meta l4proto { tcp, udp, sctp } " * more.startswith(":")
-        rules.append(parse_rule(ported + rule.verdict, rule.origin, "where there is no VIP"))
+        rules.append(parse_rule(ported + rule.verdict, rule.origin, NO_VIP))
     yield _by_chain(table, rule, "as_vip", rules)
 
 

@@ -19,7 +19,7 @@ from hafw.policy.importing.iptables_words import (
     Speller,
     nft_name,
 )
-from hafw.policy.importing.report import Origin, Report
+from hafw.policy.importing.report import WHOLE, Origin, Report, numbered_lines
 from hafw.policy.importing.ruleset import (
     Chain,
     Named,
@@ -35,6 +35,7 @@ HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
 _NO_VERDICT = ("LOG", "NFLOG", "ULOG", "AUDIT", "CHECKSUM", "TOS", "DSCP", "ECN", "TTL", "HL", "")
 _SAVE = "import what iptables-save prints"
+_WHICH_TABLE = "`iptables -S` does not say which table or family a line belongs to"
 
 
 @dataclass(slots=True)
@@ -45,8 +46,64 @@ class _Line:
     verb: str = "jump"
 
 
+class _Framing:
+    """The check that each line of a dump belongs to the table that it is read into.
+
+    iptables-save frames each table with `*NAME` and `COMMIT`. `iptables -S` names no table, so
+    its lines are taken for table filter, and must look like one whole table filter.
+    """
+
+    def __init__(self) -> None:
+        self._begun: Origin | None = None
+        self._has_committed = self._has_flushed = False
+        self._unframed: Origin | None = None
+        self._policies: set[str] = set()
+        """The chains whose policy was set outside a frame."""
+
+    def check(self, origin: Origin, command: list[str], table: str) -> None:
+        """Raise ConfigError if the line cannot be part of that table."""
+        verb, name, *rest = (*command, "", "")
+        if verb.startswith("*"):
+            self._refuse_open_table()
+            self._begun = origin
+        elif verb == "COMMIT":
+            self._begun, self._has_committed = None, True
+        elif verb.startswith((":", "-")):
+            name = verb[1:] if verb[0] == ":" else name
+            if table == "filter" and name in ("PREROUTING", "POSTROUTING"):
+                raise origin.error(f"table filter has no chain {name}: {_WHICH_TABLE}", _SAVE)
+            if not self._begun:
+                self._check_unframed(origin, verb, name, rest[0])
+
+    def _check_unframed(self, origin: Origin, verb: str, name: str, policy: str) -> None:
+        if self._has_committed:
+            raise origin.error("this line follows a COMMIT and belongs to no table", _SAVE)
+        self._unframed = self._unframed or origin
+        self._has_flushed |= verb == "-F"
+        if verb in ("-P", "--policy") or verb[0] == ":":
+            # Written by hand, a file may open a chain, flush it, and close it at the end.
+            if name in self._policies and not (self._has_flushed and policy == "DROP"):
+                raise origin.error(f"chain {name} has a policy already: {_WHICH_TABLE}", _SAVE)
+            self._policies.add(name)
+
+    def _refuse_open_table(self) -> None:
+        if self._begun:
+            raise self._begun.error("this table has no COMMIT", "is the file cut off?")
+
+    def finish(self, report: Report) -> None:
+        """Refuse a table without its end, and report chains that `iptables -S` did not list."""
+        self._refuse_open_table()
+        unseen = [name for name in ("INPUT", "FORWARD", "OUTPUT") if name not in self._policies]
+        if self._unframed and unseen:
+            why = (
+                f"{self._unframed.file} has no policy for {', '.join(unseen)}, so ACCEPT is "
+                f"assumed: {_SAVE}"
+            )
+            report.add(WHOLE, "more open", why)
+
+
 def lines_of(file: str, text: str) -> list[Origin]:
-    lines = (Origin(file, n, line.strip()) for n, line in enumerate(text.splitlines(), 1))
+    lines = (replace(line, text=line.text.strip()) for line in numbered_lines(file, text))
     return [line for line in lines if line.text and not line.text.startswith("#")]
 
 
@@ -70,15 +127,24 @@ def read_ipsets(lines: Iterable[Origin]) -> dict[str, Named | None]:
                 of = "inet_service" if kind == "bitmap:port" else of
                 known = kind in ("hash:ip", "hash:net", "bitmap:ip", "bitmap:port")
                 made = Named("set", [f"type {of}", "flags interval", "auto-merge"])
+                made.timeout_s = _timeout_s(options)
                 sets[name] = made if known and "netmask" not in options else None
             case ["add", name, element, *options] if name in sets:
                 if "nomatch" in options or not re.fullmatch(r"[\da-f.:/-]+", element):
                     sets[name] = None
-                elif named := sets[name]:
+                elif (named := sets[name]) and named.timeout_s is not None:
+                    left_s = _timeout_s(options)
+                    named.expiring[element] = named.timeout_s if left_s is None else left_s
+                elif named:
                     named.elements.append(element)
             case _:
                 raise line.error("this is no line of `ipset save`")
     return sets
+
+
+def _timeout_s(options: list[str]) -> int | None:
+    found = re.search(r"\btimeout (\d{1,10})\b", " ".join(options).partition('"')[0])
+    return int(found[1]) if found else None
 
 
 def read_iptables(
@@ -95,7 +161,7 @@ def read_commands(
     table = Table("ip" if family == 4 else "ip6", "iptables")
     names: dict[tuple[str, str], str] = {}
     read: dict[str, list[_Line]] = {}
-    of, begun = "filter", None
+    of, framing = "filter", _Framing()
 
     def chain(name: str) -> str:
         if (of, name) not in names:
@@ -104,13 +170,15 @@ def read_commands(
         return names[of, name]
 
     for origin, text in lines:
-        match re.findall(r'"(?:\\.|[^"\\])*"|\S+', re.sub(r"^\[\d+:\d+\]", "", text)):
+        command = re.findall(r'"(?:\\.|[^"\\])*"|\S+', re.sub(r"^\[\d+:\d+\]", "", text))
+        framing.check(origin, command, of)
+        match command:
             case [word] if word[0] == "*" and word[1:] in PRIORITIES:
                 if any(word[1:] == earlier for earlier, _ in names):
                     raise origin.error("this table is there twice", "one file for each family")
-                of, begun = word[1:], origin
+                of = word[1:]
             case ["COMMIT"]:
-                begun = None
+                pass
             case ["-F" | "-X" | "-Z", *_] if not any(
                 k[0] == of and names[k] in read for k in names
             ):
@@ -132,8 +200,7 @@ def read_commands(
                 rules.insert(len(rules) if verb in ("-A", "--append") else at, line)
             case _:
                 raise origin.error("this is no line of iptables-save", _SAVE)
-    if begun:
-        raise begun.error("this table has no COMMIT", "is the file cut off?")
+    framing.finish(report)
     every = [e for rules in read.values() for r in rules for e in (*r.matches, r.target)]
     speller = Speller(table, sets, every, report)
     for (of, _), name in names.items():

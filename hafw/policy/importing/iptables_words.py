@@ -333,10 +333,11 @@ class Speller:
             why = f"ipset {name} is empty here: name a file with what `ipset save` prints, too"
             self.report.add(self._origin, "more open", why)
         if name in self._filled:
-            if any("/" in element for element in named.elements):
+            if any("/" in element for element in (*named.elements, *named.expiring)):
                 raise NoWordsError(f"ipset {name} has networks, and rules add to it")
             named.lines[1:] = ["size 65535", "flags dynamic,timeout"]
-            self.report.add(self._origin, "differs", f"only --timeout ends an entry of {name}")
+            if not named.timeout_s:
+                self.report.add(self._origin, "differs", f"only --timeout ends an entry of {name}")
         self._table.named.setdefault(nft_name(name), named)
         if "inet_service" in named.lines[0]:
             return f"meta l4proto {{ tcp, udp }} th {way[0]}port", nft_name(name)
@@ -432,7 +433,9 @@ class Speller:
                 return "notrack" * ("notrack" in target)
             case "SET":
                 key, named = self._ipset(get("add-set") or get("del-set"))
-                life = f" timeout {int(get('timeout'))}s" if "timeout" in target else ""
+                usual_s = self._table.named[named].timeout_s if "add-set" in target else None
+                life_s = int(get("timeout")) if "timeout" in target else usual_s
+                life = f" timeout {life_s}s" if life_s else ""
                 return (
                     f"{'update' if 'add-set' in target else 'delete'} @{named} {{ {key}{life} }}"
                 )

@@ -25,7 +25,7 @@ from hafw.policy.importing.packets import (
 from hafw.policy.importing.report import Report
 from hafw.policy.importing.ruleset import TRANSLATIONS, Match, Rule, Table, base_chains
 from hafw.policy.importing.steps import PORTED, Step, TangledError, Walk, addresses, everything
-from hafw.policy.importing.wording import Keys, Wording, plain, port_texts
+from hafw.policy.importing.wording import Keys, Wording, comment_text, port_texts
 
 PIECES_MAX = 2
 _TO = re.compile(
@@ -163,7 +163,7 @@ class Nat:
         for key, keys in entries:
             _append(
                 self.entries.setdefault(key, []),
-                keys | ({"comment": plain(rule.comment)} if rule.comment else {}),
+                keys | ({"comment": comment_text(rule.comment)} if rule.comment else {}),
             )
         for each, packets in () if is_source else pieces:
             hook = "input" if each.address in ("", *self._vips(each.family)) else "forward"

@@ -16,7 +16,8 @@ from tempfile import NamedTemporaryFile
 
 from hafw.config.text_file import read_text
 from hafw.errors import StateError
-from hafw.policy.importing.report import Origin, Report
+from hafw.policy.importing.gaps import report_hidden_extensions
+from hafw.policy.importing.report import Origin, Report, numbered_lines
 from hafw.policy.importing.ruleset import (
     BRACES,
     KEY,
@@ -46,14 +47,15 @@ def read_nft(file: Path, text: str, report: Report) -> list[Table]:
     """Raises ConfigError with nft's words, StateError if nft cannot be asked."""
     lines = list(_included(file, text, (file,), report))
     listing = _listed(_without_devices(lines, report), lines, report)
-    rest = iter(line.strip() for line in listing.splitlines() if line.strip())
+    rest = iter(line.strip() for line in listing.split("\n") if line.strip())
     tables = [_table(str(file), head, rest) for head in rest]
     return [table for table in tables if table is not None]
 
 
 def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) -> Iterator[Origin]:
-    for number, line in enumerate(text.splitlines(), 1):
-        origin = Origin(str(file), number, re.sub(rf"({QUOTED})|(#).*", r"\1\2", line))
+    report_hidden_extensions(str(file), text, report)
+    for line in numbered_lines(str(file), text):
+        origin = Origin(line.file, line.line, re.sub(rf"({QUOTED})|(#).*", r"\1\2", line.text))
         found = re.fullmatch(r'\s*include\s+"([^"]+)"[\s;#]*', origin.text)
         if not found:
             yield origin
@@ -68,11 +70,18 @@ def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) ->
         if not files and "*" not in found[1]:
             raise origin.error(f"there is no {found[1]}", f"put it beside {above[0].name}")
         if not files:
-            report.add(origin, "differs", _NO_FILES)
+            # An empty directory in the copy shows that the old router had no such files either.
+            is_copied = any(
+                Path(p).parent.name and (d / p).parent.is_dir() for d, p in tried if p[0] != "/"
+            )
+            report.add(origin, "differs" if is_copied else "more open", _NO_FILES)
         for each in sorted(files):
             if each in above or len(above) > INCLUDES_DEEP_MAX:
                 raise origin.error(f"{each} includes itself")
-            yield from _included(each, read_text(each, fallback="latin-1"), (*above, each), report)
+            included = read_text(each, fallback="latin-1")
+            if not included.strip():
+                report.add(origin, "more open", f"{each} is empty: was it copied whole?")
+            yield from _included(each, included, (*above, each), report)
 
 
 def _without_devices(lines: list[Origin], report: Report) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Literal, get_args
 
@@ -26,6 +27,11 @@ class Origin:
 
 WHOLE = Origin()
 """Of what is about no single rule."""
+
+
+def numbered_lines(file: str, text: str) -> list[Origin]:
+    """Split a text at CR and LF alone: `splitlines` also ends a comment at a Windows ellipsis."""
+    return [Origin(file, n, line) for n, line in enumerate(re.split(r"\r\n?|\n", text), 1)]
 
 
 @dataclass(frozen=True, slots=True)

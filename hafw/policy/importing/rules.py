@@ -26,7 +26,7 @@ from hafw.policy.importing.ruleset import (
     unused,
 )
 from hafw.policy.importing.steps import Step, everything
-from hafw.policy.importing.wording import Keys, Wording, plain, sayable
+from hafw.policy.importing.wording import Keys, Wording, comment_text, plain, sayable
 from hafw.policy.tables.names import POLICY_TABLE
 
 LOOKED_BACK_MAX = 100
@@ -89,7 +89,9 @@ class Rules:
                 }
                 keys |= self._wording.conditions({f: s.packets for f, s in line.items()})
                 self._rest(keys, step, judged[hook, family].table, shared=uses[step.rule] > 1)
-                yield keys | ({"comment": plain(step.rule.comment)} if step.rule.comment else {})
+                yield keys | (
+                    {"comment": comment_text(step.rule.comment)} if step.rule.comment else {}
+                )
 
     def _needed(
         self, hook: str, family: int, steps: list[Step], published: list[Packets]
@@ -159,7 +161,8 @@ class Rules:
             or keys.get(key) not in (None, ["0.0.0.0/0"], ["::/0"])
         ):
             return False
-        keys[key] = [self._wording.live_list(name, 6 if "6" in part.key else 4)]
+        live = self._wording.live_list(name, 6 if "6" in part.key else 4)
+        keys[key], self._wording.live_sets[live] = [live], table.named[name]
         return True
 
     def _chain(self, step: Step, table: Table) -> str:

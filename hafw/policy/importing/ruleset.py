@@ -120,6 +120,11 @@ class Named:
     kind: str
     lines: list[str]
     elements: list[str] = field(default_factory=list)
+    timeout_s: int | None = None
+    """The default lifetime of an ipset's entries; 0 is for ever. None if it has no timeouts."""
+    expiring: dict[str, int] = field(default_factory=dict)
+    """The entries of an ipset with timeouts, and the seconds that each had left; 0 is for ever.
+    They are kept out of `elements`, so that the set is imported as a live list."""
 
 
 @dataclass(slots=True, eq=False)

@@ -24,6 +24,7 @@ _HARD_FILES = (
     "hosts", "nat", "netmap", "tunnels", "maclist", "blacklist", "providers", "mangle", "tcrules",
     "notrack", "arprules",
 )  # fmt: skip
+_SCRIPTS = ("compile", "init", "initdone", "start", "started", "refreshed")
 _USUAL = {
     "https": [("tcp", "443")], "web": [("tcp", "80,443")], "submission": [("tcp", "587")],
     "rdp": [("tcp", "3389")], "ping": [("icmp", "echo-request")], "smtps": [("tcp", "465")],
@@ -47,6 +48,13 @@ def read_shorewall(path: Path, sets: dict[str, Named | None], report: Report) ->
     for name in _HARD_FILES:
         for origin in folder.lines(name):
             raise too_hard(origin, f"the file {name}")
+    for name in ("zones", "interfaces", "policy"):
+        if not any(folder.lines(name)):
+            raise Origin(str(path / name)).error(
+                "is missing or has no entries, and shorewall does not start without them",
+                "copy the whole directory again",
+            )
+    _report_unread(folder, report)
     setup = _Setup(folder, report)
     why = (
         "shorewall's helpers, scripts, default actions and options of interfaces (but dhcp and "
@@ -59,6 +67,25 @@ def read_shorewall(path: Path, sets: dict[str, Named | None], report: Report) ->
     )
     report.add(WHOLE, "differs", why)
     return read_commands(setup.commands(), setup.family, sets, report)
+
+
+def _report_unread(folder: Folder, report: Report) -> None:
+    """Report what may have refused packets on the old router and is not in the policy."""
+    rules = folder.path / "rules"
+    if not rules.exists() or not rules.stat().st_size:
+        why = f"{rules} is missing or empty: if there are no rules, write a comment into it"
+        report.add(WHOLE, "more open", why)
+    for name in _SCRIPTS:
+        for origin in folder.lines(name):
+            if re.search(
+                r"(?i)ip6?tables|\b(nft|add_rule|insert_rule|drop|reject)\b", origin.text
+            ):
+                why = (
+                    "scripts are not run: import what `iptables-save` prints while shorewall runs"
+                )
+                report.add(origin, "more open", why)
+    if folder.variables.get("IP_FORWARDING", "").lower() in ("off", "no"):
+        report.add(WHOLE, "more open", "IP_FORWARDING is off, but a gateway of hafw forwards")
 
 
 class _Setup:
@@ -99,6 +126,10 @@ class _Setup:
         for self._at, (zone, name, *options) in interfaces:
             alone = sum(row[0] == zone for _, row in interfaces) == 1
             self._interface(zone, name, ",".join(options).split(","), alone=alone)
+        is_open = any(self._last(chain)[0] == "ACCEPT" for chain in ("INPUT", "FORWARD"))
+        for zone in (zone for zone, devices in self._zones.items() if not devices):
+            why = f"zone {zone} has no interface, so its rules and policies are left out"
+            self._report.add(WHOLE, "more open" if is_open else "differs", why)
         for self._at, columns in (*folder.rows("blrules", 8), *folder.rows("rules", 8)):
             self._rule(columns, 0)
         self._policies()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hafw.config.text_file import read_text
 from hafw.errors import ConfigError
-from hafw.policy.importing.report import Origin
+from hafw.policy.importing.report import Origin, numbered_lines
 
 INCLUDES_DEEP_MAX = 4
 Row = tuple[Origin, list[str]]
@@ -44,12 +44,13 @@ class Folder:
     def lines(self, name: str | Path, depth: int = 0) -> Iterator[Origin]:
         """None of a file that is not there."""
         file, begun = self.path / name, ""
-        text = read_text(file, fallback="latin-1") if depth or file.exists() else ""
-        for number, line in enumerate(text.splitlines(), 1):
-            line = line.partition("#")[0].rstrip()
+        is_there = depth or file.exists() or file.is_symlink()
+        text = read_text(file, fallback="latin-1") if is_there else ""
+        for numbered in numbered_lines(str(file), text.rstrip()):
+            line = numbered.text.partition("#")[0].rstrip()
             line = begun + (line.lstrip() if begun.endswith((",", ":")) else line)
             begun = line[:-1] if line.endswith("\\") else ""
-            origin = Origin(str(file), number, " ".join(line.split()))
+            origin = Origin(str(file), numbered.line, " ".join(line.split()))
             if begun or not origin.text or re.match(r"(?i)\??(comment|format)\b", origin.text):
                 continue
             if found := re.fullmatch(r"(?i)\??include (\S+)", origin.text):
@@ -58,6 +59,8 @@ class Folder:
                 yield from self.lines(re.sub(r"^/etc/shorewall6?/", "", found[1]), depth + 1)
             else:
                 yield origin
+        if begun:
+            raise origin.error("the last line ends with a backslash", "is the file cut off?")
 
     def rows(self, name: str | Path, columns: int) -> Iterator[Row]:
         """With so many columns; "" for one that is left out."""

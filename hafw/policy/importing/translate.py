@@ -14,7 +14,7 @@ from hafw.config.document import parse_document
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
 from hafw.errors import ConfigError
-from hafw.policy.importing import iptables
+from hafw.policy.importing import gaps, iptables
 from hafw.policy.importing.filtering import shorten_for_later, take_clamp, take_filters
 from hafw.policy.importing.fitting import fit, fit_verdicts, shield_standbys
 from hafw.policy.importing.mapping import Places, map_addresses, map_devices
@@ -22,9 +22,9 @@ from hafw.policy.importing.nat import Entry, Nat
 from hafw.policy.importing.nft_file import read_nft
 from hafw.policy.importing.report import WHOLE, Note, Origin, Report
 from hafw.policy.importing.rules import Rules
-from hafw.policy.importing.ruleset import Rule, Table, kind_of, unused
+from hafw.policy.importing.ruleset import Named, Rule, Table, kind_of, unused
 from hafw.policy.importing.shorewall import read_shorewall
-from hafw.policy.importing.wording import Keys, Wording
+from hafw.policy.importing.wording import Keys, Wording, comment_text
 from hafw.policy.importing.writing import nft_text, yaml_text
 from hafw.policy.load import validate_policy
 
@@ -60,16 +60,24 @@ def import_policy(
     rules = [rule for table in tables for rule in table.rules()]
     families = tuple(sorted({family for table in tables for family in table.families}))
     if not families or not any(chain.hook for t in tables for chain in t.chains.values()):
-        raise Origin(str(files[0])).error("has no chain for IPv4 or IPv6", "is it the right file?")
+        raise Origin(str(files[0])).error(
+            "has no chain for IPv4 or IPv6",
+            "is it the right file? Try `iptables-legacy-save` or `nft list ruleset`",
+        )
+    gaps.report_missing_filters(tables, report)
+    timed = {n: named for t in tables for n, named in t.named.items() if named.expiring}
     map_devices(tables, places, devices, report)
     map_addresses(tables, places, addresses, report)
     for table in tables:
         fit(table, places, report)
-    policy, tables = _policy(tables, Wording(places, tables, families), report, only_nft=only_nft)
+    wording = Wording(places, tables, families)
+    policy, tables = _policy(tables, wording, report, only_nft=only_nft)
     more = {f"{stem}.nft": nft_text(tables)} if tables else {}
     policy["nft"] = list(more)
     for key, value in policy["addresses"].items():
-        if isinstance(value, dict):
+        if isinstance(value, dict) and wording.live_sets[key].expiring:
+            more |= _list_with_timeouts(key, value, wording.live_sets[key], stem, report)
+        elif isinstance(value, dict):
             report.add(
                 WHOLE, "differs", f"list {key} is empty: fill it by `hafwctl set add {key}`"
             )
@@ -78,6 +86,15 @@ def import_policy(
             policy["addresses"][key] = {"file": f"{stem}-{key}.txt"}
     for rule in (rule for table in tables for rule in table.rules()):
         report.add(rule.origin, "nft")
+    live = [wording.live_sets.get(key) for key in policy["addresses"]]
+    for key, named in timed.items():
+        is_kept = "flags dynamic,timeout" in named.lines or any(named is one for one in live)
+        if not is_kept and (count := sum(map(bool, named.expiring.values()))):
+            why = f"ipset {key}: its entries with a timeout ({count}) are left out"
+            report.add(WHOLE, "more open", why)
+    for rule in (rule for rule in rules if comment_text(rule.comment) != rule.comment):
+        why = "a comment has at most 100 characters, and no double quote or backslash"
+        report.add(rule.origin, "differs", why)
     _tell_the_rest(rules, report)
     report.add(WHOLE, "differs", ALWAYS)
     notes = [note for note in report.notes() if note.why or note.origin != WHOLE]
@@ -88,6 +105,36 @@ def import_policy(
         if n.outcome == "more open"
     ]
     return Imported({name: yaml_text(policy, head)} | more, notes)
+
+
+def _list_with_timeouts(
+    key: str, value: Keys, named: Named, stem: str, report: Report
+) -> dict[str, str]:
+    """Return the files for a live list that was an ipset with timeouts, and name the lasting
+    entries in `value`. Entries that run out must not be in the policy, where they never would."""
+    files = {}
+    if lasting := [entry for entry, left_s in named.expiring.items() if not left_s]:
+        value["file"] = f"{stem}-{key}.txt"
+        files[value["file"]] = "\n".join(lasting) + "\n"
+    if timed := {entry: left_s for entry, left_s in named.expiring.items() if left_s}:
+        file = f"{stem}-{key}.timed.txt"
+        files[file] = "".join(f"{entry} # {left_s} s left\n" for entry, left_s in timed.items())
+        why = (
+            f"the entries of list {key} that have a timeout are not in the policy: after the "
+            f"apply, run `hafwctl set add {key} --from {file} --timeout {max(timed.values())}s`"
+        )
+        report.add(WHOLE, "more open", why)
+    return files
+
+
+def _fill_set_with_timeouts(named: Named) -> None:
+    """Give a set of the nft file the entries of its ipset that do not become permanent there."""
+    takes_timeouts = "flags dynamic,timeout" in named.lines
+    named.elements = [
+        f"{entry} timeout {left_s}s" if left_s else entry
+        for entry, left_s in named.expiring.items()
+        if takes_timeouts or not left_s
+    ]
 
 
 def _tell_the_rest(rules: list[Rule], report: Report) -> None:
@@ -105,9 +152,13 @@ def _tell_the_rest(rules: list[Rule], report: Report) -> None:
 def _read(files: Sequence[Path], report: Report) -> list[Table]:
     texts = {file: read_text(file, fallback="latin-1") for file in files if not file.is_dir()}
     lines = {file: iptables.lines_of(str(file), text) for file, text in texts.items()}
+    for file, text in texts.items():
+        gaps.refuse_incomplete_dump(str(file), text)
     saved = [f for f in lines if lines[f] and re.match(r"create \S+ \w+:", lines[f][0].text)]
     sets = iptables.read_ipsets(line for file in saved for line in lines[file])
     tables: list[Table] = []
+    dumps: list[tuple[str, str, int]] = []
+    empty: list[tuple[str, int]] = []
     for file in (file for file in dict.fromkeys(files) if file not in saved):
         if file not in texts:
             found = read_shorewall(file, sets, report)
@@ -115,11 +166,15 @@ def _read(files: Sequence[Path], report: Report) -> list[Table]:
             re.match(r"\*(filter|nat|mangle|raw)|-[APN] ", line.text) for line in lines[file]
         ):
             family = iptables.family_of(file.name, texts[file])
+            dumps.append((str(file), texts[file], family))
             found = iptables.read_iptables(lines[file], family, sets, report)
         elif any(re.match(r"(add )?table\s|include\s", line.text) for line in lines[file]):
             found = read_nft(file, texts[file], report)
         elif not lines[file]:
-            continue  # What ip6tables-save prints where there are no rules.
+            family = 6 if "ip6tables" in texts[file] else iptables.family_of(file.name, "")
+            dumps.append((str(file), texts[file], family))
+            empty += [] if "-legacy tables" in texts[file] else [(str(file), family)]
+            continue
         else:
             raise Origin(str(file)).error(
                 "is no ruleset",
@@ -132,6 +187,8 @@ def _read(files: Sequence[Path], report: Report) -> list[Table]:
                 continue
             table.name = unused(table.name, [t.name for t in tables if t.family == table.family])
             tables.append(table)
+    gaps.report_legacy_tables(dumps, report)
+    gaps.report_empty_files(empty, tables, report)
     return tables
 
 
@@ -174,6 +231,8 @@ def _policy(
     tables = [table for table in tables if _prune(table)]
     for table in (*tables, rules.table):
         for name, kept in table.named.items():
+            if kept.expiring:
+                _fill_set_with_timeouts(kept)
             if kept.kind in ("set", "map") and not (kept.elements or name in table.written):
                 why = f"{kept.kind} {name} of the nft file is empty: write its elements there"
                 report.add(WHOLE, "differs", f"{why}; `hafwctl set` does not reach it")

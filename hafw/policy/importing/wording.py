@@ -23,12 +23,13 @@ from hafw.policy.importing.packets import (
     service,
     without,
 )
-from hafw.policy.importing.ruleset import Table, unused
+from hafw.policy.importing.ruleset import Named, Table, unused
 from hafw.policy.importing.steps import ICMP, PORTED, addresses, everything, numbers
 
 Keys = dict[str, Any]
 INLINE_MAX = 6
 """Addresses in a rule; more are a list."""
+COMMENT_LENGTH_MAX = 100
 
 _TYPED = {number: (key, types) for number, key, types in ICMP.values()}
 _NAMES = {number: name for name, number in PROTOCOLS.items()}
@@ -56,8 +57,14 @@ def address_texts(spans: Spans, family: int) -> list[str]:
 
 
 def plain(text: str, length_max: int = 64) -> str:
-    """For a comment or the prefix of a log."""
-    return re.sub(r'[^ -~]|["\\]', "'", text)[:length_max]
+    """Replace what a comment or a log prefix cannot hold: quotes, backslashes, control codes."""
+    text = re.sub(r"\s", " ", text[:length_max])
+    return "".join(c if c.isprintable() and c not in '"\\' else "'" for c in text)
+
+
+def comment_text(text: str) -> str:
+    """Return a rule's comment as policy.yaml takes it."""
+    return plain(text, COMMENT_LENGTH_MAX)
 
 
 def _is_most(services: Spans) -> bool:
@@ -87,6 +94,8 @@ class Wording:
         self.places, self.families = places, families
         self.services: dict[str, Keys] = {}
         self.lists: dict[str, list[str] | Keys] = {}
+        self.live_sets: dict[str, Named] = {}
+        """The set of the original that each live list stands for."""
         self._service_names: dict[Spans, str] = {}
         self._list_names: dict[tuple[int, Spans | str], str] = {}
         self._sets = {

@@ -10,6 +10,7 @@ from typing import Any
 
 from hafw.policy.importing.ruleset import Table
 from hafw.policy.importing.wording import Keys, plain
+from hafw.policy.tables.expressions import cut_bytes
 
 COLUMNS = 110
 _BARE = re.compile(
@@ -22,7 +23,8 @@ def _flow(value: Any) -> str:
         return "{" + ", ".join(f"{key}: {_flow(each)}" for key, each in value.items()) + "}"
     if isinstance(value, list):
         return _flow(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow, value))}]"
-    return value if isinstance(value, str) and _BARE.fullmatch(value) else json.dumps(value)
+    is_bare = isinstance(value, str) and value.isascii() and _BARE.fullmatch(value)
+    return str(value) if is_bare else json.dumps(value, ensure_ascii=False)
 
 
 def _items(items: list[Keys | str], indent: str) -> Iterator[str]:
@@ -77,7 +79,8 @@ def nft_text(tables: list[Table]) -> str:
                 hook = f"hook {chain.hook} priority {chain.priority}"
                 lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
             for rule in chain.rules:
-                comment = f' comment "{plain(rule.comment, 120)}"' if rule.comment else ""
+                said = cut_bytes(plain(rule.comment, 120), 120)
+                comment = f' comment "{said}"' if said else ""
                 text = re.sub(r"meta l4proto (tcp|udp) (?=\1 )", "", str(rule))
                 lines.append(f"    {text or 'continue'}{comment}")
             lines.append("  }")
