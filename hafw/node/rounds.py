@@ -141,6 +141,8 @@ class Rounds:
                 await asyncio.to_thread(node.weights.learn, raft)
             if node.wants_syncd:
                 node.weights.compare(report, node.reporter.heard(), now=time.monotonic())
-                for weights in node.weights.messages(node.policy.least_packets):
+                for weights in node.weights.messages(
+                    node.policy.least_packets, node.policy.flows_stay
+                ):
                     node.client.tell_weights(weights)
                     await asyncio.sleep(WEIGHTS_PAUSE_S)

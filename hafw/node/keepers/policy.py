@@ -63,6 +63,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     # Unset is not written: the record of a policy that wishes nothing is that of older releases.
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[Order, ...] | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -156,6 +157,11 @@ class PolicyKeeper:
         """The fewest after which a rule or a classifier of the loaded policy may have a flow
         handed off; None if none says."""
         return (self.record.least_packets or None) if self.record else None
+
+    @property
+    def flows_stay(self) -> dict[str, str]:
+        """The balanced groups whose flows the loaded policy keeps on the director, and why."""
+        return (self.record.flows_stay or {}) if self.record else {}
 
     def classifiers(self) -> tuple[Order, ...] | None:
         """Those that the loaded policy asks; None if it is not known what is loaded."""
@@ -392,6 +398,7 @@ class PolicyKeeper:
                 generation=self.record.generation if self.record else 0,
                 loaded_at="",
                 least_packets=report.least_packets,
+                flows_stay=report.flows_stay,
                 classifiers=report.classifiers,
             )
         )
