@@ -11,7 +11,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -113,11 +113,13 @@ rows-test: install box ## each match and target of iptables with real packets, i
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
 
-# Most tests with a kernel wait for something, so there may be more of them than CPUs: three on two, with a busy loop beside
-# them, too. Of those that measure time, or whose leases are counted in milliseconds, two run at a time. Each process has a
-# world of its own, in which a lab has room; one has the machine's network, too (tests/conftest.py).
+# Most kernel tests wait for something, so three processes run them on two CPUs. Tests that measure time, or whose leases
+# last milliseconds, run two at a time. Each process has private namespaces (tests/world) with room for a lab of its own.
+# One process keeps the machine's network, for the tests that download packages (tests/conftest.py).
+PYTEST := $(BIN)/pytest --durations 15
 WORLD := popen//python=tests/world
-WORLDS := --dist loadscope --no-loadscope-reorder --tx "$(WORLD) --online" tests/packaging tests/fuzz tests/integration
+SPREAD := --dist loadscope --no-loadscope-reorder
+WORLDS := $(SPREAD) --tx "$(WORLD) --online" tests/packaging tests/fuzz tests/integration
 
 # A file for each block of the long simulations that has passed, until a source of theirs changes.
 PASSED := build/schedules
@@ -129,11 +131,14 @@ $(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py tests/s
 
 schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on where it was interrupted
 
-test: install ## what CI runs
-	$(BIN)/pytest -m "not long" -n auto tests/unit tests/simulation
-	$(BIN)/pytest -m "not long and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS)
-	$(BIN)/pytest -m "not long and timed" --tx "$(WORLD)" $(WORLDS)
-	$(BIN)/pytest -m "not long and alone" tests/integration
+test: install ## unit tests, short simulations, kernel tests and one lab (5 minutes)
+	$(PYTEST) -m "not long and not system and not smoke" $(SPREAD) --tx "3*$(WORLD)" tests/integration tests/simulation tests/unit
+	tests/world -m pytest -m smoke tests/integration/test_drills_fail.py tests/integration/test_smoke.py
+
+test-system: install ## the other tests that CI runs: clusters, labs, packages, fuzzing, 10,000 simulations
+	$(PYTEST) -m "not long and system and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS) tests/simulation tests/unit
+	$(PYTEST) -m "not long and system and timed" --tx "$(WORLD)" $(WORLDS)
+	$(PYTEST) -m "not long and alone" tests/integration
 
 test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation

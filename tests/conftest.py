@@ -1,5 +1,6 @@
-"""For all tests: Hypothesis judges no test by the clock, which tells of the machine's load; what
-is tested is compiled once; and which tests may run beside each other under `--dist loadscope`."""
+"""Settings for all tests: their tier, and which of them may run beside each other.
+
+`make test` runs the tests without the marker `system`, and `make test-system` those with it."""
 
 import compileall
 import os
@@ -18,11 +19,39 @@ settings.load_profile("hafw")
 ROOT = Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = False
 """Or each process would rewrite the assertions of all test files again."""
+SYSTEM_DIRECTORIES = ("tests/fuzz/", "tests/packaging/")
+SYSTEM_MARKERS = {"alone", "online", "timed"}
+SPLIT_DIRECTORIES = ("tests/integration/", "tests/simulation/test_lease", *SYSTEM_DIRECTORIES)
+"""Here single tests take long enough to be scheduled one by one; elsewhere whole files are."""
+CLUSTER_FIXTURES = {"_lab_lock", "pair"}
+CLUSTER_IMPORT = re.compile(
+    r"^from tests\.integration\.(\w+_lab|\w+_world|stub_node|syncd_\w+) import", re.MULTILINE
+)
+"""The helper modules that start hafw's daemons, in a lab or in a smaller cluster."""
 
 
 @cache
 def read(file):
     return (ROOT / file).read_text()
+
+
+def is_system_test(item):
+    """Tell whether a test is too slow for `make test` by its kind."""
+    file = item.nodeid.partition("::")[0]
+    markers = {marker.name for marker in item.iter_markers()}
+    if "smoke" in markers:
+        return False
+    if file.startswith("tests/integration/") and (
+        CLUSTER_FIXTURES & set(item.fixturenames) or CLUSTER_IMPORT.search(read(file))
+    ):
+        return True
+    return file.startswith(SYSTEM_DIRECTORIES) or bool(markers & SYSTEM_MARKERS)
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects.
+def pytest_collection_modifyitems(items):
+    for item in filter(is_system_test, items):
+        item.add_marker("system")
 
 
 class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
@@ -33,7 +62,7 @@ class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid):
         file = nodeid.partition("::")[0]
         shares = re.search(r'scope="module"|\b(lab_alone|bare_lab|shared_lab)\b', read(file))
-        return file if shares else nodeid
+        return file if shares or not file.startswith(SPLIT_DIRECTORIES) else nodeid
 
     def _assign_work_unit(self, node):
         online = [scope for scope in self.workqueue if self._needs_network(scope)]

@@ -18,7 +18,7 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 HEADS = {"node", "probe", "fault", "drill", "group", "member"}
-NOT_INSIDE_A_TEST = {"make drill", "make check", "make test"}
+NOT_INSIDE_A_TEST = {"make drill", "make check", "make test", "make test-system"}
 
 
 def commands(page):

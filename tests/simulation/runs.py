@@ -101,10 +101,13 @@ class Simulation(Generic[W]):
                 if count % COLLECT_EVERY == 0:
                     gc.collect()
 
-    def first_caught(self, mistake, most):
-        """How many schedules it took, and what the checker said; (0, "") if none of `most` did."""
+    def first_caught(self, mistake, most, recorded=0):
+        """Return one more than the seed that catches the mistake, and the checker's message.
+
+        The `recorded` seed is tried first, then the others below `most`. If none of them catches
+        the mistake, the result is (0, "")."""
         with collected_by_hand():
-            for seed in range(most):
+            for seed in dict.fromkeys([recorded, *range(most)]):
                 try:
                     self.run_seed(seed, mistake, self.focus_of(mistake))
                 except ViolationError as error:

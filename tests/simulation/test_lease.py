@@ -15,6 +15,24 @@ BLOCK_LONG = 10_000
 SEEDS_LONG = 1_000_000
 CATCH_MAX = 1_000
 """Schedules within which a planted mistake must be caught."""
+CAUGHT_AT = {
+    "ballot_reused": 15,
+    "epoch_unchecked": 5,
+    "era_not_persisted": 3,
+    "grants_to_another": 2,
+    "holder_left_behind": 9,
+    "long_lease_backdated": 32,
+    "no_restart_wait": 4,
+    "opening_unproven": 33,
+    "relative_deadline": 3,
+    "release_of_any_epoch": 1,
+    "release_untold": 3,
+    "release_while_open": 1,
+    "renewals_of_old_era_refused": 10,
+    "rivals_stay": 4,
+    "voter_not_rejoined": 6,
+}
+"""The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
 
 
 def run_block(seeds):
@@ -26,7 +44,10 @@ def run_block(seeds):
     return takeovers, moved
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
+@pytest.mark.parametrize(
+    "first",
+    [0, *(pytest.param(first, marks=pytest.mark.system) for first in range(BLOCK, SEEDS, BLOCK))],
+)
 def test_exclusive_and_live_under_mixed_faults(first):
     takeovers, moved = run_block(range(first, first + BLOCK))
     # The schedules do what they are for: leases change hands, planned moves succeed.
@@ -34,6 +55,7 @@ def test_exclusive_and_live_under_mixed_faults(first):
     assert moved > 0
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("focus", sorted(FOCUS))
 def test_exclusive_and_live_under_focused_faults(focus):
     for _ in LEASE.run_many(range(10_000, 10_020), focus):
@@ -129,7 +151,7 @@ def test_a_move_that_waits_for_its_target_costs_no_lease(seed):
 @pytest.mark.parametrize("mistake", sorted(MISTAKES))
 def test_planted_mistake_is_caught(mistake):
     focus = LEASE.focus_of(mistake)
-    took, said = LEASE.first_caught(mistake, CATCH_MAX)
+    took, said = LEASE.first_caught(mistake, CATCH_MAX, CAUGHT_AT.get(mistake, 0))
     assert took, f"not caught in {CATCH_MAX} schedules: {MISTAKES[mistake]}"
     assert LEASE.replay_line(took - 1, mistake, focus) in said
     LEASE.run_seed(took - 1, focus=focus)  # The right code stands the very schedule.

@@ -14,6 +14,17 @@ BLOCK_LONG = 2_500
 SEEDS_LONG = 100_000
 CATCH_MAX = 400
 """Schedules within which a planted mistake must be caught."""
+CAUGHT_AT = {
+    "held_after_a_beat": 2,
+    "hello_ignored": 72,
+    "lateness_ignored": 3,
+    "no_restart_wait": 92,
+    "nobody_yields": 4,
+    "one_way_is_death": 3,
+    "slow_work_ignored": 6,
+    "voting_not_awaited": 21,
+}
+"""The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
 
 
 def run_block(first, many):
@@ -41,7 +52,7 @@ def test_promise_is_kept_under_focused_faults(focus):
 
 @pytest.mark.parametrize("mistake", sorted(MISTAKES))
 def test_planted_mistake_is_caught(mistake):
-    took, said = PAIR_ALONE.first_caught(mistake, CATCH_MAX)
+    took, said = PAIR_ALONE.first_caught(mistake, CATCH_MAX, CAUGHT_AT.get(mistake, 0))
     assert took, f"not caught in {CATCH_MAX} schedules: {MISTAKES[mistake]}"
     assert PAIR_ALONE.replay_line(took - 1, mistake, mistake) in said
     PAIR_ALONE.run_seed(took - 1, focus=mistake)  # The right code stands the very schedule.
