@@ -398,7 +398,7 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
         targets[file] = texts[name]
     for file, text in targets.items():
         try:
-            write_file(file, text)
+            write_file(file, text, main)
         except OSError as error:
             raise StateError(f"cannot write {file}: {error.strerror}") from None
         click.echo(file)

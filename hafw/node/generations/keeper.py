@@ -177,7 +177,7 @@ class GenerationKeeper:
         async with self._updating:
             try:
                 current = await asyncio.to_thread(self.files.update, self.gateway.head)
-            except StateError as error:
+            except (StateError, OSError, RuntimeError) as error:  # RuntimeError: a symlink loop.
                 self._files_error = str(error)
                 self._log.warning("policy_files_not_updated", error=self._files_error)
                 return

@@ -110,7 +110,8 @@ class PolicyFiles:
                 raise StateError(f"{directory / (name or self.configured.name)} {why}")
         try:
             for name in sorted(changed, key=lambda name: name == MAIN):
-                write_file(directory / name if name else self.configured, wanted[name])
+                file = directory / name if name else self.configured
+                write_file(file, wanted[name], self.configured)
             for name in removed:
                 (directory / name).unlink(missing_ok=True)
         except OSError as error:
@@ -255,11 +256,12 @@ def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
     return False
 
 
-def write_file(file: Path, text: str) -> None:
-    """Replace `file` atomically, keeping its owner and mode. Raises OSError or StateError."""
+def write_file(file: Path, text: str, policy: Path) -> None:
+    """Replace `file` atomically, keeping its owner and mode. A new file gets those of the `policy`
+    file. Raises OSError or StateError."""
     file = file.resolve()
     file.parent.mkdir(parents=True, exist_ok=True)
-    before = file.stat() if file.exists() else None
+    before = next((one.stat() for one in (file, policy) if one.exists()), None)
     write_atomically(file, text.encode(), mode=0o600)
     if before is not None:
         with suppress(PermissionError):

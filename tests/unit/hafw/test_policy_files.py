@@ -94,7 +94,8 @@ def test_unedited_files_follow_each_generation_and_keep_their_mode(gw2):
         assert gw2.gw1_applies(text, {"lists/bad.txt": f"203.0.113.{host}\n"})
         assert gw2.file.read_text() == text
         assert (gw2.etc / "lists/bad.txt").read_text() == f"203.0.113.{host}\n"
-    assert gw2.file.stat().st_mode & 0o777 == 0o640
+    for file in (gw2.file, gw2.etc / "lists/bad.txt"):
+        assert file.stat().st_mode & 0o777 == 0o640
     assert gw2.files.is_generation(gw2.head)
 
 
