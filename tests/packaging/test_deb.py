@@ -55,7 +55,7 @@ def test_it_depends_on_netbase_and_does_not_block_a_newer_default_python(deb):
 
 def test_debian_testing_sorts_between_two_releases(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "debian")
-    release = runpy.run_path(ROOT / "debian/build.py")["release"]
+    release = runpy.run_path(str(ROOT / "debian/build.py"))["release"]
     systems = ({"VERSION_ID": "13"}, {"VERSION_CODENAME": "forky"}, {"VERSION_ID": "14"})
     for older, newer in pairwise(f"1{release({'ID': 'debian'} | one)}" for one in systems):
         assert run("dpkg", "--compare-versions", older, "lt", newer).returncode == 0
