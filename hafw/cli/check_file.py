@@ -14,6 +14,7 @@ from typing import Literal
 
 from hafw.config.document import Document, read_document, validate
 from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.human import first_few
 from hafw.policy.checks.coverage import gaps
@@ -89,6 +90,11 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
     report.warnings += _cluster_warnings(cluster)
     report.notes += _cluster_notes(cluster)
+    # Only a warning: the file may be a working copy, which no hafwd reads.
+    if problem := write_access_problem(file, cluster):
+        report.warnings.append(f"hafwd would refuse this file: {problem}")
+    if note := read_access_note(file, cluster):
+        report.notes.append(note)
     named = policy_file(file, cluster)
     if named.exists():
         report.also = _named_policy(named, file)

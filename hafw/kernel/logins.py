@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 SSH_PORT = 22
-_ESTABLISHED = "01"
+_ESTABLISHED, _LISTEN = "01", "0A"
 
 
 class Login(NamedTuple):
@@ -22,13 +22,36 @@ class Login(NamedTuple):
     port: int
 
 
-def read_logins(port: int) -> list[Login]:
+class TcpSocket(NamedTuple):
+    """The local end of a listening or connected socket."""
+
+    address: IPv4Address | IPv6Address
+    port: int
+    listens: bool
+    inode: int
+
+
+def read_logins(port: int, *more_ports: int) -> list[Login]:
     """In the calling thread's network namespace."""
+    lines = _read_tables()
+    return [login for one in (port, *more_ports) for login in logins_in(lines, one)]
+
+
+def read_tcp_sockets() -> list[TcpSocket]:
+    """List the sockets of both families in the calling thread's network namespace."""
+    return [
+        TcpSocket(*_end(row[1]), row[3] == _LISTEN, int(row[9]))
+        for row in map(str.split, _read_tables())
+        if row[3] in (_ESTABLISHED, _LISTEN)
+    ]
+
+
+def _read_tables() -> list[str]:
     lines: list[str] = []
     for table in ("tcp", "tcp6"):
         with suppress(OSError):
             lines += Path("/proc/thread-self/net", table).read_text().splitlines()[1:]
-    return logins_in(lines, port)
+    return lines
 
 
 def sshd_port(connection: str) -> int:

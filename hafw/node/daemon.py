@@ -83,8 +83,18 @@ def run_hafwd(arguments: argparse.Namespace, parts: Parts) -> None:
         shut_unless_filtered(name, parts)
     if lacking := parts.missing_features(config, name):
         raise StateError("\n".join(f"cannot be a {role}: {line}" for line in lacking))
+    if role == "gateway":
+        _require_trusted(config_file, config)
     os.umask(0o077)
     _serve(config, config_file, paths, parts, arguments.stop_children_on_exit)
+
+
+def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
+    """Raise StateError if somebody other than root could choose the `on_role` commands."""
+    from hafw.config.on_role_file import write_access_problem
+
+    if problem := write_access_problem(config_file, config):
+        raise StateError(problem)
 
 
 def _load(config_file: Path) -> ClusterConfig:

@@ -107,7 +107,16 @@ def make_plan(machine: Machine, wishes: Wishes, answers: Answers) -> Plan:
     if answers.missing:
         flags = " ".join(answers.missing)
         raise click.UsageError(f"--yes needs what this machine cannot know. Proposed: {flags}")
-    return Plan(name, tuple(nodes), vips, outside, wishes.vrid, ssh_from, machine.ssh_port)
+    return Plan(
+        name,
+        tuple(nodes),
+        vips,
+        outside,
+        wishes.vrid,
+        ssh_from,
+        machine.ssh_port,
+        machine.more_ssh_ports,
+    )
 
 
 def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers) -> Plan:
@@ -124,7 +133,15 @@ def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers
             vips[name] = (*vips.get(name, ()), *found)
     outside, inner = _outside(machine, first, answers)
     ssh_from = _ssh_from(machine, first, inner, answers)
-    return Plan(config.name, (first,), vips, outside, ssh_from=ssh_from, ssh_port=machine.ssh_port)
+    return Plan(
+        config.name,
+        (first,),
+        vips,
+        outside,
+        ssh_from=ssh_from,
+        ssh_port=machine.ssh_port,
+        more_ssh_ports=machine.more_ssh_ports,
+    )
 
 
 def _outside(

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,6 +18,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.cli.setup.placing import NodeFiles
+    from hafw.cli.setup.plan import Machine
     from hafw.cli.setup.wire import Texts
     from hafw.config.model import ClusterConfig
 
@@ -106,13 +109,15 @@ def setup(
     wishes = Wishes(**flags)
     if (config_folder() / CLUSTER).exists() and not wishes.any and not force:
         files = _files_that_are_here(wishes.node, yes=yes)
+        _check_ssh(files.policy, read_machine(), refuse=False)
     else:
         plan = make_plan(read_machine(), wishes, Answers(by_terminal=not yes))
         files = _write(plan, yes=yes, force=force)
     files = _bring_to_others(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)
-    _say_if_nothing_is_forwarded(files.cluster, files.policy)
+    if files.policy:
+        _say_if_nothing_is_forwarded(files.cluster, files.policy)
 
 
 def _say_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
@@ -181,18 +186,42 @@ def _files_that_are_here(
             f"{where} is there, and has no node {node}: say with --node which of "
             f"{', '.join(config.nodes)} this is, or --force to begin anew"
         )
-    if for_others or placing.has_policy():
+    role = config.nodes[node].role
+    if role == "witness":
+        policy, named = placing.NO_POLICY, dict[str, str]()
+    elif for_others or placing.has_policy():
         policy, named = placing.file_here(placing.POLICY), placing.named_here()
     else:
         policy, named = _first_policy(config, node, yes=yes), {}
     for warning in placing.check_texts(cluster, policy, named).warnings:
         say(f"warning: {warning}")
-    role = config.nodes[node].role
     if for_others or with_keys:
         placing.require_keys(node, role)
     if not for_others:
         say(f"this is {node} of {config.name}, by {where}")
     return replace(placing.own_files(node, cluster, policy, role), named=named)
+
+
+def _check_ssh(policy: str, machine: Machine, *, refuse: bool) -> None:
+    """Warn if the policy closes a port of sshd.
+
+    With `refuse`, raises RefusedError if somebody is logged in and no port would stay open.
+    """
+    from hafw.cli.setup.fitting import closed_ssh_ports
+
+    closed = closed_ssh_ports(policy, machine.ssh_ports) if policy else []
+    if not closed:
+        return
+    text = (
+        f"sshd listens on port {', '.join(map(str, closed))} here, and no rule of policy.yaml "
+        "accepts that port to self"
+    )
+    if refuse and machine.ssh and len(closed) == len(machine.ssh_ports):
+        raise RefusedError(
+            f"{text}, so hafwd would lock you out. Add such a rule on the first node and try "
+            "again, or go on with --force"
+        )
+    say(f"warning: {text}")
 
 
 def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
@@ -259,6 +288,11 @@ def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
         click.echo(f"hafwctl setup join {token}")
         sys.stdout.flush()
 
+    say(
+        "On each other node type `hafwctl setup join`, and paste the line for that node when it "
+        "asks.\nThe line also works as a command, but then the token shows in ps and in the "
+        "shell's history."
+    )
     handing = Handing(files, others, good_for_s=60.0 * minutes, say=say, invite=invite)
     again = "All files are here; hafwctl setup goes on, hafwctl setup --by-hand without a network"
     try:
@@ -271,21 +305,26 @@ def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
 
 
 @setup.command()
-@click.argument("given", metavar="TOKEN")
+@click.argument("given", metavar="[TOKEN]", required=False)
 @click.option("--force", is_flag=True, help="Replace files that are there.")
 @_NO_START
-def join(given: str, force: bool, no_start: bool) -> None:
+def join(given: str | None, force: bool, no_start: bool) -> None:
     """Fetch this node's files from the first one, and start hafwd.
 
-    TOKEN is what hafwctl setup shows there; it is good once, for one node. "-" takes what hafwctl
-    setup pack writes from the input instead.
+    TOKEN is what hafwctl setup shows there; it is good once, for one node. If it is left out, it
+    is read from the input, which keeps it out of the process list. "-" takes what hafwctl setup
+    pack writes from the input instead.
     """
+    if given not in (None, "-"):
+        _hide_argument(str(given))
     require_root()
     from hafw.cli.setup import placing
     from hafw.cli.setup.fetching import fetch, unpack
     from hafw.cli.setup.here import read_machine
     from hafw.cli.setup.starting import start_hafwd
     from hafw.cli.setup.token import decode_token
+
+    machine = read_machine()
 
     def before(texts: Texts) -> None:
         new = texts.node, texts.cluster, texts.policy, texts.prints, texts.named
@@ -295,21 +334,43 @@ def join(given: str, force: bool, no_start: bool) -> None:
             placing.refuse_beside_hafwd(texts.node)
         for warning in placing.check_texts(texts.cluster, texts.policy, texts.named).warnings:
             say(f"warning: {warning}")
+        _check_ssh(texts.policy, machine, refuse=not force)
 
     place = partial(placing.place, with_named=True)
     if given == "-":
         from hafw.cli.setup.wire import Texts as Given
 
-        files = unpack(read_machine())
+        files = unpack(machine)
         prints = placing.prints_of(files.keys)
         before(Given(files.node, files.cluster, files.policy, prints, files.named))
         place(files)
     else:
-        token = decode_token(given)
-        files = fetch(token, read_machine(), before=before, say=say, place=place)
+        token = decode_token(_read_token() if given is None else given)
+        files = fetch(token, machine, before=before, say=say, place=place)
     say(f"{files.node} has its files, in {placing.config_folder()}")
     if not no_start:
         start_hafwd(files.node, say)
+
+
+def _read_token() -> str:
+    """Read the token alone, or the whole line that `hafwctl setup` shows."""
+    if sys.stdin.isatty():
+        line = str(click.prompt("Paste the line from the first node", hide_input=True, err=True))
+    else:
+        line = sys.stdin.readline()
+    return line.strip().removeprefix("hafwctl setup join")
+
+
+def _hide_argument(secret: str) -> None:
+    """Overwrite an argument in the memory that ps reads: this process may wait for an hour."""
+    with suppress(OSError):
+        at = Path("/proc/self/cmdline").read_bytes().find(secret.encode(errors="replace"))
+        # Field 48 of proc_pid_stat(5), arg_start. The first two fields end at the parenthesis.
+        start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45])
+        if at >= 0 and start:
+            with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
+                memory.seek(start + at)
+                memory.write(b"x" * len(secret))
 
 
 @setup.command()

@@ -17,7 +17,7 @@ import msgspec
 
 from hafw.cli.setup.certificate import asking_context
 from hafw.cli.setup.fitting import fit_cluster, read_cluster
-from hafw.cli.setup.placing import NodeFiles
+from hafw.cli.setup.placing import NodeFiles, files_for
 from hafw.cli.setup.plan import Machine
 from hafw.cli.setup.token import SetupToken, fingerprint_of
 from hafw.cli.setup.wire import (
@@ -58,7 +58,9 @@ def fetch(
         devices = [Device(f.device, [str(at) for at in f.addresses]) for f in machine.devices]
         clients = [str(client) for client in machine.ssh]
         try:
-            stream.sendall(encode(Hello(token.secret.hex(), devices, clients)))
+            stream.sendall(
+                encode(Hello(token.secret.hex(), devices, clients, [*machine.ssh_ports]))
+            )
             texts = _wait_for_texts(stream, say)
             try:
                 before(texts)
@@ -166,7 +168,8 @@ def pack(node: str, files: NodeFiles) -> bytes:
         raise RefusedError(f"no node is named {node}; there are {', '.join(nodes)}")
     if lacking := [name for name in KEY_NAMES[nodes[node].role] if name not in files.keys]:
         raise RefusedError(f"{files.node} has no {lacking[0]} to give: type this on a gateway")
-    keys = {name: files.keys[name].hex() for name in KEY_NAMES[nodes[node].role]}
+    files = files_for(node, files)
+    keys = {name: key.hex() for name, key in files.keys.items()}
     return (
         msgspec.json.encode(Bundle(1, node, files.cluster, files.policy, keys, files.named))
         + b"\n"

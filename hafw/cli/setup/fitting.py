@@ -7,15 +7,23 @@ person's own are left alone, and it is said what to change.
 
 from __future__ import annotations
 
+import io
+import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_network
 
+from ruamel.yaml import YAML
+
 from hafw.cli.setup.plan import Address, Found, Interface, Network
-from hafw.cli.setup.writing import link_line, segment_line, ssh_line
+from hafw.cli.setup.writing import link_line, rules_head, segment_line, ssh_line
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
+from hafw.config.on_role_file import has_commands
+from hafw.errors import ConfigError, RefusedError
+from hafw.kernel.logins import SSH_PORT
+from hafw.policy.file.model import Policy, Service
+from hafw.policy.file.services import BUILT_IN
 
 
 def read_cluster(text: str) -> ClusterConfig:
@@ -83,18 +91,64 @@ def _listed(addresses: Iterable[Interface]) -> str:
     return ", ".join(map(str, addresses))
 
 
-def let_in(text: str, clients: Iterable[Address]) -> str:
-    """policy.yaml whose `ssh_from` has these clients too. Unchanged where the line is somebody's
-    own."""
+def let_in(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) -> str:
+    """Return policy.yaml with ssh open to these clients and on these ports, too.
+
+    Lines that differ from what setup writes are left unchanged.
+    """
     match = re.search(r"(?m)^ssh_from: \[(.*)\]$", text)
     if match is None:
         return text
     entries = [entry.strip().strip('"') for entry in match[1].split(",") if entry.strip()]
     known = list(_as_networks(entries))
     new = [client for client in clients if not any(client in network for network in known)]
-    if not new:
+    admin = re.search(r"(?m)^  admin: \{tcp: \[(\d+(?:, \d+)*)\]\}", text)
+    open_ports = [int(port) for port in admin[1].split(",")] if admin else []
+    old_head = "\n".join([match[0], *rules_head(entries, open_ports), "  - "])
+    line = ssh_line([*entries, *new]) if new else match[0]
+    if old_head not in text or len(re.findall(r"(?m)^services:", text)) > bool(admin):
+        return text.replace(match[0], line)
+    head = "\n".join([line, *rules_head([*entries, *new], [*open_ports, *ports]), "  - "])
+    return text.replace(old_head, head)
+
+
+def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
+    """Return those ports of sshd, other than 22, that certainly no rule of policy.yaml opens."""
+    try:
+        policy = validate(parse_document("policy.yaml", text), Policy)
+    except ConfigError:
+        return []  # The check of the files reports that.
+    rules = [rule for rule in policy.rules if "self" in rule.to and rule.action == "accept"]
+    if policy.nft or any(rule.services is None for rule in rules):
+        return []
+    services = [
+        policy.services.get(name) or Service.model_validate(BUILT_IN[name])
+        for rule in rules
+        for name in rule.services or ()
+        if name in policy.services or name in BUILT_IN
+    ]
+    if any({"tcp", 6} & set(service.protocols) for service in services):
+        return []
+    ranges = [(SSH_PORT, SSH_PORT), *(each for service in services for each in service.tcp)]
+    return [port for port in ports if not any(low <= port <= high for low, high in ranges)]
+
+
+def for_witness(text: str) -> str:
+    """Return cluster.yaml without `on_role`, whose commands may hold secrets.
+
+    The file is written anew from its values, so that no comment or anchor keeps a command.
+    """
+    if not has_commands(read_cluster(text)):
         return text
-    return text.replace(match[0], ssh_line([*entries, *new]))
+    value = json.loads(json.dumps(parse_document("cluster.yaml", text).value))
+    for group in value["groups"].values():
+        group.pop("on_role", None)
+    writer, written = YAML(typ="safe", pure=True), io.StringIO()
+    writer.representer.sort_base_mapping_type_on_output = False
+    writer.dump(value, written)
+    return (
+        f"# The gateways' file without on_role, which a witness never runs.\n{written.getvalue()}"
+    )
 
 
 def _as_networks(entries: Iterable[str]) -> Iterator[Network]:

@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import re
 import secrets
 import ssl
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from ipaddress import ip_address, ip_interface
 
 from hafw.cli.setup.certificate import serving_context
 from hafw.cli.setup.fitting import fit_cluster, let_in, read_cluster
-from hafw.cli.setup.placing import NodeFiles, check_texts, place, prints_of
+from hafw.cli.setup.placing import NodeFiles, check_texts, files_for, place, prints_of
 from hafw.cli.setup.plan import Address, Found
 from hafw.cli.setup.token import SECRET_BYTES, SetupToken, encode_token
 from hafw.cli.setup.wire import (
@@ -37,7 +40,7 @@ from hafw.cli.setup.wire import (
     encode,
 )
 from hafw.errors import HafwError, PeerError, RefusedError, StateError
-from hafw.node.keepers.keys import KEY_NAMES
+from hafw.untrusted import one_line
 
 PORT = 7414
 ANSWER_S = 15.0
@@ -46,8 +49,11 @@ CHECK_S = 120.0
 """More, to take and check the files that a policy names."""
 CLOSE_S = 1.0
 STRANGERS_MAX = 16
-"""Connections at a time. More are closed at once."""
+"""Connections at a time that have shown no secret. More are closed before the TLS handshake."""
+STRANGERS_PER_ADDRESS_MAX = 8
+"""So that one machine cannot take all places and keep the nodes out."""
 STRANGERS_TOLD_MAX = 5
+_DEVICE_NAME = re.compile(r"[\w.@+-]{1,15}")
 
 
 @dataclass(slots=True)
@@ -82,6 +88,8 @@ class Handing:
         self._used: dict[bytes, str] = {}
         self._handed_out = False
         self._connections = 0
+        self._unproven: Counter[str] = Counter()
+        """Connections that have shown no secret yet, by address."""
         self._strangers = 0
         self._failure: HafwError | None = None
         self._changed = asyncio.Event()
@@ -113,9 +121,7 @@ class Handing:
 
     async def _listen(self, addresses: Sequence[str], context: ssl.SSLContext) -> asyncio.Server:
         try:
-            return await asyncio.start_server(
-                self._serve, addresses, PORT, ssl=context, ssl_handshake_timeout=ANSWER_S
-            )
+            return await asyncio.start_server(partial(self._serve, context), addresses, PORT)
         except OSError as error:
             where = f"{', '.join(addresses)}, port {PORT}"
             raise StateError(f"cannot listen on {where}: {error.strerror or error}") from None
@@ -135,15 +141,29 @@ class Handing:
 
     # ---- one node ------------------------------------------------------------------------------
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(
+        self, context: ssl.SSLContext, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        where = str((writer.get_extra_info("peername") or ("somebody",))[0])
+        if (
+            self._unproven.total() >= STRANGERS_MAX
+            or self._unproven[where] >= STRANGERS_PER_ADDRESS_MAX
+        ):
+            writer.transport.abort()
+            return
         self._connections += 1
         guest = None
-        where = str(writer.get_extra_info("peername", ("somebody",))[0])
         try:
-            if self._connections <= STRANGERS_MAX:
-                guest = self._welcome(await self._hear(reader), where)
-                await self._wait_for_all(guest, reader, writer)
-                await self._hand_over(guest, where, reader, writer)
+            self._unproven += Counter([where])
+            try:
+                # Nothing may be awaited before this, or the reader would take the ClientHello.
+                await writer.start_tls(context, ssl_handshake_timeout=ANSWER_S)
+                hello = await self._hear(reader)
+            finally:
+                self._unproven -= Counter([where])
+            guest = self._welcome(hello, where)
+            await self._wait_for_all(guest, reader, writer)
+            await self._hand_over(guest, where, reader, writer)
         except (OSError, EOFError, TimeoutError, PeerError):
             if guest is not None:
                 self._say_gone(guest, where)
@@ -195,18 +215,29 @@ class Handing:
             clients = list(map(ip_address, hello.ssh))
         except ValueError:
             raise PeerError("no addresses") from None
-        self._fit(guest.name, devices, clients)
+        # These become part of cluster.yaml and policy.yaml.
+        if any(
+            "%" in text
+            for text in (*hello.ssh, *(at for d in hello.devices for at in d.addresses))
+        ):
+            raise PeerError("an address with a scope")
+        devices = [found for found in devices if _DEVICE_NAME.fullmatch(found.device)]
+        self._fit(guest.name, devices, clients, hello.ssh_ports)
         guest.here = True
         self._say(f"{guest.name} is here ({where})")
         self._tell()
         return guest
 
-    def _fit(self, node: str, devices: Sequence[Found], clients: Sequence[Address]) -> None:
+    def _fit(
+        self, node: str, devices: Sequence[Found], clients: Sequence[Address], ports: Sequence[int]
+    ) -> None:
         """Make the files fit the node. Raises RefusedError if they cannot."""
         try:
             cluster, said = fit_cluster(self.files.cluster, node, devices)
             is_gateway = read_cluster(cluster).nodes[node].role == "gateway"
-            policy = let_in(self.files.policy, clients if is_gateway else [])
+            policy = let_in(self.files.policy, clients, ports) if is_gateway else self.files.policy
+            if policy != self.files.policy:
+                said.append(f"policy.yaml is changed so that ssh to {node} keeps working")
             if (cluster, policy) == (self.files.cluster, self.files.policy):
                 return
             if self._handed_out:
@@ -218,7 +249,7 @@ class Handing:
             raise RefusedError(f"{node} does not fit: {error}") from None
         self.files = replace(self.files, cluster=cluster, policy=policy)
         for line in said:
-            self._say(line)
+            self._say(one_line(line))
 
     async def _wait_for_all(
         self, guest: Guest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -244,16 +275,15 @@ class Handing:
     ) -> None:
         """Raises HafwError, OSError, EOFError, TimeoutError."""
         self._handed_out = True
-        files = self.files
-        place(files)
-        role = read_cluster(files.cluster).nodes[guest.name].role
-        keys = {name: files.keys[name] for name in KEY_NAMES[role]}
+        place(self.files)
+        files = files_for(guest.name, self.files)
+        keys = files.keys
         writer.write(
             encode(Texts(guest.name, files.cluster, files.policy, prints_of(keys), files.named))
         )
         answer = await self._hear(reader, CHECK_S if files.named else 0.0)
         if isinstance(answer, Refused):
-            self._say(f"{guest.name} did not take the files: {answer.reason}")
+            self._say(f"{guest.name} did not take the files: {one_line(answer.reason)}")
             return
         if not isinstance(answer, Ready):
             raise PeerError("out of turn")

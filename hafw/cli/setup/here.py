@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -11,7 +10,8 @@ from pathlib import Path
 
 from hafw.cli.setup.plan import Address, Found, Interface, Machine
 from hafw.kernel.device_list import DeviceState, read_devices
-from hafw.kernel.logins import clients, read_logins, sshd_port
+from hafw.kernel.logins import clients, read_logins
+from hafw.kernel.sshd import ssh_connection, sshd_ports
 
 _NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
 """Beginnings of what other programs, or hafw, have made."""
@@ -24,11 +24,11 @@ def read_machine() -> Machine:
     """Raises KernelError."""
     devices = usable_devices(read_devices())
     wan, routers = default_route(_lines("/proc/net/route"))
-    connection = os.environ.get("SSH_CONNECTION", "")
-    port = sshd_port(connection)
-    ssh = clients(connection, read_logins(port))
+    connection = ssh_connection()
+    ports = sshd_ports(connection)
+    ssh = clients(connection, read_logins(*ports))
     known = wan if any(found.device == wan for found in devices) else None
-    return Machine(devices, known, frozenset(routers), ssh, port)
+    return Machine(devices, known, frozenset(routers), ssh, ports[0], ports[1:])
 
 
 def _lines(file: str) -> list[str]:

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hafw.cli.check_file import CheckReport, check_file
-from hafw.cli.setup.fitting import read_cluster
+from hafw.cli.setup.fitting import for_witness, read_cluster
+from hafw.config.on_role_file import has_commands
 from hafw.config.text_file import read_text
 from hafw.durable import sync_folder
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
@@ -31,6 +32,8 @@ from hafw.policy.sources import Sources, is_pattern, unpack
 from hafw.policy.trial import try_words
 
 CLUSTER, POLICY = "cluster.yaml", "policy.yaml"
+NO_POLICY = ""
+"""The policy text of a witness. No file is written for it."""
 _LATER = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _DIFFERENCES_MAX = 40
 """Lines."""
@@ -49,6 +52,15 @@ class NodeFiles:
     """Files that the policy names, as in its pack."""
 
 
+def files_for(node: str, files: NodeFiles) -> NodeFiles:
+    """Select what another node gets. A witness gets no policy, no `on_role` and no sync.key."""
+    role = read_cluster(files.cluster).nodes[node].role
+    keys = {name: files.keys[name] for name in KEY_NAMES[role]}
+    if role == "witness":
+        return NodeFiles(node, for_witness(files.cluster), NO_POLICY, keys)
+    return NodeFiles(node, files.cluster, files.policy, keys, files.named)
+
+
 def config_folder() -> Path:
     return NodePaths("node").etc.parent
 
@@ -58,7 +70,7 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
     with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
         folder = Path(name)
         (folder / CLUSTER).write_text(cluster)
-        if not named:
+        if policy != NO_POLICY and not named:
             (folder / POLICY).write_text(policy)
         report = check_file(folder / CLUSTER)
     for part in (report, report.also):
@@ -116,7 +128,7 @@ def differences(
     for name, text in ((CLUSTER, cluster), (POLICY, policy)):
         path = config_folder() / name
         there = _read(path)
-        if there is not None and there != text.encode():
+        if there is not None and text != NO_POLICY and there != text.encode():
             old = there.decode(errors="replace").splitlines()
             lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
             found += [f"{path} would change:", *list(lines)[2 : 2 + _DIFFERENCES_MAX]]
@@ -152,8 +164,10 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
     if with_named:  # Nobody knows here who may read them on the first node.
         wanted += [(path, text.encode(), 0o600) for path, text in _lacking(files.named).items()]
-    wanted.append((folder / POLICY, files.policy.encode(), 0o644))
-    wanted.append((folder / CLUSTER, files.cluster.encode(), 0o644))
+    if files.policy != NO_POLICY:
+        wanted.append((folder / POLICY, files.policy.encode(), 0o644))
+    cluster_mode = 0o600 if has_commands(read_cluster(files.cluster)) else 0o644
+    wanted.append((folder / CLUSTER, files.cluster.encode(), cluster_mode))
     new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
     written: list[tuple[Path, Path]] = []
     try:
@@ -170,6 +184,8 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
                     _forget_generations(NodePaths(files.node))
                 for beside, path in written:
                     os.replace(beside, path)
+                if cluster_mode == 0o600:  # Also if the file was there with the same text.
+                    (folder / CLUSTER).chmod(cluster_mode)
                 for parent in {path.parent for _, path in written}:
                     sync_folder(parent)
             finally:

@@ -49,13 +49,18 @@ class Found:
 @dataclass(frozen=True, slots=True)
 class Machine:
     """What the kernel says. `routers`: of the default routes. `ssh`: from where somebody is
-    logged in, and `ssh_port`: on which port, if it is not 22."""
+    logged in. sshd listens on `ssh_port` and on `more_ssh_ports`."""
 
     devices: tuple[Found, ...]
     wan: str | None = None
     routers: frozenset[Address] = frozenset()
     ssh: tuple[Address, ...] = ()
     ssh_port: int = 22
+    more_ssh_ports: tuple[int, ...] = ()
+
+    @property
+    def ssh_ports(self) -> tuple[int, ...]:
+        return self.ssh_port, *self.more_ssh_ports
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +92,7 @@ class Plan:
     vrid: int = 51
     ssh_from: tuple[Network, ...] = ()
     ssh_port: int = 22
+    more_ssh_ports: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)

@@ -28,6 +28,11 @@ LOOK_S = 1.0
 TOLD_S = 2.0
 """What is over sooner is nothing to read."""
 SYNCED_S = 20.0
+POLICY_ERROR_S = 20.0
+"""A policy that fails in the same way for so long will not load by itself."""
+_NOT_LOADED = "the policy does not load"
+_POLICY_ERRORS = ("no policy is in force: ", "the policy is being loaded: ")
+"""How the report of another node begins a problem that has the error of a load."""
 _DEFAULTS = Path("/etc/default/hafw")
 """hafwd.service reads the node's name there."""
 _BOOTED = Path("/run/systemd/system")
@@ -76,7 +81,7 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
         now = time.monotonic()
         if found != problem:
             problem, since = found, now
-        if now - begun > within_s:
+        if now - begun > within_s or (_NOT_LOADED in problem and now - since > POLICY_ERROR_S):
             raise RefusedError(f"not healthy yet: {problem}. Look again with: hafwctl status")
         if now - since > TOLD_S and problem != said:
             say(f"waiting: {problem}")
@@ -93,6 +98,13 @@ def _problem(node: str) -> str:
         document = collect(find_scope(node, config_folder() / CLUSTER))
     except HafwError as error:
         return str(error).splitlines()[0]
+    # Without a policy everything else fails too, and would hide the cause.
+    for row in document["policy"]:
+        if row["error"] and row["state"] in ("failed", "loading"):
+            return f"{row['node']}: {_NOT_LOADED}: {row['error']}"
+    for row in document["problems"]:
+        if row["problem"].startswith(_POLICY_ERRORS):
+            return f"{row['scope']}: {_NOT_LOADED}: {row['problem'].partition(': ')[2]}"
     broken = [row for row in causes(document["problems"]) if row["severity"] == FAILURE]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else ""
 

@@ -5,7 +5,7 @@
     the joining node                  the first node
     Hello (secret, what it has)  ->
                                  <-   Waiting (for whom), again when that changes
-                                 <-   Texts (cluster.yaml, the policy's files), once all are here
+                                 <-   Texts (cluster.yaml, a gateway's policy), once all are here
     Ready: they suit it          ->
                                  <-   Keys: from here on the secret is used up
     Done: all files are in place ->
@@ -17,6 +17,7 @@ JSON with its type.
 from __future__ import annotations
 
 import struct
+from typing import Annotated
 
 import msgspec
 
@@ -38,6 +39,7 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
     secret: str
     devices: list[Device]
     ssh: list[str] = []
+    ssh_ports: list[Annotated[int, msgspec.Meta(ge=1, le=65535)]] = []
 
 
 class Waiting(msgspec.Struct, frozen=True, tag=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from hafw.cli.setup.plan import Found, NodePlan, Plan
+from hafw.kernel.logins import SSH_PORT
 
 
 def cluster_text(plan: Plan) -> str:
@@ -72,14 +73,7 @@ def policy_text(plan: Plan) -> str:
         "# From here the gateways answer ssh. Do not lock yourself out.",
         ssh_line(plan.ssh_from),
     ]
-    if plan.ssh_port != 22:
-        lines += ["services:", f"  admin: {{tcp: [{plan.ssh_port}]}}      # sshd listens there"]
-    lines.append("rules:")
-    if plan.ssh_port != 22:
-        sources = _listed(plan.ssh_from)
-        lines.append(
-            f"  - {{from: any, to: self, source: [{sources}], services: [admin], action: accept}}"
-        )
+    lines += rules_head(plan.ssh_from, (plan.ssh_port, *plan.more_ssh_ports))
     if plan.outside is not None:
         lines += _accept(inner, plan.outside)
     lines += [
@@ -89,6 +83,19 @@ def policy_text(plan: Plan) -> str:
     if plan.outside in plan.vips and inner:
         lines += _masquerade(inner, plan.outside)
     return "\n".join(lines) + "\n"
+
+
+def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str]:
+    """Begin the rules. `ssh_from` opens only port 22, so any other port of sshd gets a rule."""
+    ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _listed(ssh_from)
+    if not (ports and sources):
+        return ["rules:"]
+    return [
+        "services:",
+        f"  admin: {{tcp: [{_listed(ports)}]}}      # sshd listens there",
+        "rules:",
+        f"  - {{from: any, to: self, source: [{sources}], services: [admin], action: accept}}",
+    ]
 
 
 def way_out(inner: Iterable[str], outside: str) -> list[str]:

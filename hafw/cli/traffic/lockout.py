@@ -6,20 +6,21 @@ The first packet of each session is sent through a twin of the gateway.
 
 from __future__ import annotations
 
-from os import environ
 from pathlib import Path
 
 from hafw.cli.where import Scope
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, inverse
-from hafw.kernel.logins import Login, read_logins, sshd_port
+from hafw.kernel.logins import SSH_PORT, Login, read_logins
+from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.node.status.gather import inside
 from hafw.paths import NodePaths
 
 
 def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     """Of one gateway. Raises HafwError."""
+    connection = ssh_connection()
     with inside(paths.node, paths):
-        logins = read_logins(sshd_port(environ.get("SSH_CONNECTION", "")))
+        logins = read_logins(SSH_PORT, *sorted(set(sshd_ports(connection)) - {SSH_PORT}))
     if not logins:
         return []
     # Slow to import.

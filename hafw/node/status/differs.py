@@ -115,7 +115,14 @@ def _odd(
     if not rows:
         return []
     counts = Counter(key(row) for row in rows)
-    usual = max(rows, key=lambda row: (counts[key(row)], "ACTIVE" in row["roles"].values()))
+    usual = max(
+        rows,
+        key=lambda row: (
+            counts[key(row)],
+            "ACTIVE" in row["roles"].values(),
+            row["role"] == "gateway",
+        ),
+    )
     others = tuple(row["of"] for row in rows if key(row) == key(usual))
     found = []
     for row in rows:
@@ -138,7 +145,13 @@ def _file_key(row: Row) -> object:
 
 
 def _same_file(one: Row, other: Row) -> bool:
-    """Releases may read one file differently: a new one has more keys."""
+    """Releases may read one file differently: a new one has more keys. A witness needs no
+    `on_role`."""
+    if "witness" in (one["role"], other["role"]):
+        # The rows of an earlier release's hafwd lack the key.
+        hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (one, other)}
+        if len(hashes) == 1:
+            return True
     return not one["cluster_hash"] or not other["cluster_hash"] or (
         one["release"] != other["release"] and one["cluster_file"] == other["cluster_file"]
     )  # fmt: skip

@@ -75,7 +75,8 @@ COLUMNS: dict[str, tuple[str, ...]] = {
     "reports": (
         "node", "of", "age_ms", "role", "release", "up", "roles", "not_synced", "synced",
         "lag_deltas", "unfit", "policy", "policy_state", "policy_source", "policy_generation",
-        "cluster_hash", "cluster_file", "default_routes", "routes", "routes_hash", "route_names",
+        "cluster_hash", "cluster_file", "witness_hash",
+        "default_routes", "routes", "routes_hash", "route_names",
         "sizes", "macs", "mtus", "balanced", "problems", "problem_texts", "drills", "traffic",
     ),
 }  # fmt: skip

@@ -59,6 +59,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     sizes: dict[str, int] = msgspec.field(default_factory=dict)
     macs: dict[str, str] = msgspec.field(default_factory=dict)
     mtus: dict[str, int] = msgspec.field(default_factory=dict)
+    witness_hash: str = ""
+    """`cluster_hash` without `on_role`; empty if the file has no such commands."""
 
 
 class HeardFacts(msgspec.Struct, frozen=True):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import get_args
 
 from hafw.config.model import ClusterConfig, Comparable
+from hafw.config.on_role_file import has_commands, without_commands
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import mac_of, mtu_of
@@ -37,9 +38,8 @@ class HostReader:
         if config_file is not None:
             with suppress(OSError):
                 self._cluster_file = _hash(config_file.read_bytes())
-        # Without what is left at its default: a later release has more keys.
-        said = config.model_dump(mode="json", exclude_defaults=True)
-        self._cluster_hash = _hash(json.dumps(said, sort_keys=True).encode())
+        self._cluster_hash = _config_hash(config)
+        self._witness_hash = _config_hash(without_commands(config)) if has_commands(config) else ""
         self._release = running_version()
 
     def read(self) -> HostFacts:
@@ -64,7 +64,7 @@ class HostReader:
         macs = {name: mac for name, device in devices.items() if (mac := mac_of(device))}
         return HostFacts(
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
-            mtus,
+            mtus, witness_hash=self._witness_hash,
         )  # fmt: skip
 
     def words(self, routes: list[Route], rules: list[Rule]) -> tuple[str, ...]:
@@ -142,6 +142,12 @@ def _places(config: ClusterConfig, node: str) -> dict[str, str]:
     places = {port.device: name for name, port in own.segments.items()}
     places |= {link.device: name for name, link in own.links.items()}
     return places | {device.on(node): name for name, device in config.devices.items()}
+
+
+def _config_hash(config: ClusterConfig) -> str:
+    """Leave out what is at its default, because a later release has more keys."""
+    said = config.model_dump(mode="json", exclude_defaults=True)
+    return _hash(json.dumps(said, sort_keys=True).encode())
 
 
 def _hash(content: bytes) -> str:

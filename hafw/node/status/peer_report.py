@@ -84,6 +84,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
             for name, mac in report.macs.items()
             if _NAME.fullmatch(name) and _MAC.fullmatch(mac)
         },
+        mtus={name: mtu for name, mtu in report.mtus.items() if _NAME.fullmatch(name) and mtu > 0},
         problems=[_problem(report.node, problem) for problem in report.problems],
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],

@@ -125,6 +125,8 @@ class NodeReport(_Part, frozen=True):
     traffic: TrafficReport | None = None
     mtus: dict[str, int] = {}
     """The MTU of its interface on each segment."""
+    witness_hash: str = ""
+    """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -152,7 +154,10 @@ def encode_report(report: NodeReport) -> bytes:
 
 
 def decode_report(packed: bytes) -> NodeReport | None:
-    """None: not to be read by this release."""
+    """Check only the types; return None if they are wrong.
+
+    A peer's report must go through `hafw.node.status.peer_report.accept_report`.
+    """
     try:
         return _decoder.decode(packed)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

@@ -22,11 +22,14 @@ from collections.abc import Sequence
 
 from hafw.policy.tables.expressions import (
     ACCEPT,
+    DROP,
     Expression,
     Ip,
     TableWriter,
     address_in,
+    count,
     iifname,
+    one_of,
     payload,
     peer,
     syn,
@@ -136,7 +139,7 @@ def leaving(site: Site) -> list[Matches]:
 
 def accept_own(table: TableWriter, site: Site) -> None:
     """Rules of chain input. New snapshot connections are bounded, each peer for itself: what is
-    over the limit meets the rules."""
+    over the limit meets `drop_strangers`."""
     snapshots = _snapshots(site)
     for matches in (*_datagrams(site), *_policies(site), *(answers for _, answers in snapshots)):
         table.rule("input", *matches, ACCEPT)
@@ -149,6 +152,28 @@ def accept_own(table: TableWriter, site: Site) -> None:
             to_us = payload(protocol, "daddr", str(way.own[0]))
             source = [iifname(way.device), payload(protocol, "saddr", str(address))]
             table.rule("input", *source, to_us, port, syn(), SNAPSHOT_LIMIT, ACCEPT)
+
+
+def drop_strangers(table: TableWriter, site: Site) -> None:
+    """Write the rules of chain input that follow `accept_own` and precede the policy's rules.
+
+    Linux accepts a packet for any of its addresses on any device, so `from: lan, to: self` would
+    otherwise open the link addresses. ZeroMQ parses a greeting before it authenticates, and idle
+    connections take the places of peers, so the TCP ports stay closed to all but the gateways.
+    """
+    links = site.node.links.values()
+    addresses = [link.address.ip for link in links]
+    refuse = count("input_refused"), DROP
+    # An address that a segment has too is the segment's.
+    shared = {at.ip for port in site.node.segments.values() for at in port.addresses}
+    if to_link := address_in("daddr", [at for at in addresses if at not in shared], 4):
+        elsewhere = iifname(one_of(sorted({link.device for link in links})), "!=")
+        table.rule("input", to_link, elsewhere, *refuse, comment="link addresses are for links")
+    ports = sorted({site.cluster.sync.snapshot_port, site.cluster.raft.port})
+    for family in (4, 6):
+        if to_us := address_in("daddr", [*addresses, *_own(site.stand_ins())], family):
+            own_port = payload("tcp", "dport", one_of(ports))
+            table.rule("input", to_us, own_port, *refuse, comment="hafw's ports are for gateways")
 
 
 def _own(found: Sequence[Peers]) -> list[Ip]:

@@ -132,7 +132,7 @@ def join(token, here, *, before=lambda _: None):
     return taken[0]
 
 
-def test_all_get_the_same_files_that_fit_each_and_the_witness_no_sync_key():
+def test_all_get_files_that_fit_each_and_the_witness_no_sync_key_and_no_policy():
     got = {}
     with first("gw2", "wit") as one:
         waiting = threading.Thread(target=lambda: got.update(wit=join(one.tokens["wit"], WIT)))
@@ -145,9 +145,9 @@ def test_all_get_the_same_files_that_fit_each_and_the_witness_no_sync_key():
     own = one.handing.files
     assert got["gw2"].keys == own.keys
     assert got["wit"].keys.keys() == {"lease.key", "raft.key"}
-    for name in ("gw2", "wit"):
+    for name, policy in (("gw2", own.policy), ("wit", "")):
         assert got[name].node == name
-        assert (got[name].cluster, got[name].policy) == (own.cluster, own.policy)
+        assert (got[name].cluster, got[name].policy) == (own.cluster, policy)
     assert "lan: {device: ens2, addresses: [192.0.2.2/24]}" in own.cluster
     assert "ssh_from: [192.0.2.0/24, 203.0.113.7]" in own.policy
     assert (NodePaths("gw1").etc.parent / "cluster.yaml").read_text() == own.cluster

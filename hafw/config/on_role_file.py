@@ -1,0 +1,44 @@
+"""Protect a cluster.yaml that has `on_role`.
+
+Those commands run as root, and they often hold a secret, such as the URL of a webhook.
+"""
+
+from __future__ import annotations
+
+import stat
+from pathlib import Path
+
+from hafw.config.model import ClusterConfig
+
+
+def has_commands(config: ClusterConfig) -> bool:
+    return any(group.on_role for group in config.groups.values())
+
+
+def without_commands(config: ClusterConfig) -> ClusterConfig:
+    """Return the configuration that `hafwctl setup` gives to a witness."""
+    groups = {
+        name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
+    }
+    return config.model_copy(update={"groups": groups})
+
+
+def write_access_problem(file: Path, config: ClusterConfig) -> str:
+    """Say who other than root could change the commands. Return an empty text if nobody could."""
+    if not (has_commands(config) and file.is_file()):
+        return ""
+    found = file.stat()
+    why = f"{file} has on_role commands, which run as root, and"
+    if found.st_uid != 0:
+        return f"{why} belongs to uid {found.st_uid}; run: chown root: {file}"
+    if found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and found.st_gid != 0):
+        mode = stat.S_IMODE(found.st_mode)
+        return f"{why} has mode {mode:04o}, so others may change it; run: chmod 600 {file}"
+    return ""
+
+
+def read_access_note(file: Path, config: ClusterConfig) -> str:
+    """Say that every user can read the commands. Return an empty text if that is not so."""
+    if not (has_commands(config) and file.is_file() and file.stat().st_mode & stat.S_IROTH):
+        return ""
+    return f"every user can read its on_role commands; if they hold a secret: chmod 600 {file}"
