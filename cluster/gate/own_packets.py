@@ -53,15 +53,17 @@ Vips = Mapping[Address, int]
 _BTF = Path("/sys/kernel/btf/vmlinux")
 _READ = {
     "sk_buff": ("head", "network_header"),
-    "nf_hook_state": ("out",),
+    "nf_hook_state": ("in", "out"),
     "net_device": ("ifindex",),
 }
 _FAMILIES = {2: 12, 10: 8}
 """NFPROTO_IPV4 and NFPROTO_IPV6, and where a header has its source address."""
 _LOCAL_OUT = 3
-_PRIORITIES = (-400, -399)
-"""Before connection tracking (-200): what does not leave makes no entry. Two, for the kernel takes
-one BPF program a priority, and the new one comes before the old one goes."""
+_PRIORITIES = range(-398, -300)
+"""The first free one is used. All are before connection tracking (-200), so a dropped packet makes
+no entry. The kernel refuses a BPF program at a priority that any other hook has (net/netfilter/
+core.c, nf_hook_entries_grow), and the new program is attached before the old one is removed.
+Defragmentation has -400, and -399 is left for earlier releases, which know no other."""
 _LOOPBACK = 1
 _MAP_LOOKUP, _PROBE_READ_KERNEL = 1, 113
 _ACCEPT, _DROP = 1, 0
@@ -72,15 +74,15 @@ _R0, _R1, _R2, _R3, _R6, _R7, _R8, _R10 = 0, 1, 2, 3, 6, 7, 8, 10
 def why_no_own_gate() -> str:
     """What this kernel lacks for it; empty: nothing."""
     try:
-        _offsets()
+        kernel_offsets()
     except KernelError as error:
         return str(error)
     return ""
 
 
 @cache
-def _offsets() -> dict[tuple[str, str], int]:
-    """Raises KernelError."""
+def kernel_offsets() -> dict[tuple[str, str], int]:
+    """Return the offsets of the kernel's fields that netfilter programs read. KernelError."""
     try:
         found = member_offsets(_BTF.read_bytes(), _READ)
     except OSError:
@@ -92,7 +94,7 @@ def _offsets() -> dict[tuple[str, str], int]:
 
 
 def _program(family: int, gate_fd: int, vips_fd: int) -> bytes:
-    at = _offsets()
+    at = kernel_offsets()
     length = 4 if family == 2 else 16
     return assemble(
         [
@@ -186,20 +188,11 @@ def attach_own_gate(paths: NodePaths, vips: Vips) -> bool:
             code = _program(family, gate_fd, vips_fd)
             program_fd = bpf.load_program(_name(vips), code, netfilter=True)
             with bpf.closing(program_fd):
-                link_fd = _attach(program_fd, family)
+                link_fd = bpf.netfilter_attach_free(program_fd, family, _LOCAL_OUT, _PRIORITIES)
             with bpf.closing(link_fd):
                 _pin(paths, family).unlink(missing_ok=True)
                 bpf.pin(link_fd, _pin(paths, family))
     return True
-
-
-def _attach(program_fd: int, family: int) -> int:
-    try:
-        return bpf.netfilter_attach(program_fd, family, _LOCAL_OUT, _PRIORITIES[0])
-    except KernelError as error:
-        if error.errno != errno.EBUSY:
-            raise
-        return bpf.netfilter_attach(program_fd, family, _LOCAL_OUT, _PRIORITIES[1])
 
 
 def remove_own_gate(paths: NodePaths) -> None:

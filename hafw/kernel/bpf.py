@@ -51,6 +51,10 @@ _HINTS = {
     errno.EPERM: "root, or CAP_BPF with CAP_NET_ADMIN, is needed",
     errno.ENOSYS: "the kernel needs CONFIG_BPF_SYSCALL",
 }
+_NETFILTER_HINTS = {
+    errno.EBUSY: "another netfilter hook has the same priority; see: nft list hooks",
+    errno.EOPNOTSUPP: "the kernel needs CONFIG_NETFILTER_BPF_LINK",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,11 +232,25 @@ def tcx_attach(
 
 def netfilter_attach(program_fd: int, family: int, hook: int, priority: int) -> int:
     """Run the program at a hook of the caller's network namespace. Returns the link, which holds
-    it there (kernel 6.4, net/netfilter/nf_bpf_link.c). KernelError with EBUSY if another BPF
-    program has that priority."""
+    it there (kernel 6.4, net/netfilter/nf_bpf_link.c). KernelError with EBUSY if any other
+    hook has that priority."""
     attr = struct.pack("=IIIIIIiI", program_fd, 0, _ATTACH_NETFILTER, 0, family, hook, priority, 0)
-    hint = "the kernel needs CONFIG_NETFILTER_BPF_LINK"
-    return _bpf(_LINK_CREATE, attr, "a netfilter attachment", f"family {family}", hint)
+    try:
+        return _bpf(_LINK_CREATE, attr, "a netfilter attachment", f"family {family}")
+    except KernelError as error:
+        hint = _NETFILTER_HINTS.get(error.errno) or _HINTS.get(error.errno)
+        raise KernelError(error.errno, error.request, error.target, hint) from None
+
+
+def netfilter_attach_free(program_fd: int, family: int, hook: int, priorities: range) -> int:
+    """Attach like `netfilter_attach`, at the first of `priorities` that no other hook has."""
+    for priority in priorities[:-1]:
+        try:
+            return netfilter_attach(program_fd, family, hook, priority)
+        except KernelError as error:
+            if error.errno != errno.EBUSY:
+                raise
+    return netfilter_attach(program_fd, family, hook, priorities[-1])
 
 
 def tcx_add(program_fd: int, ifindex: int, attach_type: int, device: str) -> None:
