@@ -203,7 +203,7 @@ def test_a_hand_over_lets_marked_flows_go_on_and_none_begin(site, flows):
 
 def test_a_mark_does_not_open_a_shut_gate(site, flows):
     held = {family: flows.connect(TOUCHED["uplink"], family) for family in (4, 6)}
-    with loaded(site, POLICY.replace("nft: [own.nft]", "")):  # With a file it drops earlier.
+    with loaded(site, POLICY.replace("nft: [own.nft]", "")):
         site.nft("add element inet hafw_policy judged { hv1-lan }")
         assert not alive(held, SILENCE_S)
         assert site.counter("held_elsewhere")

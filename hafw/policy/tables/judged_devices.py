@@ -4,6 +4,10 @@ Virtual MAC devices have the gate on them. Others cannot drop what comes, since 
 the node itself; so the gate marks what it would let in (`cluster.gate.open_mark_program`), and
 here the rest gets `SHUT_MARK`, with which nothing is forwarded and no VIP is reached. Where nobody
 marked anything, as on a device that was made a moment ago, all is shut.
+
+These packets are dropped before connection tracking. Otherwise a replica would learn TCP windows
+from them, and the windows would be out of date when this node takes over. Only a packet to one of
+the node's own addresses is tracked first; if NAT sends it on, chain forward drops it.
 """
 
 from __future__ import annotations
@@ -50,16 +54,15 @@ def judge(table: TableWriter, site: Site) -> None:
         table.rule("judge", meta("mark", GATE_HANDOVER_MARK), {"return": None})
         table.rule("judge", meta("mark", GATE_OPEN_MARK, "!="), meta_set("mark", SHUT_MARK))
         table.rule("judge", meta("mark", GATE_OPEN_MARK), meta_set("mark", 0))
-        if site.policy.nft:  # Its files may set another mark before chain forward looks.
-            drop_shut(table, site, "judge", is_routed_on())
-            drop_shut(table, site, "judge", payload("ip", "daddr", "@vips4"))
-            drop_shut(table, site, "judge", payload("ip6", "daddr", "@vips6"))
+        drop_shut(table, site, "judge", is_routed_on())
+        drop_shut(table, site, "judge", payload("ip", "daddr", "@vips4"))
+        drop_shut(table, site, "judge", payload("ip6", "daddr", "@vips6"))
 
 
 def drop_shut(table: TableWriter, site: Site, chain: str, *matches: Expression) -> None:
-    """Whatever flow it belongs to."""
+    """Drop matching packets that the gate has not let in, whatever flow they belong to."""
     if site.judged:
-        table.rule(chain, *matches, meta("mark", SHUT_MARK), count("held_elsewhere"), DROP)
+        table.rule(chain, meta("mark", SHUT_MARK), *matches, count("held_elsewhere"), DROP)
 
 
 def strangers(table: TableWriter, chain: str) -> None:
