@@ -33,6 +33,7 @@ POLL_S = 1.0
 IDLE_POLL_S = 2.5
 """After a dump that showed no flow whose windows are learnt. With the time of the dump itself it
 is what a flow with packets both ways stays liberal for at most."""
+AFTER_ADOPTION_S = 0.2
 BY_GET_MAX = 512
 """Up to this many flows are asked for one by one; more by a dump."""
 LOOKUPS_PER_SLICE = 40
@@ -74,6 +75,11 @@ class LiberalFlows:
     def on_destroyed(self, key: FlowKey) -> None:
         """The flow is not in the registry any more."""
         self._keys.discard(key)
+
+    def wait_for_adoption(self, *, now: float) -> None:
+        """Postpone the next poll while the group is being adopted: a dump would also show replicas
+        whose windows adoption has yet to put in doubt (`sync.groups.own_pass`)."""
+        self.poll_at = max(self.poll_at, now + AFTER_ADOPTION_S)
 
     def cancel(self) -> None:
         if self._dump is not None:

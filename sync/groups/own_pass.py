@@ -7,6 +7,7 @@ timeouts, and recovering from a restart. For each entry of the dump:
 * *stale TCP* is replaced by a pristine entry of its own state (docs/internals/kernel-facts.md);
 * a replica becomes ours: owner and chosen bits of the mark, and the normal timeout in place of
   the hold, unless an event of the flow came meanwhile, for then a packet has set it already;
+* a liberal TCP replica that has seen packets must prove its windows again (`_may_be_outdated`);
 * it is published if the peers do not know it so, under the group's epoch.
 
 A dump lags behind the events: a flow that an event named since the pass began (PASSED_BY, or dead
@@ -35,6 +36,7 @@ from hafw.flow import (
     MARK_MASK,
     SCTP_STATES,
     TCP_FLAG_BE_LIBERAL,
+    TCP_FLAG_MAXACK_SET,
     TCP_STATES,
     USER_MARK_MASK,
     FlowEntry,
@@ -45,7 +47,7 @@ from hafw.flow import (
     with_owner,
 )
 from hafw.human import epoch_node
-from sync.conntrack.operations import Adopt, KernelOp, Pristine
+from sync.conntrack.operations import Adopt, KernelOp, Loosen, Pristine
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag, FlowRegistry, Record
 from sync.groups.publisher import PublishEffect, Publisher, publishable
@@ -113,6 +115,18 @@ def _timeout_s(kind: str, timeouts_s: Mapping[str, int]) -> int:
 def is_liberal(entry: FlowEntry) -> bool:
     tcp = entry.tcp
     return tcp is not None and bool((tcp.flags_orig | tcp.flags_reply) & TCP_FLAG_BE_LIBERAL)
+
+
+def _may_be_outdated(entry: FlowEntry) -> bool:
+    """Return whether a liberal replica has learnt TCP windows from packets.
+
+    The packets may have strayed to this node's own MAC long before the takeover, and a strict
+    entry with those windows would block its flow. So adoption clears MAXACK_SET. The kernel sets
+    it again only for a packet inside the windows (`tcp_in_window`); until then the entry stays
+    liberal.
+    """
+    flags = 0 if entry.tcp is None else entry.tcp.flags_orig | entry.tcp.flags_reply
+    return bool(flags & TCP_FLAG_BE_LIBERAL and flags & TCP_FLAG_MAXACK_SET)
 
 
 class PassOutput(msgspec.Struct, frozen=True):
@@ -207,7 +221,7 @@ class OwnPass:
             if replaces:
                 ops.append(self._pristine(entry))
             elif adopt is not None:
-                ops.append(adopt)
+                ops += [adopt, Loosen(key)] if _may_be_outdated(entry) else [adopt]
             if not touched:
                 publications += self._publisher.publish(
                     entry if dispatched else replace(entry, mark=self._own_mark(entry.mark)),

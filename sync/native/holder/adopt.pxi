@@ -98,6 +98,7 @@ cdef class Adopter:
         cdef Slot* slot = self.table.find(h)
         cdef uint32_t other = (flow.mark >> 22 & 0x3F) ^ self.node_id
         cdef uint32_t kind = TIMEOUT_UDP_STREAM if flow.status & STATUS_ASSURED else TIMEOUT_UDP
+        cdef uint8_t flags = flow.flags_orig | flow.flags_reply
         cdef bint adopts
         if not self.is_plain(flow, h, slot) or not with_known(self.table, h, slot, flow):
             return False
@@ -108,10 +109,13 @@ cdef class Adopter:
         self.table.flag_slot(slot, FLAG_UNPASSED, False)
         if flow.has_tcp:
             kind = flow.tcp_state
-            if (flow.flags_orig | flow.flags_reply) & TCPF_LIBERAL:
+            if flags & TCPF_LIBERAL:
                 self.table.flag_slot(slot, self.liberal_flag, True)
         if adopts:
             self.batch.add(d, APPLY_ADOPT, write_adopt(self.batch.next(), flow, True, self.timeouts_s[kind], True, flow.mark))
+            if flow.has_tcp and flags & TCPF_LIBERAL and flags & TCPF_MAXACK:
+                # own_pass._may_be_outdated. A failure counts as one of the adoption.
+                self.batch.add(d, APPLY_ADOPT, write_loosen(self.batch.next(), flow))
             self.batch.ops += 1
             self.table.flag_slot(slot, self.adopted_flag, True)
             self.adopted += 1

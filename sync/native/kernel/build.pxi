@@ -258,17 +258,26 @@ cdef uint32_t write_adopt(
 
 cdef uint32_t write_strict(uint8_t* out, const Flow* f) noexcept nogil:
     """clear_liberal: the flow's windows are learnt; its state is not touched."""
+    return write_tcp_flags(out, f, 0, TCPF_LIBERAL)
+
+
+cdef uint32_t write_loosen(uint8_t* out, const Flow* f) noexcept nogil:
+    """set_liberal: the flow is liberal, and its windows do not count as learnt."""
+    return write_tcp_flags(out, f, TCPF_LIBERAL, TCPF_LIBERAL | TCPF_MAXACK)
+
+
+cdef uint32_t write_tcp_flags(uint8_t* out, const Flow* f, uint8_t flags, uint8_t mask) noexcept nogil:
     cdef uint8_t* p = out + 20
-    cdef uint8_t off[2]
+    cdef uint8_t change[2]
     if not is_family(f.family):
         return 0
-    off[0] = 0
-    off[1] = TCPF_LIBERAL
+    change[0] = flags
+    change[1] = mask
     p = put_address(p, f)
     p = put_nest(p, 24, 4)
     p = put_nest(p, 20, 1)
-    p = put_bytes(p, 4, off, 2)
-    p = put_bytes(p, 5, off, 2)
+    p = put_bytes(p, 4, change, 2)
+    p = put_bytes(p, 5, change, 2)
     return put_header(out, p, CTB_NEW, CTB_REQUEST, f.family)
 
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from hafw.flow import FlowKey, TcpState, hafw_mark, mark_owner
-from sync.conntrack.operations import Adopt, Pristine, op_key
+from sync.conntrack.operations import Adopt, Loosen, Pristine, op_key
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag, Registry
 from sync.groups.own_pass import OwnPass, normal_timeout_s
@@ -80,6 +80,16 @@ def test_a_replica_becomes_ours_and_is_said_under_the_new_epoch(bench):
     assert isinstance(said, Upsert)
     assert (said.incarnation, said.version) == (77, Version(E2, 0))
     assert said.entry.mark == OURS | 0x42, "with the owner it has from now on"
+
+
+@pytest.mark.parametrize(
+    ("flags", "doubted"),
+    [((0x2B, 0x2B), True), ((0x0B, 0x2B), True), ((0x0B, 0x0B), False), ((0x23, 0x23), False)],
+)
+def test_windows_that_a_replica_learnt_from_stray_packets_are_proved_again(bench, flags, doubted):
+    entry = bench.replica(replace(tcp(owner=2), tcp=TcpState(3, flags[0], flags[1], 7, 7)))
+    ops = bench.begin().on_entries([entry]).ops
+    assert ops == [Adopt(entry.key, OURS, 432_000), *[Loosen(entry.key)] * doubted]
 
 
 def test_a_wish_outlives_adoption(bench):
