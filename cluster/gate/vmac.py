@@ -123,9 +123,12 @@ class Found(msgspec.Struct, frozen=True):
 def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
     """From what is there to what must be; empty if nothing is to be done.
 
-    A device that is right, gated and up is not touched, so an ACTIVE node loses no packet.
+    A device that is right, gated and up is not touched, so an ACTIVE node loses no packet. A
+    segment whose interface is missing or renamed gets no device, and its group keeps its gate.
     """
-    by_name = {device.name: device for device in wanted}
+    possible = [device for device in wanted if device.parent in found.parents]
+    by_name = {device.name: device for device in possible}
+    orphans = {device.name: device.parent for device in wanted if device.name not in by_name}
     kept: dict[str, DeviceState] = {}
     down: list[Step] = []
     delete: list[Delete] = []
@@ -140,8 +143,9 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
                 continue
             reason = "not as the configuration says"
         elif is_own_device(have):
-            reason = "no longer configured"
-        elif have.kind == "macvlan" and _claims(have, wanted, found.parents):
+            parent = orphans.get(have.name)
+            reason = f"{parent} is missing" if parent else "no longer configured"
+        elif have.kind == "macvlan" and _claims(have, possible, found.parents):
             reason = "has a virtual MAC of ours under another name"
         if reason is not None:
             if have.up:
@@ -150,8 +154,9 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
     gone = {step.name for step in delete}
     others = [at for at in found.devices if at.name not in gone and at.name not in by_name]
     steps = [*down, *delete, *_misplaced(wanted, others)]
-    steps += [ForgetDevice(name) for name in found.pinned_devices if name not in by_name]
-    for device in wanted:
+    configured = {device.name for device in wanted}
+    steps += [ForgetDevice(name) for name in found.pinned_devices if name not in configured]
+    for device in possible:
         steps += _steps_for(device, kept.get(device.name), device.name in found.gated)
     groups = {device.group_index for device in wanted}
     return steps + [ForgetGroup(index) for index in found.pinned_groups if index not in groups]

@@ -213,13 +213,15 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
     `dead`: segments without carrier. `unanswered`: upstream checks, (group, segment). `unfit`:
     (group, why) of whatever else is missing. `unfiltered`: no policy is in the kernel, so nothing
-    may pass. `routeless`: families without a default route, which peers may lack as well."""
+    may pass. `routeless`: families without a default route, which peers may lack as well.
+    `absent`: the dead segments whose interface does not exist."""
 
     dead: frozenset[str] = frozenset()
     unanswered: frozenset[tuple[int, str]] = frozenset()
     unfit: tuple[tuple[int, str], ...] = ()
     unfiltered: bool = False
     routeless: frozenset[int] = frozenset()
+    absent: frozenset[str] = frozenset()
 
 
 class BlockedSaid(msgspec.Struct, frozen=True):

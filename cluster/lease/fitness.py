@@ -17,6 +17,7 @@ FAMILIES = (4, 6)
 OUTDONE_BEATS = 3
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"
+NO_INTERFACE = "there is no interface"
 UNFILTERED = "no policy is in force: hafwctl policy show"
 _ROUTE_ADD = {4: "ip route add", 6: "ip -6 route add"}
 
@@ -127,8 +128,9 @@ class Fitness:
         """Which segments of the group are dead here; empty: none."""
         if not self.faults.dead or group not in self._groups:
             return ""
+        absent = self.faults.absent
         return "; ".join(
-            f"segment {name}: {NO_CARRIER} {device}"
+            f"segment {name}: {NO_INTERFACE if name in absent else NO_CARRIER} {device}"
             for name, device in self._groups[group].segments
             if name in self.faults.dead
         )[:REASON_CHARS_MAX]

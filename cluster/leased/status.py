@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import NEWCOMER, NS_PER_MS
-from cluster.lease.fitness import NO_CARRIER, upstream_fails
+from cluster.lease.fitness import NO_CARRIER, NO_INTERFACE, upstream_fails
 from cluster.lease.voters import founders_missing
 from cluster.lease.wire import VERSION
 from cluster.leased.meters import LinkMeter
@@ -160,7 +160,7 @@ def _damped_alarm(at: DampedStatus) -> str:
     if not at.losses:
         return f"{said}, as node {', '.join(map(str, at.told_by))} has counted"
     # What to type is said where it is a fault now.
-    why = at.why if NO_CARRIER in at.why else at.why.partition(": ")[0]
+    why = at.why if NO_CARRIER in at.why or NO_INTERFACE in at.why else at.why.partition(": ")[0]
     left = "the fault lasts" if at.left_s is None else f"{at.left_s:.0f} s of quiet are missing"
     return (
         f"{said} after {at.losses} losses ({why}): not preferred, {left}; to prefer it again "

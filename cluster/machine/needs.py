@@ -28,7 +28,8 @@ Address = tuple[bytes, int]
 
 class Port(msgspec.Struct, frozen=True):
     """A device that a group needs, up and with these addresses. `virtual`: hafw's own, with `mac`
-    if that is given. `next_hop`: routers send to the node's own address, not to a VIP."""
+    if that is given. `next_hop`: routers send to the node's own address, not to a VIP.
+    `parent`: the segment's interface below a virtual device."""
 
     device: str
     group: int
@@ -36,6 +37,7 @@ class Port(msgspec.Struct, frozen=True):
     virtual: bool
     mac: bytes = b""
     next_hop: bool = False
+    parent: str = ""
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -86,6 +88,7 @@ class Needs(msgspec.Struct, frozen=True):
                 _addresses(device.addresses),
                 virtual=True,
                 mac=bytes.fromhex(device.mac.replace(":", "")),
+                parent=device.parent,
             )
             for device in virtual_devices(config, node_name)
         ]
@@ -178,10 +181,16 @@ class Machine:
     # ---- what is missing ----------------------------------------------------------------------
 
     def dead(self) -> frozenset[str]:
-        """Segments without carrier."""
+        """Return the segments whose interface has no carrier or is missing."""
         carrying = {link.name for link in self._links.values() if link.carries}
         segments = self._needs.segments.items()
         return frozenset(name for name, device in segments if device not in carrying)
+
+    def absent(self) -> frozenset[str]:
+        """Return the dead segments whose interface is missing."""
+        present = {link.name for link in self._links.values()}
+        segments = self._needs.segments.items()
+        return frozenset(name for name, device in segments if device not in present)
 
     def unfit(self) -> tuple[tuple[int, str], ...]:
         """(group, why) of everything else, with what to do about it."""
@@ -193,6 +202,8 @@ class Machine:
             if self._forwarding.get((family, ALL_DEVICES)) is False
         ]
         for port in self._needs.ports:
+            if port.parent and port.parent not in links:
+                continue  # The segment is dead, and hafwd cannot make the virtual MAC device.
             found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
         return tuple(found)
 

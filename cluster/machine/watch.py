@@ -157,8 +157,8 @@ class MachineWatch:
             self._judge()
 
     def _judge(self) -> None:
-        dead, unfit = self._machine.dead(), self._machine.unfit()
-        self.faults = replace(self.faults, dead=dead, unfit=unfit + self._lost)
+        dead, absent, unfit = self._machine.dead(), self._machine.absent(), self._machine.unfit()
+        self.faults = replace(self.faults, dead=dead, absent=absent, unfit=unfit + self._lost)
 
     def _read(self, listening: socket.socket) -> Iterator[bytes]:
         for _ in range(_DRAIN_MAX):

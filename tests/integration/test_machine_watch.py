@@ -126,7 +126,7 @@ def test_a_loss_is_told_and_so_is_the_repair(watch, lose, seen):
 
 def test_a_device_that_is_renamed_or_removed_is_missing(watch):
     ip("link set lan0 name other")
-    await_faults(watch, lambda faults: faults.dead == {"lan"}, "renamed")
+    await_faults(watch, lambda faults: faults.dead == faults.absent == {"lan"}, "renamed")
     ip("link set other name lan0")
     await_faults(watch, lambda faults: not faults.dead, "named as before")
     ip("link del hv1-lan")

@@ -386,9 +386,7 @@ def test_a_missing_interface_names_node_segment_and_device(net):
     with net.inside("gw2"):
         net.ip("gw2", "link set lan0 name lanX")
         try:
-            with pytest.raises(StateError, match=r"node gw2, segment lan: .* no interface lan0"):
-                prepare_node(net.config, "gw2")
-            assert "no interface lan0" in check_node(net.config, "gw2")[0]
+            assert check_node(net.config, "gw2")[0] == "node gw2, segment lan: lan0 is missing"
         finally:
             net.ip("gw2", "link set lanX name lan0")
         with pytest.raises(StateError, match=r"no node gw9 .* it has: gw1, gw2, wit"):
@@ -403,7 +401,7 @@ def test_a_name_that_another_kind_of_device_has(net):
         net.ip("gw2", f"link del {DEVICE}")
 
 
-def test_a_witness_needs_its_links_and_gets_nothing(net):
+def test_a_witness_reports_its_links_and_gets_nothing(net):
     with net.inside("gw2"):
         before = net.ip("gw2", "-br link")
         assert prepare_node(net.config, "wit") == []
@@ -412,8 +410,9 @@ def test_a_witness_needs_its_links_and_gets_nothing(net):
         ]
         assert net.ip("gw2", "-br link") == before
         assert not net.paths("wit").bpf.exists()
-    with net.inside("client"), pytest.raises(StateError, match="link sync0"):
-        prepare_node(net.config, "wit")
+    with net.inside("client"):
+        assert prepare_node(net.config, "wit") == []
+        assert check_node(net.config, "wit") == ["node wit, link sync0: sync0 is missing"]
 
 
 def test_a_private_mount_namespace_is_refused(node):

@@ -8,11 +8,13 @@ import re
 from typing import Any
 
 from hafw.messages import HEARS_NOBODY
+from hafw.node.status.remedies import missing_interface_remedy
 
 Row = dict[str, Any]
 
 _PATH = re.compile(r"no heartbeat from ([\w-]+) on link ([\w-]+)$")
-_DEAD = re.compile(r"segment (\S+): no carrier on")
+_DEAD = re.compile(r"segment (\S+): (?:no carrier on|there is no interface)")
+_MISSING = re.compile(r"(?:alarm of hafwd: )?node \S+, (?:segment|link) (\S+): \S+ is missing")
 _LACKS = re.compile(r"lacks [\d.]+/\d+ of segment (\S+)")  # Heartbeats go over IPv4.
 _INTERFACE = re.compile(
     r"(?:alarm of hafwd: )?node \S+, (?:segment|link) \S+: (\w[\w.@-]{0,14}) (.*)"
@@ -53,6 +55,7 @@ def causes(problems: list[Row]) -> list[Row]:
         for node, text in unfit
         for name in (*_DEAD.findall(text), *_LACKS.findall(text))
     }
+    dead |= {(p["scope"], at[1]) for p in problems if (at := _MISSING.match(p["problem"]))}
     cut: dict[str, list[frozenset[str]]] = {}
     kept = []
     for problem in problems:
@@ -160,5 +163,5 @@ def _interface(node: str, device: str, what: str) -> Row:
     if address := _ADDRESS.match(what):
         command = f"ip addr add {address[1]} dev {device}"
     elif what == "is missing":
-        command = "start what makes it (a tunnel's service), or mend its name in cluster.yaml"
+        command = missing_interface_remedy(device)
     return {"problem": f"{device} {what}", "do": f"on {node}: {command}"}

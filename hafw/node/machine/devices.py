@@ -13,6 +13,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import HafwError
 from hafw.node.local.worker import run_worker
+from hafw.node.machine.interfaces import PARTLY_PREPARED
 
 SETUP_S_MAX = 30.0
 FAILURES_MAX = 3
@@ -75,7 +76,10 @@ class DeviceKeeper:
             if result.error != self.error:
                 self._log.error("node_setup_failed", error=result.error, problems=problems)
             self.error = result.error
-            if self._failed_in_row >= FAILURES_MAX:
+            if result.stdout == PARTLY_PREPARED.encode():
+                # hafw-leased reports the segments that failed, and the others need a gateway.
+                self.prepared, self._failed_in_row = True, 0
+            elif self._failed_in_row >= FAILURES_MAX:
                 self.prepared = False
             return ""
         repaired = self.prepared

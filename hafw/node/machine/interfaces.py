@@ -5,15 +5,20 @@ hafw sets up devices on top of them, and never them.
 
 from __future__ import annotations
 
+from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig, NodeConfig
 from hafw.config.virtual_devices import VirtualDevice
 from hafw.errors import StateError
 from hafw.kernel.device_list import DeviceState
 
+PARTLY_PREPARED = '{"ok": false, "partly": true}\n'
+"""The output of the set-up worker if the kernel refused some segments and the rest is ready."""
+
 
 def require_interfaces(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> None:
-    """Every segment's device is there, and one link's of a witness. StateError names all that are
-    not. Other links may be missing: a tunnel to one node keeps nobody from serving the others."""
+    """Raise StateError unless every segment's interface exists, and one link's on a witness.
+
+    hafwd does not require this: it treats a missing interface as a dead segment or link."""
     present = {device.name for device in devices}
     wanted = [(f"segments.{name}", port.device) for name, port in node.segments.items()]
     links = [(f"links.{name}", link.device) for name, link in node.links.items()]
@@ -63,11 +68,32 @@ def interface_problems(node_name: str, node: NodeConfig, devices: list[DeviceSta
         if address not in held.get(device, ())
     ]
     places = {place: device for place, device, _ in wanted}
-    return problems + [
+    return list(dict.fromkeys(problems)) + [
         f"node {node_name}, {place}: {device} is down"
         for place, device in places.items()
         if device in down
     ]
+
+
+def renamed_interfaces(
+    config: ClusterConfig, node_name: str, devices: list[DeviceState]
+) -> dict[DeviceState, str]:
+    """Return the undeclared devices that have the address of a missing interface, each with the
+    name of that interface."""
+    node = config.nodes[node_name]
+    own = [(port.device, at) for port in node.segments.values() for at in port.addresses]
+    own += [(link.device, link.address) for link in node.links.values()]
+    present = {device.name for device in devices}
+    lost = {str(at.ip): name for name, at in own if name not in present and not at.is_link_local}
+    declared = ["lo", *(name for name, _ in own)]
+    declared += [device.on(node_name) for device in config.devices.values()]
+    return {
+        device: lost[ip]
+        for device in devices
+        for address in device.addresses
+        if (ip := address.text.partition("/")[0]) in lost
+        and not any(named(pattern, device.name) for pattern in declared)
+    }
 
 
 def uses_ipv6(config: ClusterConfig, node_name: str) -> bool:

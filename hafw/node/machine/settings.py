@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from hafw.config.model import NodeConfig
 from hafw.config.virtual_devices import VirtualDevice
 from hafw.kernel import sysctl
 
 
-def node_sysctls(node: NodeConfig) -> list[sysctl.Sysctl]:
-    """Of the machine and its segments' devices."""
+def node_sysctls(node: NodeConfig, present: Container[str] | None = None) -> list[sysctl.Sysctl]:
+    """Return the settings of the machine and of its segments' interfaces. If `present` is given,
+    interfaces that are not in it are left out."""
     settings = list(sysctl.GATEWAY)
-    ports = node.segments.values()
-    with_ipv6 = {port.device for port in ports if any(a.version == 6 for a in port.addresses)}
-    for device in sorted({port.device for port in ports}):
-        settings += sysctl.device_sysctls(sysctl.PHYSICAL, device)
-        if device in with_ipv6:
-            settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device)
+    for device in sorted({port.device for port in node.segments.values()}):
+        if present is None or device in present:
+            settings += interface_sysctls(node, device)
+    return settings
+
+
+def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
+    """Return the settings of one segment's interface."""
+    settings = sysctl.device_sysctls(sysctl.PHYSICAL, device)
+    ports = [port for port in node.segments.values() if port.device == device]
+    if any(address.version == 6 for port in ports for address in port.addresses):
+        settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device)
     return settings
 
 

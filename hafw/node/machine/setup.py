@@ -17,7 +17,7 @@ import fcntl
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import assert_never
@@ -33,6 +33,7 @@ from cluster.gate.own_packets import (
     remove_own_gate,
     why_no_own_gate,
 )
+from cluster.gate.renamed import block_forwarding, blocks_exactly
 from cluster.gate.vmac import (
     AddAddress,
     Attach,
@@ -51,7 +52,7 @@ from cluster.gate.vmac import (
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig, NodeConfig
 from hafw.config.virtual_devices import VirtualDevice, virtual_devices
-from hafw.errors import HafwError, StateError
+from hafw.errors import HafwError, KernelError, StateError
 from hafw.instance import ensure_run_folder, running_pid
 from hafw.kernel import sysctl
 from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
@@ -59,13 +60,18 @@ from hafw.kernel.device_list import DeviceState, index_of
 from hafw.kernel.features import missing_features
 from hafw.kernel.links import Links
 from hafw.node.machine.interfaces import (
+    PARTLY_PREPARED,
     interface_problems,
+    renamed_interfaces,
     require_free_names,
-    require_interfaces,
     uses_ipv6,
 )
-from hafw.node.machine.settings import node_sysctls, virtual_sysctls
+from hafw.node.machine.settings import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
+
+
+class SegmentSetupError(StateError):
+    """The kernel refused to set up some segments. The rest of the node is ready."""
 
 
 def prepare_node(
@@ -73,9 +79,10 @@ def prepare_node(
 ) -> list[str]:
     """Bring the node to what the configuration says; returns what was changed, in words.
 
-    `gate_always_pass` attaches programs that never drop: for drills that must fail. Raises
-    StateError (missing interface, kernel feature, private mount namespace) and KernelError; what
-    was not reached then is down or missing, never open.
+    A segment whose interface is missing is skipped. `gate_always_pass` attaches programs that
+    never drop: for drills that must fail. Raises StateError (kernel feature, private mount
+    namespace) and KernelError; what was not reached then is down or missing, never open. If the
+    kernel refuses only some interfaces, the others are set up before SegmentSetupError is raised.
     """
     node = _node(config, node_name)
     missing = missing_features(node.role, ipv6=uses_ipv6(config, node_name))
@@ -83,31 +90,32 @@ def prepare_node(
         raise StateError("; ".join(missing))
     paths = NodePaths(node_name)
     with Links() as links, _lock(paths):
-        devices = links.devices()
-        require_interfaces(node_name, node, devices)
         if node.role == "witness":
             return []
+        devices = links.devices()
         wanted = virtual_devices(config, node_name)
         require_free_names(node_name, wanted, devices)
-        settings = node_sysctls(node)
-        there = {device.name for device in devices}
-        for device in wanted:
-            if device.name in there:  # First: an address may need it.
-                settings += virtual_sysctls(device)
-        changes = [f"set {s.key} = {s.value}" for s in sysctl.apply(settings)]
+        changes = _set(sysctl.GATEWAY)
+        segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
+        changes += segments.apply_sysctls(devices)  # First: an address may need them.
         if gate_page.ensure_map(paths):
             changes.append("pinned a shut gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
             changes.append("UNSAFE: the gate never drops from now on (drill)")
         changes += _keep_own_gate(config, node_name, paths, always_pass=gate_always_pass)
+        changes += _block_renamed(config, node_name, paths, devices)
         found = _found(paths, wanted, devices, always_pass=gate_always_pass)
         steps, deferred = _without_leased_s(paths, plan(wanted, found))
-        changes += [_carry_out(step, links, paths, gate_always_pass) for step in steps]
-        for device in wanted:
-            settings = virtual_sysctls(device)
-            changes += [f"set {s.key} = {s.value}" for s in sysctl.apply(settings)]
-        found = _found(paths, wanted, links.devices(), always_pass=gate_always_pass)
-        left = [step for step in plan(wanted, found) if step not in deferred]
+        changes += segments.carry_out(steps)
+        after = links.devices()
+        changes += segments.apply_sysctls(after)
+        found = _found(paths, wanted, after, always_pass=gate_always_pass)
+        unsettled = {*segments.refused, *_replaced(devices, after)}
+        left = [
+            step
+            for step in plan(wanted, found)
+            if step not in deferred and segments.interface_of(step) not in unsettled
+        ]
         if left:
             raise StateError(
                 f"node {node_name} is not as it was just set up: "
@@ -116,6 +124,9 @@ def prepare_node(
             )
         if not gate_always_pass and gate_page.set_always_pass(paths, False):
             changes.append("the gate drops again")
+        # An interface that disappeared meanwhile is a missing one, which is no failure.
+        if refused := [f"{at}: {why}" for at, why in segments.refused.items() if index_of(at)]:
+            raise SegmentSetupError(f"node {node_name}, interface " + "; ".join(refused))
     return changes + [f"left for later: {_problem(s)}: leased is running" for s in deferred]
 
 
@@ -178,11 +189,15 @@ def find_problems(
         devices = links.devices()
     wanted = virtual_devices(config, node_name)
     try:
-        require_interfaces(node_name, node, devices)
         require_free_names(node_name, wanted, devices)
     except StateError as error:
         return [str(error)], []
     others = interface_problems(node_name, node, devices)
+    others += [
+        f"{device.name} has the address of the missing interface {name}; rename it "
+        f"(ip link set {device.name} name {name}) or correct cluster.yaml"
+        for device, name in renamed_interfaces(config, node_name, devices).items()
+    ]
     problems: list[str] = []
     if node.role == "witness":
         return problems, others
@@ -197,6 +212,8 @@ def find_problems(
     steps, _ = _without_leased_s(paths, plan(wanted, found))
     missing = {step.device.name for step in steps if isinstance(step, Create)}
     problems += [text for text in map(_problem, steps) if text]
+    if not blocks_exactly(paths, _to_block(config, node_name, devices)):
+        problems.append("an interface was renamed")
     if lacking := why_no_own_gate():
         others.append(f"a daemon bound to a VIP may speak beside the ACTIVE node: {lacking}")
     elif not gate_always_pass and not problems:
@@ -205,9 +222,9 @@ def find_problems(
                 problems.append("what this node sends itself with a VIP's address is not gated")
         except HafwError as error:
             problems.append(str(error))
-    settings = node_sysctls(node)
+    settings = node_sysctls(node, found.parents)
     for device in wanted:
-        if device.name not in missing:
+        if device.parent in found.parents and device.name not in missing:
             settings += virtual_sysctls(device)
     try:
         problems += [
@@ -220,6 +237,74 @@ def find_problems(
 
 
 # ---- parts --------------------------------------------------------------------------------------
+
+
+class _SegmentSetup:
+    """The part of one set-up that is done per interface, so that a refusal stops only that one."""
+
+    def __init__(
+        self,
+        node: NodeConfig,
+        wanted: list[VirtualDevice],
+        links: Links,
+        paths: NodePaths,
+        *,
+        always_pass: bool,
+    ) -> None:
+        self._node, self._wanted = node, wanted
+        self._links, self._paths, self._always_pass = links, paths, always_pass
+        self._parents = {device.name: device.parent for device in wanted}
+        self.refused: dict[str, KernelError] = {}
+        """The kernel's first refusal for each segment's interface."""
+
+    def apply_sysctls(self, devices: list[DeviceState]) -> list[str]:
+        """Apply the settings of those interfaces and virtual MAC devices that are in `devices`."""
+        present = {device.name for device in devices}
+        changes = []
+        for interface in sorted({port.device for port in self._node.segments.values()} & present):
+            settings = interface_sysctls(self._node, interface)
+            for device in self._wanted:
+                if device.parent == interface and device.name in present:
+                    settings += virtual_sysctls(device)
+            try:
+                changes += _set(settings)
+            except KernelError as error:
+                self.refused.setdefault(interface, error)
+        return changes
+
+    def carry_out(self, steps: list[Step]) -> list[str]:
+        """Carry out the steps. After a refusal, nothing more is built on that interface."""
+        changes = []
+        for step in steps:
+            interface = self.interface_of(step)
+            if interface in self.refused and isinstance(
+                step, Create | Attach | Raise | AddAddress
+            ):
+                continue
+            try:
+                changes.append(_carry_out(step, self._links, self._paths, self._always_pass))
+            except KernelError as error:
+                if interface is None:
+                    raise
+                self.refused.setdefault(interface, error)
+        return changes
+
+    def interface_of(self, step: Step) -> str | None:
+        """Return the segment's interface that a step concerns, or None if it concerns none."""
+        if isinstance(step, ForgetGroup):
+            return None
+        name = step.device.name if isinstance(step, Create | Attach | Raise) else step.name
+        return self._parents.get(name)
+
+
+def _set(settings: Iterable[sysctl.Sysctl]) -> list[str]:
+    return [f"set {setting.key} = {setting.value}" for setting in sysctl.apply(settings)]
+
+
+def _replaced(before: list[DeviceState], after: list[DeviceState]) -> set[str]:
+    """Return the names of the devices that appeared, disappeared or were created again."""
+    old, new = ({(at.name, at.ifindex) for at in devices} for devices in (before, after))
+    return {name for name, _ in old ^ new}
 
 
 def _node(config: ClusterConfig, node_name: str) -> NodeConfig:
@@ -268,6 +353,21 @@ def _keep_own_gate(
     if why_no_own_gate() or not attach_own_gate(paths, vips_of(config, node_name)):
         return []  # Without it the node is as good as a keepalived's: an alarm says so.
     return ["gated what this node sends itself with a VIP's address"]
+
+
+def _to_block(config: ClusterConfig, node_name: str, devices: list[DeviceState]) -> list[int]:
+    """Return the indexes of the renamed interfaces, or none if this kernel cannot block them."""
+    renamed = renamed_interfaces(config, node_name, devices)
+    return [] if why_no_own_gate() else [device.ifindex for device in renamed]
+
+
+def _block_renamed(
+    config: ClusterConfig, node_name: str, paths: NodePaths, devices: list[DeviceState]
+) -> list[str]:
+    indexes = _to_block(config, node_name, devices)
+    if not block_forwarding(paths, indexes):
+        return []
+    return [f"{'blocked' if indexes else 'unblocked'} forwarding through renamed interfaces"]
 
 
 def _found(
@@ -367,7 +467,7 @@ def _problem(step: Step) -> str:
 
 def main(argv: list[str] | None = None) -> int:
     """``python -m hafw.node.machine.setup``. One JSON object on stdout; exit 0, or 1 with one line
-    on stderr."""
+    on stderr. After a SegmentSetupError, stdout has `PARTLY_PREPARED`."""
     parser = argparse.ArgumentParser(prog="hafw.node.machine.setup", description="Prepare a node.")
     parser.add_argument("--node", required=True)
     parser.add_argument("--config", required=True, type=Path)
@@ -389,6 +489,8 @@ def main(argv: list[str] | None = None) -> int:
         return _answer(ok=True, changes=changes)
     except HafwError as error:
         text = str(error).replace("\n", "; ")
+        if isinstance(error, SegmentSetupError):
+            sys.stdout.write(PARTLY_PREPARED)
         sys.stderr.write(f"hafw.node.machine.setup: error: {text}\n")
         return 1
 

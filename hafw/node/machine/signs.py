@@ -33,9 +33,12 @@ class Signs:
     def __init__(self, config: ClusterConfig, node: str) -> None:
         self._paths, self._glances = NodePaths(node), 0
         self._is_gateway = config.nodes[node].role == "gateway"
-        devices = virtual_devices(config, node)
+        # The kernel sends an event when a missing interface returns.
+        ports = config.nodes[node].segments.values()
+        present = {port.device for port in ports if index_of(port.device)}
+        devices = [device for device in virtual_devices(config, node) if device.parent in present]
         self._indexes = [index_of(device.name) for device in devices]
-        self._settings = node_sysctls(config.nodes[node]) if self._is_gateway else []
+        self._settings = node_sysctls(config.nodes[node], present) if self._is_gateway else []
         self._settings += [setting for device in devices for setting in virtual_sysctls(device)]
         self._open: dict[int, bytes] = {}
         weakref.finalize(self, _close, self._open)

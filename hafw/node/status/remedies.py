@@ -92,10 +92,18 @@ def is_known_advice(do: str, sender: str) -> bool:
 
 
 _CARRIER = re.compile(r"no carrier on ([^;\s]+)")
+_NO_INTERFACE = re.compile(r"there is no interface ([^;\s]+)")
+
+
+def missing_interface_remedy(device: str) -> str:
+    """Return the advice for an interface that cluster.yaml names and the machine lacks."""
+    return f"ip -br link; create {device} again, or correct or remove it in cluster.yaml"
 
 
 def unfit_remedy(node: str, reason: str) -> tuple[str, str]:
     """Why `node` cannot forward, and what to type, which leased says in one line."""
+    if missing := _NO_INTERFACE.search(reason):
+        return reason, f"on {node}: {missing_interface_remedy(missing[1])}"
     if dead := _CARRIER.search(reason):
         return reason, f"on {node}: ip link set {dead[1]} up; if it is up: cable, switch port"
     text, _, do = reason.partition(": ")

@@ -25,6 +25,8 @@ RETURNS_MIN = 3
 """So often a link comes and goes in five minutes before it is said: a cable that is moved by hand
 does it once or twice."""
 
+_ABSENT = re.compile(r"node \S+, segment (\S+): \S+ is missing")
+
 Row = dict[str, Any]
 Tables = dict[str, list[Row]]
 Problem = dict[str, str]
@@ -232,8 +234,13 @@ def _with_router(do: str, tables: Tables) -> str:
 
 def _device_problems(tables: Tables) -> list[Problem]:
     problems = []
+    absent = {
+        (row["node"], at[1]) for row in tables["alarms"] if (at := _ABSENT.fullmatch(row["alarm"]))
+    }
     for row in tables["devices"]:
         if row["present"] is False:
+            if (row["node"], row["segment"]) in absent:
+                continue  # The missing interface is the problem.
             text = f"virtual MAC device {row['device']} is missing"
         elif row["up"] and row["gated"] is False:
             text = f"virtual MAC device {row['device']} is up WITHOUT the gate: it counts as open"

@@ -189,6 +189,14 @@ def test_a_segment_without_carrier_is_no_second_reason():
     assert (found.dead(), found.unfit()) == (frozenset({"lan"}), ())
 
 
+def test_a_missing_interface_is_the_only_reason():
+    found = machine()
+    assert "lan" not in found.absent()
+    gone = link(VIRTUAL, "hv7-lan", DOWN, kind=17) + link(LAN, "lan0", DOWN, kind=17)
+    found.take(parse(gone)[0])
+    assert ("lan" in found.dead() & found.absent(), found.unfit()) == (True, ())
+
+
 def test_what_the_groups_do_not_need_does_not_matter():
     found = machine()
     assert not found.take(parse(link(9, "veth0", UP) + address(9, "10.0.0.1/8"))[0])

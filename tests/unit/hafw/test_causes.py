@@ -51,7 +51,20 @@ def test_a_link_device_has_a_remedy_of_its_own():
     text = "alarm of hafwd: node gw1, link sync0: sync0 does not have the address 203.0.113.1/25"
     assert causes([row("gw1", text)])[0]["do"] == "on gw1: ip addr add 203.0.113.1/25 dev sync0"
     (missing,) = causes([row("gw1", "alarm of hafwd: node gw1, link wit1: wg1 is missing")])
-    assert missing["do"].startswith("on gw1: start what makes it")
+    assert missing["do"].startswith("on gw1: ip -br link; create wg1 again")
+
+
+def test_a_missing_interface_is_named_instead_of_the_paths_over_it():
+    problems = [
+        row("gw1", "cannot forward: segment guest: there is no interface guest0"),
+        row("gw1", "alarm of hafwd: node gw1, segment guest: guest0 is missing"),
+        row("gw1", "alarm of hafwd: node gw1, link sync1: eth3 is missing"),
+        *(row("gw2", f"no heartbeat from gw1 on link {link}") for link in ("guest", "sync1")),
+    ]
+    assert [found["problem"] for found in causes(problems)] == [
+        problems[0]["problem"],
+        "eth3 is missing",
+    ]
 
 
 def test_a_frozen_daemon_and_a_node_alone_are_said_once():
