@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from ipaddress import ip_interface
 from pathlib import Path
@@ -11,13 +11,14 @@ from hafw.errors import RefusedError
 from hafw.keepalived.cluster_text import cluster_text
 from hafw.keepalived.expand import node_ids
 from hafw.keepalived.groups import groups_of, order_of, routers_of
+from hafw.keepalived.left_out import of_tracked_device
 from hafw.keepalived.machine import Machine, is_its_own
 from hafw.keepalived.members import Member, members_of, name_members
 from hafw.keepalived.names import is_in_path
 from hafw.keepalived.plan import Group, Node, Plan
-from hafw.keepalived.ports import link_ports, segment_ports
+from hafw.keepalived.ports import dedicated_links, link_ports, segment_ports, unused_channels
 from hafw.keepalived.replication import SyncNode, read_replication
-from hafw.keepalived.segments import segments_of
+from hafw.keepalived.segments import Segment, segments_of
 from hafw.keepalived.sources import LeftOut, Source, read_source
 from hafw.keepalived.vrrp import VrrpNode, read_vrrp
 
@@ -76,7 +77,7 @@ def _plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
     groups = list(groups_of(members, routers, segments, left_out))
     used = {name for group in groups for name in group.vips}
     links = link_ports(members)
-    link_addresses = {link.own for m in members if m.sync for link in m.sync.links if link.own}
+    link_addresses = {link.own for m in members for link in dedicated_links(m) if link.own}
     nodes = {member: Node(member.name, _note(member)) for member in members}
     for segment in dict.fromkeys(segments.values()):
         if segment.name in used:
@@ -86,11 +87,27 @@ def _plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
         for member, port in link.items():
             nodes[member].links[f"sync{number}"] = port
     _ask_upstream(members, nodes.values(), groups, left_out)
+    left_out += _tracked_devices(members, segments, groups)
+    left_out += unused_channels(members)
     if any(member.vrrp is None for member in members):
         for group in groups:
             group.order_note = "is this right? one node's file was read"
     is_unicast = any(member.sync and member.sync.is_unicast for member in members)
     return Plan(list(nodes.values()), groups, is_unicast)
+
+
+def _tracked_devices(
+    members: list[Member], segments: dict[tuple[Member, str], Segment], groups: list[Group]
+) -> Iterator[LeftOut]:
+    """Report each device of `track_interface`. A group watches only those with one of its VIPs."""
+    group_of = {vip: group for group in groups for vips in group.vips.values() for vip in vips}
+    for member in members:
+        for instance in member.instances:
+            own = [group_of[vip.address] for vip in instance.vips if vip.address in group_of]
+            for line in instance.tracked_devices:
+                segment = segments.get((member, line.keyword))
+                is_watched = bool(segment and own and segment.name in own[0].vips)
+                yield of_tracked_device(line, is_watched=is_watched)
 
 
 def _note(member: Member) -> str:

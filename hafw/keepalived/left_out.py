@@ -11,6 +11,10 @@ _ROUTES = (
     "it would move with the VIP",
     "the system's own routes and rules, the same on both gateways",
 )
+_STATIC = (
+    "keepalived sets these when it starts, and nothing will in its place",
+    "the system's network files, on both gateways",
+)
 _BY_HAND = "a script may count on keepalived's user, arguments and devices: read it first"
 _SCRIPTS = (
     _BY_HAND,
@@ -27,13 +31,41 @@ _CHECKS = (
     "a ping: groups.NAME.upstream; else a timer that calls `hafwctl node drain` and `online`",
 )
 _ANNOUNCED = ("hafw announces the virtual MAC by itself", "lease.announce_interval_s")
-_CARRIER = ("hafw watches its devices by itself", "")
-_BALANCED = ("hafw does not balance servers (IPVS)", "")
+_CARRIER = (
+    "hafw always reacts at once to what the kernel reports of a group's segments, and of no "
+    "other device",
+    "against a link that comes and goes: `damping` in cluster.yaml",
+)
+_BALANCED = (
+    "hafw has no IPVS and does not check servers",
+    "`nat.dnat` in policy.yaml, with several targets and `weights`",
+)
+_MONITORED = ("hafw has no SNMP and no D-Bus", "`metrics` in cluster.yaml, or `hafwctl status`")
+_TO_VIPS = ("a VIP answers what policy.yaml accepts", "rules to `self`")
+_NAMESPACE = (
+    "hafw uses the devices of the network namespace that hafwd runs in",
+    "start hafwd in that namespace",
+)
 _MAIL = ("hafw sends no mail", "`hafwctl status --json` for your monitoring")
 _PROCESS = ("it is about keepalived's own processes", "")
 _VRRP = ("hafw does not speak VRRP", "")
 _NOT_KNOWN = ("the word is not known here", "look whether you need what it does")
-_REPLICATION_SCRIPTS = ("hafw replicates without scripts", "")
+_REPLICATION_SCRIPTS = (
+    "hafw replicates without scripts; if you have edited conntrackd's, see groups.NAME.on_role",
+    "",
+)
+_CONNTRACKD_ALONE = re.compile(
+    r"(?:(?:\S*/)?(?:ba|da)?sh )?(?:[\w./-]*/)?"
+    r"(?:primary-backup\.sh(?: (?:primary|backup|fault))?|conntrackd(?: -[a-zA-Z]| -C [\w./-]+)+)"
+    r"(?: \w[\w-]*){0,2}"
+)
+"""One command that is conntrackd or its sample script, then perhaps a user and a group."""
+_PROCESS_SETTINGS = re.compile(
+    r"(?:\w+_)?(?:process_names?|rt_priority|rlimit_rt+ime|no_swap|cpu_affinity)|bfd_priority"
+    r"|script_user|enable_script_security|(?:max|min)_auto_priority\w*|use_pid_dir|instance|umask"
+    r"|reload_\w+|include_check|config_save_dir|tmp_config_directory|data_use_instance"
+    r"|child_wait_time|random_seed|json_version|process_monitor_rcv_bufs\w*"
+)
 _STAYS = (
     "a group stays where it is until that node fails",
     "to have it go back: `hafwctl group preempt`",
@@ -48,6 +80,14 @@ _KEEPALIVED = {
     "preempt": _STAYS,
     "preempt_delay": _STAYS,
     "track_interface": _CARRIER,
+    "net_namespace": _NAMESPACE,
+    "vrrp_strict": _TO_VIPS,
+    "vrrp_iptables": _TO_VIPS,
+    "vrrp_ipsets": _TO_VIPS,
+    "nftables": _TO_VIPS,
+    "enable_traps": _MONITORED,
+    "enable_dbus": _MONITORED,
+    "vrrp_startup_delay": ("hafw has no such delay", "order hafwd.service after what it needs"),
     "dont_track_primary": _CARRIER,
     "track_src_ip": _CARRIER,
     "linkbeat_use_polling": _CARRIER,
@@ -68,15 +108,15 @@ _KEEPALIVED = {
     "notify_fault": _ON_BACKUP,
     "notify_stop": _ON_BACKUP,
     "virtual_routes": (
-        "most need not move, for a BACKUP has the VIPs too",
+        "these routes are missing until you add them",
         "the system's own routes on both gateways; for the ACTIVE node alone "
         "groups.NAME.routes: [{to: NETWORK, via: ROUTER, device: SEGMENT}]",
     ),
     "virtual_rules": _ROUTES,
-    "static_routes": _ROUTES,
-    "static_rules": _ROUTES,
-    "static_ipaddress": ("addresses that do not move are the system's", "its network files"),
-    "track_group": _ROUTES,
+    "static_routes": _STATIC,
+    "static_rules": _STATIC,
+    "static_ipaddress": _STATIC,
+    "track_group": ("no group moves because a static address or route is deleted", ""),
     "virtual_server": _BALANCED,
     "virtual_server_group": _BALANCED,
     "real_server": _BALANCED,
@@ -85,10 +125,13 @@ _KEEPALIVED = {
     "notification_email_from": _MAIL,
     "no_email_faults": _MAIL,
     "promote_secondaries": ("VIPs are on a device of their own", ""),
-    "use_ipvlan": ("VIPs are on a device with the virtual MAC", ""),
-    "accept": ("a VIP answers what policy.yaml accepts", "rules to `self`"),
-    "no_accept": ("a VIP answers what policy.yaml accepts", "rules to `self`"),
-    "strict_mode": _VRRP,
+    "use_ipvlan": (
+        "VIPs have the virtual MAC, not the device's own",
+        "let the switch or hypervisor accept a second MAC address on that port",
+    ),
+    "accept": _TO_VIPS,
+    "no_accept": _TO_VIPS,
+    "strict_mode": _TO_VIPS,
     "version": _VRRP,
     "native_ipv6": _VRRP,
     "down_timer_adverts": ("hafw has its own timers", "lease.heartbeat_ms and lease.lease_ms"),
@@ -103,6 +146,9 @@ _KEEPALIVED_BEGINNINGS = (
     ("vrrp_garp_", _ANNOUNCED),
     ("vrrp_gna_", _ANNOUNCED),
     ("smtp_", _MAIL),
+    ("enable_snmp", _MONITORED),
+    ("snmp_", _MONITORED),
+    ("dbus_", _MONITORED),
     ("lvs_", _BALANCED),
     ("checker_", _BALANCED),
     ("vrrp_", _VRRP),
@@ -125,8 +171,11 @@ _CONNTRACKD = {
     "ExpectationSync": ("hafw replicates expectations of its helpers", "`helpers` in policy.yaml"),
     "TCPWindowTracking": _BY_ITSELF,
     "General": ("it is about conntrackd itself", ""),
-    "Stats": ("hafw keeps no log of connections", ""),
-    "Helper": ("hafw uses the kernel's helpers", "`helpers` in policy.yaml"),
+    "Stats": ("no connections are logged unless you ask for it", "`accounting` in cluster.yaml"),
+    "Helper": (
+        "conntrackd's own helpers, such as rpc, tns, dhcpv6 and ssdp, are lost",
+        "for those of the kernel: `helpers` in policy.yaml; else rules for the further ports",
+    ),
     "Filter": (
         "rules decide what is replicated; a node's own connections never are",
         "`sync: never` in a rule of policy.yaml",
@@ -140,19 +189,35 @@ def of_keepalived(statement: Statement, *, is_global: bool = False) -> LeftOut:
     found = _KEEPALIVED.get(keyword) or next(
         (words for start, words in _KEEPALIVED_BEGINNINGS if keyword.startswith(start)), None
     )
-    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and re.search(
-        "conntrackd|primary-backup", rest
-    ):
+    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and _CONNTRACKD_ALONE.fullmatch(rest):
         found = _REPLICATION_SCRIPTS
     if not re.fullmatch(r"[A-Za-z][\w-]{0,40}", keyword):
         keyword = "a line without keyword"
     what = f"{keyword} {rest[:60]}" if keyword in _NAMED else keyword
-    unknown = _PROCESS if is_global or keyword.startswith("net_namespace") else _NOT_KNOWN
+    unknown = _PROCESS if _PROCESS_SETTINGS.fullmatch(keyword) else _NOT_KNOWN
+    if is_global and unknown is _NOT_KNOWN:
+        unknown = ("this global setting has no counterpart here", _NOT_KNOWN[1])
     return LeftOut(statement.file, statement.line, what, *(found or unknown))
+
+
+def of_tracked_device(line: Statement, *, is_watched: bool) -> LeftOut:
+    """Report a line of `track_interface`. `is_watched`: the device is a segment of the group."""
+    device = line.keyword[:40]
+    if not is_watched:
+        why = f"{device} is no segment of the group, so the group does not move when it fails"
+        instead = f"make {device} a segment in nodes.NAME.segments, with a VIP of the group"
+    elif "weight" in line.words:
+        why, instead = (
+            f"hafw has no weights for devices: a failure of {device} moves the group",
+            "",
+        )
+    else:
+        why, instead = "hafw watches the devices of a group's segments by itself", ""
+    return LeftOut(line.file, line.line, "track_interface", why, instead)
 
 
 def of_conntrackd(statement: Statement) -> LeftOut:
     keyword = statement.keyword
-    words = _CONNTRACKD.get(keyword, _BY_ITSELF)
+    words = _CONNTRACKD.get(keyword, _NOT_KNOWN)
     what = keyword if re.fullmatch(r"[A-Za-z]\w{0,40}", keyword) else "a line without keyword"
     return LeftOut(statement.file, statement.line, what, *words)

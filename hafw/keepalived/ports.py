@@ -6,7 +6,7 @@ settings, and from conntrackd.conf. None of the files has a prefix length for th
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 
 from hafw.keepalived.machine import Interface
@@ -14,6 +14,7 @@ from hafw.keepalived.members import Member
 from hafw.keepalived.plan import Port
 from hafw.keepalived.replication import SyncLink
 from hafw.keepalived.segments import Segment
+from hafw.keepalived.sources import LeftOut
 from hafw.keepalived.vrrp import Address
 
 LINKS_MAX = 8
@@ -49,6 +50,10 @@ def segment_ports(
         port.addresses += [str(address) for address in exact.get(member, [])[:ADDRESSES_MAX]]
         if not any(a.version == needed for a in exact.get(member, [])):
             address, port.note = _with_prefix(sorted(known.get(member, ())), networks)
+            if address and any(
+                m.sync_is_guess and _channels_on(m, segment.device(m)) for m in members
+            ):
+                port.note = f"{port.note}; is it this node's?".removeprefix("; ")
             port.addresses.insert(0, address)
             if address is None:
                 port.network = next((n for n in networks if n.version == needed), None)
@@ -73,7 +78,8 @@ def _held(member: Member, segment: Segment, needed: int) -> list[Interface]:
 
 def _written(member: Member, segment: Segment, needed: int) -> set[Address]:
     device = segment.devices.get(member)
-    return {
+    own = {link.own for link in _channels_on(member, device) if link.own and needed == 4}
+    return (own - segment.vips) | {
         source
         for instance in segment.instances.get(member, [])
         if instance.device == device
@@ -94,7 +100,41 @@ def _of_peers(
             for peer in instance.peers:
                 if peer not in taken and peer not in segment.vips:
                     return {peer}
+    for other in members if any(vip.version == 4 for vip in segment.vips) else ():
+        for link in _channels_on(other, segment.devices.get(other)) if other is not member else ():
+            if link.peer and link.peer not in taken and link.peer not in segment.vips:
+                return {link.peer}
     return set()
+
+
+def _channels_on(member: Member, device: str | None) -> list[SyncLink]:
+    return [link for link in (member.sync.links if member.sync else []) if link.device == device]
+
+
+def dedicated_links(member: Member) -> list[SyncLink]:
+    """Return conntrackd's channels that can be links, because their devices have no VIP."""
+    taken = {vip.device for instance in member.instances for vip in instance.vips}
+    return [link for link in member.sync.links if link.device not in taken] if member.sync else []
+
+
+def unused_channels(members: list[Member]) -> Iterator[LeftOut]:
+    """Report conntrackd's channels that do not become a link with their addresses."""
+    for member in members:
+        dedicated = dedicated_links(member)
+        for link in member.sync.links if member.sync else []:
+            if link not in dedicated:
+                why = f"{link.device} has a VIP, and a link needs a device to itself"
+                instead = "nodes.NAME.links on another device; a VLAN will do"
+            elif link.own is None:
+                why, instead = (
+                    "it has no IPv4 address of the node",
+                    "nodes.NAME.links.NAME.address",
+                )
+            elif link in dedicated[LINKS_MAX:]:
+                why, instead = f"a node has at most {LINKS_MAX} links", ""
+            else:
+                continue
+            yield LeftOut(link.file, link.line, "conntrackd's channel", why, instead)
 
 
 def _with_prefix(addresses: Iterable[Address], networks: list[_Network]) -> tuple[str | None, str]:
@@ -113,10 +153,7 @@ def link_ports(members: list[Member]) -> list[dict[Member, Port]]:
     """One entry a link, at least one. A link has its device to itself."""
     ends: list[dict[Member, SyncLink]] = []
     for member in members:
-        taken = {vip.device for i in member.instances for vip in i.vips}
-        for link in member.sync.links if member.sync else []:
-            if link.device in taken:
-                continue
+        for link in dedicated_links(member):
             free = [end for end in ends if member not in end]
             alike = [end for end in free if any(_joined(link, other) for other in end.values())]
             if not alike:

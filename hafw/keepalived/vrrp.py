@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from hafw.keepalived.blocks import Blocks, Statement
 from hafw.keepalived.expand import expand
-from hafw.keepalived.left_out import of_keepalived
+from hafw.keepalived.left_out import of_keepalived, of_tracked_device
 from hafw.keepalived.sources import LeftOut, Source
 
 Address = IPv4Address | IPv6Address
@@ -51,6 +51,8 @@ class Instance:
     sources: list[Address] = field(default_factory=list)
     peers: list[Address] = field(default_factory=list)
     keeps_mac: bool = False
+    tracked_devices: list[Statement] = field(default_factory=list)
+    """The lines of `track_interface`, its own and those of its sync group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,7 @@ def read_vrrp(source: Source, node_id: str | None, left_out: list[LeftOut]) -> V
     for statement in blocks.read(expand(source, node_id)):
         reader.take(statement)
     reader.judge_checks()
+    reader.share_tracked_devices()
     return node
 
 
@@ -93,6 +96,7 @@ class _Reader:
         self._device = DEVICE
         self._scripts: dict[str, Statement] = {}
         self._tracked: list[Statement] = []
+        self._group_devices: list[tuple[str, Statement]] = []
 
     def take(self, statement: Statement) -> None:
         """What stands at the top of the file."""
@@ -120,6 +124,16 @@ class _Reader:
             if any(line.keyword not in pings for line in block.inner):
                 self._leave(block)
 
+    def share_tracked_devices(self) -> None:
+        """Give the devices that a sync group tracks to its instances, once all are known."""
+        for group, line in self._group_devices:
+            names = self._node.sync_groups[group]
+            members = [instance for instance in self._node.instances if instance.name in names]
+            for instance in members:
+                instance.tracked_devices.append(line)
+            if not members:
+                self._left_out.append(of_tracked_device(line, is_watched=False))
+
     def _leave(self, statement: Statement, *, is_global: bool = False) -> None:
         self._left_out.append(of_keepalived(statement, is_global=is_global))
 
@@ -141,6 +155,8 @@ class _Reader:
             if statement.keyword == "group":
                 names = [word for line in statement.inner for word in line.words]
                 members += [*statement.words[1:], *names]
+            elif statement.keyword == "track_interface":
+                self._group_devices += [(block.value, line) for line in _entries(statement)]
             elif statement.keyword == "track_script":
                 self._tracked.append(statement)
             else:
@@ -165,6 +181,8 @@ class _Reader:
                     devices[statement.value] = ""
                 case "track_script":
                     self._tracked.append(statement)
+                case "track_interface":
+                    made.tracked_devices += _entries(statement)
                 case "preempt":
                     pass
                 case "virtual_ipaddress" | "virtual_ipaddress_excluded":
@@ -205,6 +223,12 @@ class _Reader:
             statement.file,
             statement.line,
         )
+
+
+def _entries(block: Statement) -> list[Statement]:
+    """Return the lines of a block, and as one more what follows its keyword without braces."""
+    inline = [Statement(block.file, block.line, block.words[1:])] if block.value else []
+    return [*inline, *block.inner]
 
 
 def _ping(script: Statement) -> Ping | None:
