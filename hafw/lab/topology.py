@@ -27,6 +27,7 @@ import ctypes
 import os
 import socket
 import time
+import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface
@@ -143,6 +144,14 @@ def _problem(file: str, path: str, message: str, hint: str) -> ConfigError:
     return ConfigError(file, [ConfigProblem(path, message, hint=hint)])
 
 
+def port_name(host: str, device: str) -> str:
+    """Name a port of the switch. A name too long for the kernel ends in a checksum instead."""
+    name = f"{host}-{device}".encode()
+    if len(name) <= PORT_NAME_BYTES_MAX:
+        return name.decode()
+    return f"{name[:8].decode(errors='ignore')}-{zlib.crc32(name) >> 8:06x}"
+
+
 def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
     """The topology of a cluster. Raises ConfigError for what the lab cannot build."""
     bridges: list[str] = []
@@ -163,15 +172,9 @@ def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
         host: str, number: int, device: str, bridge: str, addresses: tuple[Interface, ...]
     ) -> HostPort:
         nonlocal index
-        name = f"{host}-{device}"
-        if len(name) > PORT_NAME_BYTES_MAX:
-            raise _problem(
-                file, f"nodes.{host}", f"switch port name {name} is longer than 15 characters",
-                "shorten the node's or the device's name",
-            )  # fmt: skip
         index += 1
         mac = f"02:68:61:66:{number:02x}:{bridges.index(bridge) + 1:02x}"
-        return HostPort(device, bridge, name, index, mac, addresses)
+        return HostPort(device, bridge, port_name(host, device), index, mac, addresses)
 
     for name, node in config.nodes.items():
         if name in RESERVED_NAMES:

@@ -29,6 +29,7 @@ from hafw.lab.patience import wait_until
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.process import LineProcess, spawn_here
 from hafw.lab.switch import Direction
+from hafw.lab.topology import port_name
 from hafw.messages import LeasedStatus, MoveRequest
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
@@ -225,11 +226,11 @@ class Faults:
         """The node's device loses its carrier: its port of the switch goes down."""
         self._unplugged.add((node, device))
         before_ns = now_ns()
-        _set_port(f"{node}-{device}", up=False)
+        _set_port(port_name(node, device), up=False)
         return before_ns
 
     def plug_in(self, node: str, device: str) -> None:
-        _set_port(f"{node}-{device}", up=True)
+        _set_port(port_name(node, device), up=True)
         self._unplugged.discard((node, device))
 
     def slow_down(self, host: str, delay_ms: float) -> int:

@@ -20,6 +20,7 @@ from hafw.config.model import ClusterConfig
 from hafw.lab.judges.overlap import DualFrame
 from hafw.lab.namespaces import PASS_MARK, SO_MARK, call_in
 from hafw.lab.probes.loop import TICK_NS, Loop, become_realtime, now_ns, write_line
+from hafw.lab.topology import port_name
 from hafw.socket_filter import attach_filter
 
 _SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
@@ -163,7 +164,7 @@ def serve_records(loop: Loop, take: Callable[[], FrameRecord]) -> None:
 
 def port_of(config: ClusterConfig, node: str, segment: str) -> str:
     """The switch's port that this node is plugged into."""
-    return f"{node}-{config.nodes[node].segments[segment].device}"
+    return port_name(node, config.nodes[node].segments[segment].device)
 
 
 def _open_sender(port: str) -> socket.socket:

@@ -9,7 +9,7 @@ from hafw.lab.files import LabState
 from hafw.lab.labd import BACKOFF_S_MAX, Backoff
 from hafw.lab.recipe import default_config_file, render_config, with_upstream
 from hafw.lab.switch import fault_commands, heal_commands
-from hafw.lab.topology import plan
+from hafw.lab.topology import plan, port_name
 
 CONFIG = load_cluster(default_config_file())
 
@@ -64,10 +64,11 @@ class TestPlan:
             "gw3-lan0", "gw3-wan0", "gw3-sync0", "gw3-sync1",
         ]  # fmt: skip
 
-    def test_port_name_that_the_kernel_would_refuse(self, tmp_path):
+    def test_a_long_device_name_gets_a_port_name_that_the_kernel_takes(self, tmp_path):
         config = altered(tmp_path, "device: sync0, address: 203.0.113.9", "device: backbone-left-0, address: 203.0.113.9")  # noqa: E501  # fmt: skip
-        with pytest.raises(ConfigError, match=r"wit-backbone-left-0 is longer than 15"):
-            plan(config)
+        port = plan(config).host("wit").ports[0]
+        assert (port.device, len(port.port)) == ("backbone-left-0", 15)
+        assert port.port == port_name("wit", port.device) != port_name("wit", "backbone-left-1")
 
     @pytest.mark.parametrize("name", ["client", "server", "sw", "lab"])
     def test_node_with_a_name_of_the_labs_own(self, tmp_path, name):
