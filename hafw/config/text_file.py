@@ -28,6 +28,11 @@ def read_text(file: Path, *, bytes_max: int = FILE_BYTES_MAX, fallback: str | No
     except (OSError, ValueError) as error:  # ValueError: a name with a NUL byte.
         reason = getattr(error, "strerror", None) or str(error)
         raise ConfigError(name, [ConfigProblem("", f"cannot be read: {reason}")]) from None
+    return text_of(name, data, bytes_max=bytes_max, fallback=fallback)
+
+
+def text_of(name: str, data: bytes, *, bytes_max: int, fallback: str | None = None) -> str:
+    """Check and decode what was read from a file or from standard input. Raises ConfigError."""
     if len(data) > bytes_max:
         message = f"is larger than {bytes_max >> 20} MiB, the most that such a file may have"
         raise ConfigError(name, [ConfigProblem("", message)])

@@ -35,6 +35,7 @@ _CREATE_OR_REPLACE, _RTN_UNICAST, _RTNH_F_ONLINK, _ANY_SCOPE = 0x500, 1, 4, 255
 _NLM_F_REQUEST_DUMP = 0x1 | 0x300
 _SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
 MAIN = 254
+_ALL_TABLES, _RTPROT_KERNEL = 0, 2
 _DST, _OIF, _GATEWAY, _MULTIPATH, _TABLE, _VIA = 1, 4, 5, 9, 15, 18
 _RECEIVE_BYTES = 1 << 17
 _ANSWER_S = 1.0
@@ -79,6 +80,16 @@ def read_routes(others: Iterable[int] = ()) -> list[Route]:
     return sorted(
         found, key=lambda r: (r.table != MAIN, r.table, r.family, not r.default, r.to, r.via)
     )
+
+
+def read_local_routes() -> list[Route]:
+    """List the routes of all tables, except those of routing daemons. Raises KernelError."""
+    return [
+        route
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for protocol in (_RTPROT_KERNEL, *SET_BY, OF_UPLINKS)
+        for route in _dump(family, _ALL_TABLES, protocol, {})
+    ]
 
 
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:

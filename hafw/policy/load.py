@@ -15,12 +15,15 @@ from hafw.config.document import (
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.checks.coverage import disagreements
-from hafw.policy.file.addresses import AddressList, read_lines
+from hafw.policy.file.addresses import AddressList
+from hafw.policy.file.list_files import read_list
 from hafw.policy.file.model import Classifier, Policy
 from hafw.policy.file.nft_text import NftText
 from hafw.policy.sources import Sources
 
 CODE_BYTES_MAX = 1 << 20
+DOUBTS_SHOWN_MAX = 3
+"""Warnings about lines of one list file; they must leave room for the other warnings."""
 
 
 def policy_file(config_file: Path, cluster: ClusterConfig) -> Path:
@@ -54,11 +57,19 @@ def _list_files(document: Document) -> dict[str, str]:
 
 
 def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
-    made, found = read_lines(sources.text(file))
-    if found:
-        problems = [ConfigProblem("", text, line, entry) for line, entry, text in found]
-        raise ConfigError(sources.shown(file), problems)
-    return replace(made, live=live)
+    read, shown = read_list(sources.text(file, fallback="latin-1")), sources.shown(file)
+    if read.problems:
+        problems = [ConfigProblem("", why, line, entry) for line, entry, why in read.problems]
+        raise ConfigError(shown, problems)
+    warnings = [
+        f"{shown}:{line}: only the first address is read of `{entry}`, which {why}"
+        for line, entry, why in read.doubts[:DOUBTS_SHOWN_MAX]
+    ]
+    if len(read.doubts) > DOUBTS_SHOWN_MAX:
+        warnings.append(f"{shown} has more such lines")
+    if not read.addresses.count:
+        warnings.append(f"{shown} has no entries: did a download fail?")
+    return replace(read.addresses, live=live, file=shown, warnings=tuple(warnings))
 
 
 def _read_code(sources: Sources, classifier: Classifier) -> Classifier:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Sequence
+from ipaddress import ip_network
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -12,14 +14,17 @@ import click
 import msgspec
 
 from hafw.cli.policy.asking import Duration, a_gateway, ask, warn
+from hafw.cli.policy.reachable import must_stay_reachable
 from hafw.cli.show.render import format_option, render
 from hafw.cli.where import Scope, find_scope, scope_options
-from hafw.config.text_file import read_text
+from hafw.config.text_file import read_text, text_of
 from hafw.errors import RefusedError
 from hafw.human import first_few
 from hafw.node.local import api
 from hafw.paths import NodePaths
-from hafw.policy.file.addresses import AddressList, read_lines, union_of
+from hafw.policy.checks.own_networks import cut_off
+from hafw.policy.file.addresses import AddressList, list_of, union_of
+from hafw.policy.file.list_files import read_entries, read_list
 from hafw.policy.stored.elements import BLOCKED, now_ms, read_lists, spared
 from hafw.policy.stored.spans import (
     DELETED,
@@ -28,6 +33,7 @@ from hafw.policy.stored.spans import (
     Span,
     listed,
     range_of,
+    replacement,
     spans_of,
     within,
 )
@@ -61,14 +67,42 @@ def _entries(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.argument("name")(command)
 
 
+_timeout = click.option(
+    "--timeout", type=Duration("1s", "365d"), help="For so long, e.g. 90s, 1h, 7d."
+)
+_except_local_option = click.option(
+    "--except-local",
+    is_flag=True,
+    help="Leave out the cluster's own networks, next hops and ssh clients.",
+)
+
+
 @set_.command()
 @_entries
-@click.option("--timeout", type=Duration("1s", "365d"), help="For so long, e.g. 90s, 1h, 7d.")
-@click.option("--yes", is_flag=True, help="Also if that blocks a large part of the Internet.")
+@_timeout
+@_except_local_option
+@click.option("--yes", is_flag=True, help="Also if that blocks those, or much of the Internet.")
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Add entries. What is listed for longer already stays so."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, **what)
+
+
+@set_.command()
+@_entries
+@_timeout
+@_except_local_option
+@click.option(
+    "--yes", is_flag=True, help="Also if that blocks those or much of the Internet, or is empty."
+)
+def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
+    """Make these the only entries, in one step.
+
+    This refreshes a feed. An address that is in both the old and the new content stays listed
+    throughout. As with `add`, what is listed for longer already stays so.
+    """
+    until = now_ms() + 1000 * timeout if timeout else FOREVER
+    _change(find_scope(node, config_file), until, replaces=True, **what)
 
 
 @set_.command("del")
@@ -115,34 +149,90 @@ def _change(
     file: str | None,
     *,
     yes: bool = True,
+    except_local: bool = False,
+    replaces: bool = False,
 ) -> None:
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
     paths, given = a_gateway(scope), _read(entries, file)
+    if not given.count and replaces and not yes:
+        raise RefusedError(
+            f"there are no entries, so {name} would be emptied: did a download fail? "
+            "If it is meant, add --yes (nothing was changed)"
+        )
+    if not given.count and not replaces:
+        warn(f"{file or 'the command line'} has no entries: did a download fail?")
     before = read_lists(Store(paths)) if until == DELETED else {}
     sets, now = _sets_of(name, _named([*_in_use(paths), *before])), now_ms()
+    for family in (family for family in (4, 6) if given.of(family) and family not in sets):
+        raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
+    if except_local:
+        given = _except_local(scope, given)
+    if not yes and set(sets.values()) <= set(BLOCKED.values()):
+        _refuse_cutting_off(scope, given, None if replaces else paths)
     wanted: Lists = {}
-    for family in (family for family in (4, 6) if given.of(family)):
-        if family not in sets:
-            raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
+    for family in (family for family in sets if given.of(family) or replaces):
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
-        if (
-            not yes
-            and sets[family] in BLOCKED.values()
-            and any(last - first >= WIDE[family] - 1 for first, last in given.of(family))
-        ):
-            raise RefusedError(
-                f"that blocks a large part of all IPv{family} addresses, perhaps yours; "
-                "if it is meant, add --yes (nothing was changed)"
-            )
         if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
             warn(f"the nodes' own addresses are not blocked: {first_few(_texts(own, family))}")
-    count = sum(map(len, wanted.values()))
+    count = given.count
     if until == DELETED and not any(
         within(listed(before.get(set_name, []), now), spans) for set_name, spans in wanted.items()
     ):
         count = 0
         warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
+    if replaces:
+        wanted = _replacing(read_lists(Store(paths)), wanted, until, now)
+    gateways = _send(paths, name, wanted)
+    verb = "in all" if replaces else "added" if until else "taken out"
+    click.echo(
+        f"{name}: {count} {'entry' if count == 1 else 'entries'} {verb} on {gateways}", err=True
+    )
+
+
+def _except_local(scope: Scope, given: AddressList) -> AddressList:
+    """Take out what must stay reachable, and the source of hosts that have no address yet."""
+    own = must_stay_reachable(scope)
+    if lost := cut_off(own, given):
+        click.echo(f"left out: {first_few(lost)}", err=True)
+    unspecified = map(ip_network, ("0.0.0.0", "::"))  # DHCP and duplicate address detection.
+    return given.without(list_of([*(one.network for one in own), *unspecified]))
+
+
+def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | None) -> None:
+    """Refuse entries for `blocked` that would cut off the site or its operator.
+
+    `adds_to` is the gateway whose present entries stay, and count with the new ones.
+    """
+    stored, now = read_lists(Store(adds_to)) if adds_to else {}, now_ms()
+    present = AddressList(
+        *(tuple(map(range_of, listed(stored.get(BLOCKED[f], []), now))) for f in (4, 6))
+    )
+    if lost := cut_off(must_stay_reachable(scope), given, present):
+        raise RefusedError(
+            f"that would block {first_few(lost)}. To load the entries without the cluster's own "
+            "networks, add --except-local; if it is meant, add --yes (nothing was changed)"
+        )
+    for family in (4, 6):
+        if any(last - first >= WIDE[family] - 1 for first, last in given.of(family)):
+            raise RefusedError(
+                f"that blocks a large part of all IPv{family} addresses, perhaps yours; "
+                "if it is meant, add --yes (nothing was changed)"
+            )
+
+
+def _replacing(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
+    longer = sum(
+        len(within(listed(stored.get(set_name, []), until), spans))
+        for set_name, spans in wanted.items()
+    )
+    if longer:
+        warn(f"entries that are listed for longer keep their timeouts ({longer} of them)")
+    return {name: replacement(stored.get(name, []), spans, now) for name, spans in wanted.items()}
+
+
+def _send(paths: NodePaths, name: str, wanted: Lists) -> str:
+    """Have hafwd make the change, and return the names of the gateways that have made it."""
     with NamedTemporaryFile(dir=paths.run) as handed:
         handed.write(msgspec.msgpack.encode(wanted))
         handed.flush()
@@ -151,24 +241,27 @@ def _change(
         warn(f"{away} does not answer: it follows when it does")
     if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
         raise RefusedError("\n".join(errors))
-    done = f"{count} {'entry' if count == 1 else 'entries'} {'added' if until else 'taken out'}"
-    click.echo(f"{name}: {done} on {', '.join(result['errors'])}", err=True)
+    return ", ".join(result["errors"])
 
 
 def _read(entries: Sequence[str], file: str | None) -> AddressList:
-    typed, wrong = read_lines("\n".join(entries).replace(",", "\n"))
-    problems = [f"{entry}: {why}" for _, entry, why in wrong]
+    """Read what was typed and the file. Nothing is stored yet, so a doubtful line is refused."""
+    typed = read_entries(re.split(r"[,\r\n]", "\n".join(entries)))
+    addresses = typed.addresses
+    problems = [f"{entry}: {why}" for _, entry, why in typed.problems + typed.doubts]
     if file is not None:
         if file == "-":
-            text = sys.stdin.buffer.read().decode("utf-8-sig", errors="replace")
+            data = sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+            text = text_of(file, data, bytes_max=FILE_BYTES_MAX, fallback="latin-1")
         else:
             text = read_text(Path(file), bytes_max=FILE_BYTES_MAX, fallback="latin-1")
-        read, wrong = read_lines(text)
-        typed = union_of([typed, read])
-        problems += [f"{file}:{line}: {entry[:80]}: {why}" for line, entry, why in wrong]
+        read = read_list(text)
+        addresses = union_of([addresses, read.addresses])
+        bad = sorted(read.problems + read.doubts)
+        problems += [f"{file}:{line}: {entry}: {why}" for line, entry, why in bad]
     if problems:
         raise RefusedError("\n".join(problems) + " (nothing was changed)")
-    return typed
+    return addresses
 
 
 def _in_use(paths: NodePaths) -> list[str]:

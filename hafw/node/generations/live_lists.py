@@ -51,7 +51,7 @@ class LiveLists:
 
     async def stamped(self, wanted: Lists) -> bytes:
         """What every gateway is to `merge`. Raises RefusedError."""
-        adds = any(spans and spans[0][2][1] != DELETED for spans in wanted.values())
+        adds = any(span[2][1] != DELETED for spans in wanted.values() for span in spans)
         if adds and sum(map(len, (*self._lists.values(), *wanted.values()))) > SPANS_MAX:
             raise RefusedError(
                 f"the live lists would have more than {SPANS_MAX:,} entries, with those that "

@@ -10,6 +10,7 @@ from hafw.policy.checks.closed_dnat import refused_translations
 from hafw.policy.checks.coverage import unanswered
 from hafw.policy.checks.handoff import handoff_warnings
 from hafw.policy.checks.nft_files import file_warnings
+from hafw.policy.checks.own_networks import list_warnings
 from hafw.policy.checks.shadowed import late_parts
 from hafw.policy.checks.unmet import unmet_conditions
 from hafw.policy.checks.wishes import idle_wishes
@@ -20,6 +21,7 @@ WARNINGS_MAX = 20
 
 def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     found = chain(
+        list_warnings(policy, cluster),
         refused_translations(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),

@@ -1,8 +1,8 @@
 """Lists of addresses that have a name in policy.yaml, or a file of their own. Pure.
 
-A file has one address, network or range a line, as block lists on the net do; ``#`` or ``;``
-begins a comment. Hundreds of thousands must stay quick to read, so a list is kept as ranges of
-numbers, not as a network object for each line, and becomes one set of nft.
+Hundreds of thousands of entries must stay quick to read, so a list is kept as ranges of numbers,
+not as a network object for each line, and becomes one set of nft. `hafw.policy.file.list_files`
+reads the files.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 import re
 import socket
 from bisect import bisect_right
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
 from itertools import groupby
@@ -43,6 +43,19 @@ class AddressList:
     ipv6: tuple[Range, ...] = ()
     live: bool = False
     """`hafwctl set` adds to it."""
+    file: str = field(default="", compare=False)
+    """The list file that it was read from, if any."""
+    warnings: tuple[str, ...] = field(default=(), compare=False)
+    """What was doubtful in that file."""
+
+    @property
+    def count(self) -> int:
+        """The number of its ranges."""
+        return len(self.ipv4) + len(self.ipv6)
+
+    def without(self, other: AddressList) -> AddressList:
+        """Return the addresses that are not in the other list."""
+        return AddressList(*(tuple(_outside(self.of(f), other.of(f))) for f in (4, 6)))
 
     def of(self, family: int) -> tuple[Range, ...]:
         return self.ipv4 if family == 4 else self.ipv6
@@ -67,7 +80,7 @@ def _text(element: dict[str, Any]) -> str:
     return f"{element['prefix']['addr']}/{element['prefix']['len']}"
 
 
-def _range(text: str) -> tuple[int, Range]:
+def parse_range(text: str) -> tuple[int, Range]:
     """(family, first and last address). Raises ValueError that says what would be right."""
     address, slash, length = text.partition("/")
     family = 6 if ":" in address else 4
@@ -84,7 +97,10 @@ def _range(text: str) -> tuple[int, Range]:
     if dash:
         if "-" in high or "/" in text or high.strip().isdecimal():
             raise ValueError("a range is two addresses: 192.0.2.10-192.0.2.19")
-        (family, (first, _)), (other, (last, _)) = _range(low.strip()), _range(high.strip())
+        (family, (first, _)), (other, (last, _)) = (
+            parse_range(low.strip()),
+            parse_range(high.strip()),
+        )
         if family != other or first > last:
             raise ValueError("a range goes from a lower to a higher address of one family")
         return family, (first, last)
@@ -105,6 +121,26 @@ def _merged(ranges: list[Range]) -> tuple[Range, ...]:
     return tuple(merged)
 
 
+def from_ranges(ranges: dict[int, list[Range]]) -> AddressList:
+    """Make a list of ranges by family, which may overlap and be in any order."""
+    return AddressList(_merged(ranges[4]), _merged(ranges[6]))
+
+
+def _outside(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Range]:
+    place = 0
+    for first, last in ranges:
+        while place < len(holes) and holes[place][0] <= last:
+            low, high = holes[place]
+            if first < low:
+                yield first, low - 1
+            first = max(first, high + 1)
+            if high > last:
+                break  # This hole may reach into the next range.
+            place += 1
+        if first <= last:
+            yield first, last
+
+
 def union_of(lists: Iterable[AddressList]) -> AddressList:
     """What any of them has."""
     found = list(lists)
@@ -119,7 +155,7 @@ def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:
     for network in networks:
         ends = int(network.network_address), int(network.broadcast_address)
         ranges[network.version].append(ends)
-    return AddressList(_merged(ranges[4]), _merged(ranges[6]))
+    return from_ranges(ranges)
 
 
 @lru_cache(maxsize=16)
@@ -143,7 +179,11 @@ def _element(first: int, last: int, family: int) -> Any:
 
 
 def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
-    """What a file says, and (line, entry, what is wrong with it)."""
+    """Read bare entries, one a line, as a ruleset has them. Further columns are not allowed.
+
+    Returns the list, and (line, entry, what is wrong with it). Files that people or feeds have
+    written are for `hafw.policy.file.list_files.read_list`.
+    """
     ranges: dict[int, list[Range]] = {4: [], 6: []}
     problems: list[tuple[int, str, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -151,13 +191,13 @@ def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
         if not entry:
             continue
         try:
-            family, ends = _range(entry)
+            family, ends = parse_range(entry)
             ranges[family].append(ends)
         except ValueError as error:
             problems.append((number, entry, str(error)))
             if len(problems) == PROBLEMS_MAX:
                 break
-    return AddressList(_merged(ranges[4]), _merged(ranges[6])), problems
+    return from_ranges(ranges), problems
 
 
 def files_named(text: bytes) -> list[str]:
@@ -181,7 +221,7 @@ def _parse_list(value: Any) -> AddressList:
     problems = []
     for place, entry in enumerate(value if isinstance(value, list) else [value]):
         try:
-            family, ends = _range(entry if isinstance(entry, str) else "")
+            family, ends = parse_range(entry if isinstance(entry, str) else "")
             ranges[family].append(ends)
         except ValueError as error:
             problems.append(f"{place}: {error}" if isinstance(value, list) else str(error))
@@ -189,7 +229,7 @@ def _parse_list(value: Any) -> AddressList:
                 break
     if problems:
         raise ValueError("\n".join(problems))
-    return AddressList(_merged(ranges[4]), _merged(ranges[6]))
+    return from_ranges(ranges)
 
 
 NamedAddresses = Annotated[
@@ -204,7 +244,8 @@ NamedAddresses = Annotated[
                 {
                     "title": "AddressFile",
                     "description": "Addresses in a file of their own: one address, network or "
-                    "range (192.0.2.10-192.0.2.19) a line. `#` and `;` begin a comment.",
+                    "range (192.0.2.10-192.0.2.19) a line. Further columns are ignored, and `#` "
+                    "and `;` begin a comment.",
                     "type": "object",
                     "properties": {
                         "file": {
@@ -235,7 +276,7 @@ def _parse_entry(value: Any) -> Entry | list[Entry]:
 def _entry(text: str) -> Entry | list[Entry]:
     if _NAME.match(text) and text not in TAKEN:
         return text  # Whether there is such a list is a relation.
-    family, (first, last) = _range(text)
+    family, (first, last) = parse_range(text)
     if "-" in text:
         kind: Any = IPv4Address if family == 4 else IPv6Address
         return list(summarize_address_range(kind(first), kind(last)))

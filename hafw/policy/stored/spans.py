@@ -61,6 +61,20 @@ def said(spans: list[Span], wanted: list[Span]) -> list[Span]:
     return _combined(spans[slice(*_window(spans, wanted))], wanted, choose)
 
 
+def replacement(spans: list[Span], wanted: list[Span], now_ms: int) -> list[Span]:
+    """Return the one change that leaves only `wanted` listed: additions and deletions together.
+
+    What is listed already, and for as long as is wanted, is not part of the change.
+    """
+
+    def choose(old: Word, new: Word) -> Word:
+        if new == _NOTHING:
+            return _NOTHING if old == _NOTHING else (now_ms, DELETED)
+        return _NOTHING if old[1] >= new[1] else new
+
+    return _combined(listed(spans, now_ms), wanted, choose)
+
+
 def listed(spans: list[Span], now_ms: int) -> list[Span]:
     return [span for span in spans if span[2][1] > now_ms]
 
