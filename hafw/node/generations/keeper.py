@@ -45,6 +45,7 @@ from hafw.policy.stored.terms import (
     Try,
     name_of,
 )
+from hafw.untrusted import one_line
 
 ROUND_S = 10.0
 """Between two questions to a gateway that had the same as this one."""
@@ -191,7 +192,9 @@ class GenerationKeeper:
         within_s = {Tell: TELL_S, Try: LOAD_S_MAX + SEND_S}.get(type(request), SEND_S)
         said = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
         with suppress(ValueError):
-            return msgspec.msgpack.decode(said or b"", type=Answer)
+            answer = msgspec.msgpack.decode(said or b"", type=Answer)
+            error = "\n".join(map(one_line, answer.error.split("\n")))
+            return msgspec.structs.replace(answer, error=error)
         return None
 
     async def _serve(self, said: bytes) -> bytes:

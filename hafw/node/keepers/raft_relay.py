@@ -191,6 +191,10 @@ class RaftRelay:
             self._written, self._file_error = standing, ""
 
     async def _move(self, wish: Wish, state: State) -> None:
+        if wish.target not in self._config.nodes:  # Any member can write names into the state.
+            reason = f"{wish.target} is not in this node's cluster.yaml"
+            self.mover.refused(wish.group, reason, now=time.monotonic())
+            return
         group = self._config.groups[wish.group]
         request = MoveRequest(
             group=group.index, target_id=self._config.nodes[wish.target].id, wait_s=0.0

@@ -36,13 +36,14 @@ def _accept_state(packed: bytes) -> bytes:
     """Return the same bytes if the state needs no correction. Raises ValueError."""
     received = decode_state(packed)
     state = sanitized(received)
+    members = {member.name for member in state.members}
     state = replace(
         state,
         members=tuple(
             replace(member, name=_name(member.name), since_s=_time(member.since_s))
             for member in state.members
         ),
-        groups=tuple(map(_group, state.groups)),
+        groups=tuple(_group(group, members) for group in state.groups),
         history=tuple(
             replace(move, group=_name(move.group), at_s=_time(move.at_s)) for move in state.history
         ),
@@ -53,12 +54,13 @@ def _accept_state(packed: bytes) -> bytes:
     return packed if state == received else encode(state)
 
 
-def _group(group: Group) -> Group:
+def _group(group: Group, members: set[str]) -> Group:
+    """Keep only members in the orders, as `cluster.raft.state_machine` does."""
     return replace(
         group,
         name=_name(group.name),
-        order=tuple(map(_name, group.order)),
-        preferred=tuple(map(_name, group.preferred)),
+        order=tuple(_name(name) for name in group.order if name in members),
+        preferred=tuple(_name(name) for name in group.preferred if name in members),
     )
 
 

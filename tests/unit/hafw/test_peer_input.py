@@ -1,5 +1,6 @@
 """Whatever a peer or hafw-raftd sends, root gets printable text, known commands and no crash."""
 
+import asyncio
 import base64
 import json
 import math
@@ -12,7 +13,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.raft.state import DampedNode, Move, encode
+from cluster.leased.standing_file import standing_of
+from cluster.raft.state import DampedNode, Move, decode_state, encode
 from hafw.cli.live.events import Watcher
 from hafw.cli.live.screen import Seen, View, screen
 from hafw.cli.show.causes import causes
@@ -23,12 +25,16 @@ from hafw.doctor.told import told
 from hafw.messages import HEARS_NOBODY, MoveReply, decode_leased, encode_raft
 from hafw.messages import encode as encode_message
 from hafw.metrics.catalogue import exposition, more_tables, samples_of
+from hafw.node.keepers.mover import Mover, Wish
+from hafw.node.keepers.raft_relay import RaftRelay, unrecorded
+from hafw.node.keepers.voters import VoterKeeper
 from hafw.node.local.client import _Question
 from hafw.node.local.raft_answers import accept_answer
 from hafw.node.machine.endpoints import PeerEndpoint, from_holder
 from hafw.node.status.document import merge
 from hafw.node.status.facts import HeardFacts, HostFacts
 from hafw.node.status.peer_report import accept_report
+from hafw.node.status.raft_rows import group_rows, history_rows, member_rows
 from hafw.node.status.remedies import unfit_remedy
 from hafw.node.status.report import (
     BalanceReport,
@@ -42,7 +48,7 @@ from hafw.node.status.report import (
     encode_report,
 )
 from hafw.node.status.rows import build_tables
-from tests.unit.hafw.node_facts import ASSIGNMENT, IDS, ROOT, facts, raft
+from tests.unit.hafw.node_facts import ASSIGNMENT, IDS, ROOT, facts, leased, raft
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 PEER = PeerEndpoint("vpn", KEY, "198.51.100.10:51820", live=True)
@@ -256,4 +262,17 @@ def test_no_answer_of_raftd_breaks_what_shows_it(config, seed):
             continue
         count += 1
         show_everywhere(config, replace(facts("gw1", active=True), raft=status), seen)
+        agreed, lease = decode_state(status.state), leased("gw1", active=True)
+        standing_of(agreed)
+        Mover(config, "gw1").observe(lease, agreed, now=0.0)
+        VoterKeeper().observe(lease, agreed, leads=True, now=0.0)
+        unrecorded(config, lease, status)
+        rows = [*history_rows(config, agreed), *member_rows(status, lease), *group_rows(agreed)]
+        assert all(str(value).isprintable() for row in rows for value in row.values())
     assert count > 30
+
+
+def test_a_move_to_a_name_that_only_the_state_has_is_refused(config):
+    relay = RaftRelay(config, "gw1", None, None, None)
+    asyncio.run(relay._move(Wish("main", "other", "drained"), ASSIGNMENT))
+    assert "main" in relay.mover.stuck
