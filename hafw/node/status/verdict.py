@@ -398,8 +398,10 @@ def _policy_problems(tables: Tables) -> list[Problem]:
             case "in force" | "recorded":
                 continue
             case "kept":
-                number = row.get("cluster_generation") or row["generation"]
-                text = f"the new policy failed, generation {number} is kept"
+                number = row.get("cluster_generation")
+                loaded = f"what was loaded from {row['file']}"
+                loaded = loaded if number is None else f"generation {number}"
+                text = f"the new policy failed, {loaded} is kept"
                 do = f"mend the file, then: hafwctl policy apply {row['file']}"
             case "gone":
                 text = "the policy's tables are gone from the kernel"

@@ -350,8 +350,12 @@ def test_unsynced_says_why():
     [
         (PolicyFacts("failed", error="line 3"), "no policy is in force: line 3"),
         (
-            PolicyFacts("kept", "c0ffee" * 8, 2, error="line 3"),
+            PolicyFacts("kept", "c0ffee" * 8, 7, error="line 3", cluster_generation=2),
             "the new policy failed, generation 2 is kept: line 3",
+        ),
+        (
+            PolicyFacts("kept", "c0ffee" * 8, 7, file="/etc/hafw/policy.yaml", error="line 3"),
+            "the new policy failed, what was loaded from /etc/hafw/policy.yaml is kept: line 3",
         ),
         (PolicyFacts("gone"), "the policy's tables are gone from the kernel"),
     ],
