@@ -205,10 +205,8 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
     `adds_to` is the gateway whose present entries stay, and count with the new ones.
     """
     stored, now = read_lists(Store(adds_to)) if adds_to else {}, now_ms()
-    present = AddressList(
-        *(tuple(map(range_of, listed(stored.get(BLOCKED[f], []), now))) for f in (4, 6))
-    )
-    if lost := cut_off(must_stay_reachable(scope), given, present):
+    ipv4, ipv6 = (tuple(map(range_of, listed(stored.get(BLOCKED[f], []), now))) for f in (4, 6))
+    if lost := cut_off(must_stay_reachable(scope), given, AddressList(ipv4, ipv6)):
         raise RefusedError(
             f"that would block {first_few(lost)}. To load the entries without the cluster's own "
             "networks, add --except-local; if it is meant, add --yes (nothing was changed)"

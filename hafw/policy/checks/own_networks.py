@@ -120,7 +120,8 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
 
 def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], list[Entry]]]:
     """Yield key, zones, addresses and exceptions of a rule that refuses by one end alone."""
-    if rule.action not in ("drop", "reject") or rule.services:
+    is_partial = rule.services or rule.source_ports or rule.mark or rule.limit or rule.nft
+    if rule.action not in ("drop", "reject") or is_partial:
         return
     if rule.source and not rule.destination:
         yield "source", rule.from_, rule.source, rule.except_source or []

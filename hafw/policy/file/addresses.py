@@ -55,7 +55,8 @@ class AddressList:
 
     def without(self, other: AddressList) -> AddressList:
         """Return the addresses that are not in the other list."""
-        return AddressList(*(tuple(_outside(self.of(f), other.of(f))) for f in (4, 6)))
+        ipv4, ipv6 = (tuple(_outside(self.of(f), other.of(f))) for f in (4, 6))
+        return AddressList(ipv4, ipv6)
 
     def of(self, family: int) -> tuple[Range, ...]:
         return self.ipv4 if family == 4 else self.ipv6
