@@ -31,7 +31,7 @@ _AFTER_SEMICOLON = re.compile(rf""";[\s,|"']*+(?:{_ADDRESS}|/\d)""")
 _HEADER = re.compile(
     r"""(?i)sep=.$|["']?(?:(?:src|source|dst)[ _]?)?"""
     r"""(?:ip(?:v[46])?(?:[ _-]?ad+ress?e?)?|address|cidr|net(?:work|block)?|prefix|start|host)"""
-    r"""["']?(?:$|[\t,;|]|\s+End\b)"""
+    r"""["']?(?:$| *[\t,;|]|\s+End\b)"""
 )
 _DSHIELD = re.compile(r"([\d.]+)\t([\d.]+)\t(\d{1,2})(?:\t|$)")
 _BYTE_ORDER_MARKS = ("\ufeff", "\xef\xbb\xbf")

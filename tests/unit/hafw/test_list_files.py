@@ -34,7 +34,7 @@ SMALL_LISTS = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 6)), max_siz
             "198.18.0.0/24",
         ),
         ('ip,reason\r\n"198.18.0.1","a, b",2024-01-01 10:11:12\r\n,,\r\n', "198.18.0.1"),
-        ("sep=;\nIP address;Name\n2001:db8::1;x\n;\n", "2001:db8::1"),
+        ("sep=;\nIP address ;Name\n2001:db8::1;x\n;\n", "2001:db8::1"),
         ("; Spamhaus DROP\n198.18.0.0/20 ; SBL256894\n", "198.18.0.0/20"),
         ('{"cidr":"2001:db8::/32","sblid":"#1"}\n{"type":"metadata","size":1}', "2001:db8::/32"),
         ("198.18.0.1 - 198.18.0.6 office", "198.18.0.1-198.18.0.6"),
