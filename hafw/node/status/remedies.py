@@ -58,10 +58,15 @@ _FIXED_ADVICE = frozenset(
     )
 )
 _DEVICE, _ADDRESS = r"\w[\w.@-]{0,14}", r"[0-9a-f]*[.:][0-9a-f.:]+(?:/\d+)?"
+_FOREIGN_CHAIN = r"(?:ip6?|inet|bridge) (?!hafw)\w[\w.-]* \w[\w.-]*"
+"""Never one of hafw's own: a peer must not get the operator to open the policy."""
 _ADVICE_FOR_ITSELF = re.compile(
     r"hafwctl status"
     r"|(?:hafwd \w+ it, or: )?systemctl restart hafwd(?:; what it says: journalctl -u hafwd)?"
     r"|kill -CONT \d+"
+    r"|ip6?tables -P FORWARD ACCEPT"
+    rf"|nft 'add chain {_FOREIGN_CHAIN} \{{ policy accept; \}}'"
+    rf"|take that rule out: nft -a list chain {_FOREIGN_CHAIN}"
     rf"|ip link set {_DEVICE} up(?:; if it is up: cable, switch port)?"
     rf"|ip (?:addr|route) add {_ADDRESS} dev {_DEVICE}"
     rf"|ip (?:-6 )?route add default via (?:{_ADDRESS}"

@@ -22,6 +22,7 @@ from hafw.cli.show.glance import glance
 from hafw.cli.status import _shown
 from hafw.config.load import load_cluster
 from hafw.doctor.told import told
+from hafw.kernel.nft_dead_ends import DeadEnd
 from hafw.messages import HEARS_NOBODY, MoveReply, decode_leased, encode_raft
 from hafw.messages import encode as encode_message
 from hafw.metrics.catalogue import exposition, more_tables, samples_of
@@ -90,6 +91,7 @@ TEXTS = [
     "", "gw1", "wit", "ACTIVE", "x" * 5000, "a\nb", "\x1b[2J\x9b\u202e\x00",
     "0001-01-01T00:00+23:00",
     "2030-01-01T00:00", f"echo {MARK}", f"on gw2: echo {MARK}", f"on gw2: hafwctl status; {MARK}",
+    f"on gw2: nft 'add chain inet hafw_policy {MARK} {{ policy accept; }}'",
     f"10.0.0.0/8 via $({MARK})", f"rule from all; {MARK}", f"default via {MARK}",
     f"node gw2, link sync0: $({MARK}) is down", f"{HEARS_NOBODY}: {MARK}",
     f"node gw2, link sync0: sync0 does not have the address 1; {MARK}",
@@ -156,6 +158,8 @@ def test_endpoints_come_from_the_holder_alone(config, holder, taken):
         "lan0 lacks 2001:db8::2/64: ip addr add 2001:db8::2/64 dev lan0",
         "IPv6 forwarding is off: sysctl -w net.ipv6.conf.all.forwarding=1",
         "no default route: ip route add default via 192.0.2.9",
+        DeadEnd("ip", "filter", "FORWARD", (4,)).why,
+        DeadEnd("inet", "mine", "forward", (4, 6)).why,
     ],
 )
 def test_advice_that_this_release_gives_itself_is_passed_on(config, reason):
