@@ -16,7 +16,6 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import pwd
 import socket
 import time
 from collections.abc import Iterator
@@ -26,6 +25,8 @@ from typing import Self
 
 from hafw.errors import StateError
 from hafw.paths import NodePaths
+from hafw.privileges import ACCOUNTS, NOBODY_ID, user_of
+from hafw.root_helper import AsRoot, Descriptor
 
 _CLAIM_S_MAX = 0.2
 """A probe (`running_pid`) may hold the lock for microseconds: a claim tries again this long."""
@@ -40,36 +41,60 @@ class Instance:
         self._pid_file = paths.pid(daemon)
         self._lock_fd: int | None = lock_fd
         self._name_fd = name_fd
+        self._pid = os.getpid()
+        self._remove_pid_file = AsRoot(self._unlink_pid_file)
+        self._check = AsRoot(self._files_in_place)
+        self._restore = AsRoot(self._restore_files)
 
     def release(self) -> None:
         """Remove the pid file, then drop the lock. Idempotent."""
         if self._lock_fd is None:
             return
-        self._pid_file.unlink(missing_ok=True)
+        with suppress(OSError):  # A pid file without the lock means nothing.
+            self._remove_pid_file()
         os.close(self._lock_fd)
         os.close(self._name_fd)
         self._lock_fd = None
 
     def in_place(self) -> bool:
         """Whether lock and pid file are still the files that others look at."""
-        return self._pid_file.exists() and self._lock_in_place()
-
-    def _lock_in_place(self) -> bool:
-        assert self._lock_fd is not None, "released"
-        with suppress(OSError):
-            lock = os.stat(self._paths.lock(self.daemon))
-            return os.path.samestat(lock, os.fstat(self._lock_fd))
-        return False
+        return self._check(self._lock_identity())
 
     def renew(self) -> None:
         """Lock and pid file anew, after somebody removed them. Raises StateError."""
         assert self._lock_fd is not None, "released"
-        ensure_run_folder(self._paths)
-        if not self._lock_in_place():
-            new = _take_lock(self._paths, self.daemon)
+        if (new := self._restore(self._lock_identity())) is not None:
             os.close(self._lock_fd)
             self._lock_fd = new
-        write_atomically(self._pid_file, f"{os.getpid()}\n".encode(), mode=0o644)
+
+    def _lock_identity(self) -> tuple[int, int]:
+        assert self._lock_fd is not None, "released"
+        held = os.fstat(self._lock_fd)
+        return held.st_dev, held.st_ino
+
+    def _unlink_pid_file(self) -> None:
+        self._pid_file.unlink(missing_ok=True)
+
+    def _files_in_place(self, lock: tuple[int, int]) -> bool:
+        return self._pid_file.exists() and self._lock_in_place(lock)
+
+    def _lock_in_place(self, lock: tuple[int, int]) -> bool:
+        with suppress(OSError):
+            found = os.stat(self._paths.lock(self.daemon))
+            return (found.st_dev, found.st_ino) == lock
+        return False
+
+    def _restore_files(self, lock: tuple[int, int]) -> Descriptor | None:
+        """Write the pid file, and return a new lock if the old one was removed."""
+        ensure_run_folder(self._paths)
+        new = None if self._lock_in_place(lock) else _take_lock(self._paths, self.daemon)
+        try:
+            write_atomically(self._pid_file, f"{self._pid}\n".encode(), mode=0o644)
+        except StateError:
+            if new is not None:
+                os.close(new)
+            raise
+        return None if new is None else Descriptor(new)
 
     def __enter__(self) -> Self:
         return self
@@ -151,18 +176,18 @@ def _holder_of_name(paths: NodePaths, daemon: str) -> int | None:
             if line.endswith(shown):
                 link = f"socket:[{line.split()[6]}]"
                 pid = next((pid for pid in _all_pids() if _has_open(pid, link)), None)
-                users = _users() if daemon == "raftd" else {0, os.geteuid()}
-                if pid is not None and os.stat(f"/proc/{pid}").st_uid in users:
+                if pid is not None and os.stat(f"/proc/{pid}").st_uid in _users(daemon):
                     return pid
     return None
 
 
-def _users() -> set[int]:
-    """Those that hafw-raftd may run as (`cluster.raft.daemon`)."""
+def _users(daemon: str) -> set[int]:
+    """Return the user ids that the daemon may have."""
     found = {0, os.geteuid()}
-    for name in ("hafw", "nobody"):
-        with suppress(KeyError):
-            found.add(pwd.getpwnam(name).pw_uid)
+    if daemon in ACCOUNTS:
+        found |= {user_of(daemon).uid, ACCOUNTS[daemon][1]}  # The account may be newer than it.
+    if daemon == "raftd":
+        found.add(NOBODY_ID)  # Earlier releases ran it as nobody if there was no user hafw.
     return found
 
 

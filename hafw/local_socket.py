@@ -1,10 +1,13 @@
 """Where a daemon hears the other programs of its node. Shell.
 
-A foundation: `cluster` and `sync` use it.
+The run directory is open to root only, so an unprivileged daemon sends its local datagrams through
+its root helper. For the one peer that it talks to all the time, the helper returns a handle of the
+peer's socket, and further datagrams go there directly.
 """
 
 from __future__ import annotations
 
+import os
 import socket
 from collections import Counter
 from collections.abc import Callable
@@ -15,6 +18,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from hafw.messages import DATAGRAM_BYTES_MAX
+from hafw.root_helper import AsRoot, Descriptor
 
 _RECEIVE_MAX = 64
 """Datagrams taken a wake-up: a flood must not hold the daemon's loop."""
@@ -34,13 +38,22 @@ def bind_local(path: Path, kind: socket.SocketKind) -> socket.socket:
 
 
 class LocalSocket(Generic[Message]):
-    """Datagrams of the kind that `decode` reads."""
+    """Datagrams of the kind that `decode` reads. `peer` is the socket of the other daemon."""
 
     def __init__(
-        self, path: Path, decode: Callable[[bytes], Message], counters: Counter[str]
+        self,
+        path: Path,
+        decode: Callable[[bytes], Message],
+        counters: Counter[str],
+        peer: Path | None = None,
     ) -> None:
         self._path, self._decode, self.counters = path, decode, counters
         self.socket = bind_local(path, socket.SOCK_DGRAM)
+        self._directory, self._peer = str(path.parent), str(peer or "")
+        self._peer_fd: int | None = None
+        self._is_direct = False
+        self._forward = AsRoot(self._send_as_root, uses=[self.socket.fileno()])
+        self._remove = AsRoot(self._unlink)
 
     def receive(self) -> list[tuple[Message, str]]:
         """Messages and their senders' addresses ("" if they have none); what cannot be decoded is
@@ -66,13 +79,62 @@ class LocalSocket(Generic[Message]):
         """False if nobody is there or its queue is full; a state is sent again anyway."""
         if not to:
             return False
+        if self._forward.channel is not None and not to.startswith("\0"):
+            return self._send_unprivileged(datagram, to)
         try:
             self.socket.sendto(datagram, to)
         except OSError:
             return False
         return True
 
+    def on_undelivered(self) -> None:
+        """Called when a datagram that `send` gave to the root helper was not delivered."""
+
     def close(self) -> None:
+        self._forget_peer()
         self.socket.close()
-        with suppress(FileNotFoundError):
-            self._path.unlink()
+        with suppress(OSError):
+            self._remove()
+
+    def _send_unprivileged(self, datagram: bytes, to: str) -> bool:
+        for outcome in self._forward.finished():
+            if isinstance(outcome, Descriptor):
+                self._forget_peer()
+                self._peer_fd = outcome
+            elif outcome is not None:
+                self.on_undelivered()
+        if self._peer_fd is not None and not self._forward.pending:
+            self._is_direct = True  # No datagram is left in the helper that could be overtaken.
+        if to == self._peer and self._is_direct:
+            try:
+                self.socket.sendto(datagram, f"/proc/self/fd/{self._peer_fd}")
+            except BlockingIOError:
+                return False
+            except OSError:  # The peer has ended; its successor has another socket.
+                self._forget_peer()
+            else:
+                return True
+        return len(datagram) <= DATAGRAM_BYTES_MAX and self._forward.post(datagram, to)
+
+    def _forget_peer(self) -> None:
+        if self._peer_fd is not None:
+            os.close(self._peer_fd)
+        self._peer_fd, self._is_direct = None, False
+
+    def _send_as_root(self, datagram: bytes, to: str) -> Descriptor | None:
+        """Send a datagram, and return a handle of the receiving socket if that is the peer's."""
+        if os.path.dirname(to) != self._directory:
+            # An asker may bind anywhere, but other services must get nothing that they understand.
+            try:
+                self._decode(datagram)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+                raise PermissionError(to) from None
+        self.socket.sendto(datagram, to)
+        if to != self._peer:
+            return None
+        # The helper's saved user id is the daemon's. Nobody else can enter the directory.
+        os.chown(to, os.getresuid()[2], -1, follow_symlinks=False)
+        return Descriptor(os.open(to, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+
+    def _unlink(self) -> None:
+        self._path.unlink(missing_ok=True)

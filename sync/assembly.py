@@ -6,6 +6,7 @@ import contextlib
 import secrets
 import time
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,9 +17,10 @@ from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
-from hafw.keyring import Keyring, read_keyring
+from hafw.keyring import Keyring, decode_keyring, read_key_file
 from hafw.messages import ResyncReply
 from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
 from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker
@@ -58,13 +60,21 @@ FIND_BLANK_S = 1.0
 
 
 class Parts:
-    """Constructed once; `close` in any state."""
+    """Constructed once; `close` in any state.
+
+    `before_threads` is called when nothing needs root any longer."""
 
     def __init__(
-        self, config: ClusterConfig, node_name: str, ring: Keyring, paths: NodePaths
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        ring: Keyring,
+        paths: NodePaths,
+        before_threads: Callable[[], None] = lambda: None,
     ) -> None:
         node = config.nodes[node_name]
         self._key_file = paths.sync_key
+        self._read_keys = AsRoot(self._read_key_file)
         self._lease_cpu = lease_cpu(config.cpus, usable_cpus())
         numbers = sorted(group.index for group in config.groups.values())
         self.bus = LocalBus(paths)
@@ -104,7 +114,8 @@ class Parts:
             timeouts_s=self.timeouts_s,
             ports=self._holder_ports(),
         )
-        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        balanced = self._open_balance(config, node_name)
+        before_threads()
         self._open_snapshots(config, node_name, ring)
         self.follower = Follower(
             registry=self.registry,
@@ -119,7 +130,7 @@ class Parts:
         )
         arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = Reception(self.transport, self.inbox, self.follower, arrivals)
-        self._open_reader(random, self._open_balance(config, node_name))
+        self._open_reader(random, balanced)
         self.prober = Prober(
             config, self.reach, self.transport, self.outbox, self.reader, self.server
         )
@@ -188,6 +199,7 @@ class Parts:
 
     def _open_snapshots(self, config: ClusterConfig, node_name: str, ring: Keyring) -> None:
         node, port = config.nodes[node_name], config.sync.snapshot_port
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.client = SnapshotClient(
             self.context,
             ring,
@@ -252,12 +264,15 @@ class Parts:
             for group, state in self.roles.states.items()
         )
 
+    def _read_key_file(self) -> bytes:
+        return read_key_file(self._key_file)
+
     def reload_keys(self) -> str:
         """Open and seal with the keys of the file from now on; nothing else changes. All or
         nothing: if the file is wrong, the keys in use stay and the answer says what it is."""
         try:
-            ring = read_keyring(self._key_file)
-        except StateError as error:
+            ring = decode_keyring(self._read_keys())
+        except (StateError, OSError) as error:
             return str(error)
         if ring.flow_secret != self.ring.flow_secret:
             return f"key {self._key_file} is of another cluster, or new: restart hafw-syncd"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import resource
 import signal
+from functools import partial
 from pathlib import Path
 
 from hafw.config.daemon_main import daemon_main
@@ -16,7 +17,12 @@ from hafw.instance import claim_instance
 from hafw.keyring import read_keyring
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.root_helper import start_helper
 from sync.loop import Syncd
+
+_FOR_BPF = (Capability.NET_ADMIN, Capability.BPF, Capability.PERFMON, Capability.SYS_ADMIN)
+"""What the root helper needs to load programs, and to find those of an earlier process."""
 
 
 def _raise_descriptor_limit() -> None:
@@ -25,6 +31,15 @@ def _raise_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def _give_up_root(config: ClusterConfig) -> None:
+    """Keep NET_ADMIN for conntrack, and NET_RAW for the packets that ask hosts for windows."""
+    user, sync = user_of("syncd"), config.sync
+    keep = [Capability.NET_ADMIN, Capability.NET_RAW]
+    is_balanced = any(group.is_balanced for group in config.groups.values())
+    start_helper("syncd", user, _FOR_BPF if is_balanced else ())
+    drop_privileges(user, [*keep, *needed_to_bind(sync.port, sync.snapshot_port)])
 
 
 def _run(config: ClusterConfig, name: str, file: Path) -> None:
@@ -37,7 +52,7 @@ def _run(config: ClusterConfig, name: str, file: Path) -> None:
     log = configure_logs("syncd", name)
     _raise_descriptor_limit()
     with claim_instance(paths, "syncd"):
-        syncd = Syncd(config, name, ring, paths, log)
+        syncd = Syncd(config, name, ring, paths, log, partial(_give_up_root, config))
         signal.signal(signal.SIGTERM, syncd.stop)
         signal.signal(signal.SIGINT, syncd.stop)
         signal.signal(signal.SIGHUP, syncd.reload)
@@ -48,7 +63,7 @@ def _run(config: ClusterConfig, name: str, file: Path) -> None:
 
 
 def main() -> None:
-    """``hafw-syncd --node NAME --config FILE``: in the node's network namespace, as root.
+    """``hafw-syncd --node NAME --config FILE``: start it as root, in the node's namespace.
     SIGHUP: read the sync keys again."""
     daemon_main("hafw-syncd", "Replicates conntrack entries. Started by hafwd.", _run)
 

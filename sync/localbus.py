@@ -13,7 +13,7 @@ class LocalBus(LocalSocket[SyncdMessage]):
     """Bound to `paths.syncd_socket`; speaks to `paths.leased_socket`."""
 
     def __init__(self, paths: NodePaths) -> None:
-        super().__init__(paths.syncd_socket, decode_syncd, Counter())
+        super().__init__(paths.syncd_socket, decode_syncd, Counter(), paths.leased_socket)
         self._leased = str(paths.leased_socket)
 
     def to_leased(self, message: LeasedMessage) -> None:
@@ -22,4 +22,7 @@ class LocalBus(LocalSocket[SyncdMessage]):
 
     def answer(self, message: LeasedMessage | SyncdMessage, address: str) -> None:
         if address and not self.send(encode(message), address):
-            self.counters["local_unsent"] += 1
+            self.on_undelivered()
+
+    def on_undelivered(self) -> None:
+        self.counters["local_unsent"] += 1

@@ -20,6 +20,7 @@ import socket
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
 from msgspec.structs import replace
@@ -84,12 +85,13 @@ class Syncd:
         ring: Keyring,
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
+        before_threads: Callable[[], None] = lambda: None,
     ) -> None:
         self._config = config
         self._log = log
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
-        parts = Parts(config, node_name, ring, paths)
+        parts = Parts(config, node_name, ring, paths, before_threads)
         self._parts = parts
         self._bus = parts.bus
         self._events = parts.events

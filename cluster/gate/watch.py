@@ -19,6 +19,7 @@ from cluster.gate.program import Hook
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
 
 ROUND_NS = 1_000_000_000
 """In which every device is looked at once, if there are few."""
@@ -43,6 +44,9 @@ class GateWatch:
         self._devices = list(devices)
         self._errands = errands
         self._asked: Future[bool] | None = None
+        self._replaced: Future[bool] | None = None
+        self._pinned_map_id = AsRoot(self._read_map_id)
+        self._has_programs = AsRoot(self._read_hooks)
         self._next = 0
         self._next_ns = 0
         self._doubted = False
@@ -55,16 +59,20 @@ class GateWatch:
         if self._asked is not None and self._asked.done():
             self._take(now_ns, bare=not self._asked.result())
             self._asked = None
+        if self._replaced is not None and self._replaced.done():
+            if self._replaced.result():
+                return (
+                    f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
+                    "somebody removed it or took the node down; its leases are given up"
+                )
+            self._replaced = None
         if now_ns < self._next_ns:
             return ""
         self._next_ns = now_ns + max(REST_NS, ROUND_NS // max(1, len(self._devices)))
-        if self._is_other_gate():
-            return (
-                f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
-                "somebody removed it or took the node down; its leases are given up"
-            )
+        if self._replaced is None:
+            self._replaced = self._errands.send(self._is_other_gate)
         if self._devices and self._asked is None:
-            self._asked = self._errands.send(self._is_attached, *self._devices[self._next])
+            self._asked = self._errands.send(self._is_attached, self._next)
         return ""
 
     def _take(self, now_ns: int, *, bare: bool) -> None:
@@ -79,17 +87,24 @@ class GateWatch:
 
     def _is_other_gate(self) -> bool:
         try:
-            return pinned_map_id(self._paths) != self._map_id
-        except KernelError:  # E.g. ENOMEM: not known now.
+            return self._pinned_map_id() != self._map_id
+        except (KernelError, OSError):  # E.g. ENOMEM: not known now.
             return False
 
-    def _is_attached(self, group_index: int, ifname: str) -> bool:
-        good = (gate.HookState.GATE, gate.HookState.ALWAYS_PASS)
+    def _is_attached(self, place: int) -> bool:
         try:
-            if not index_of(ifname):
+            if not index_of(self._devices[place][1]):
                 return True  # That it is missing `cluster.machine.needs` has seen at once.
+            return self._has_programs(place)
         except OSError:  # E.g. ENOMEM: not known now.
             return True
+
+    def _read_map_id(self) -> int | None:
+        return pinned_map_id(self._paths)
+
+    def _read_hooks(self, place: int) -> bool:
+        group_index, ifname = self._devices[place]
+        good = (gate.HookState.GATE, gate.HookState.ALWAYS_PASS)
         try:
             return all(
                 gate.hook_state(self._paths, group_index, ifname, hook) in good for hook in Hook

@@ -20,7 +20,8 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, assert_never
 
@@ -85,6 +86,8 @@ from hafw.messages import (
     encode,
 )
 from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.root_helper import start_helper
 
 if TYPE_CHECKING:
     import structlog
@@ -93,6 +96,9 @@ if TYPE_CHECKING:
 REFUSED_NS = 2_000_000_000
 """How long a datagram under another key, or of another version, is remembered for `hafwctl
 status`."""
+_GATEWAY_CAPABILITIES = (Capability.NET_RAW, Capability.NET_ADMIN)
+"""NET_RAW is for announcements and upstream checks, NET_ADMIN for asking whether the policy's
+tables exist."""
 
 
 def now_boottime_ns() -> int:
@@ -150,7 +156,9 @@ class Leased:
         )
         self._upstream = UpstreamSockets(plan_checks(config, node_name), now_boottime_ns())
         self._seen: tuple[object, ...] = ()
-        self._local = LocalSocket(self._paths.leased_socket, decode_leased, counters)
+        self._local = LocalSocket(
+            self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
+        )
         self._syncd = str(self._paths.syncd_socket)
         lease, sync = config.lease, config.sync
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
@@ -199,12 +207,15 @@ class Leased:
 
     # ---- the loop -----------------------------------------------------------------------------
 
-    def run(self) -> None:
-        """Until SIGTERM or SIGINT. StateError, after giving the leases up, if the gate is gone."""
+    def run(self, before_threads: Callable[[], None] = lambda: None) -> None:
+        """Until SIGTERM or SIGINT. StateError, after giving the leases up, if the gate is gone.
+
+        `before_threads` is called when nothing needs root any longer."""
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, self._on_signal)
         signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
         self._punctuality = make_realtime(self._cpu)
+        before_threads()
         self._note(
             "started",
             era=self._core.view.era,
@@ -448,11 +459,18 @@ class Leased:
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
     log = configure_logs("leased", name)
     with claim_instance(NodePaths(name), "leased"):
-        Leased(config, name, log).run()
+        leased, user = Leased(config, name, log), user_of("leased")
+        is_gateway = config.nodes[name].role == "gateway"
+        # Memory that is allocated later is locked too, which counts against a limit without this.
+        keep = [Capability.IPC_LOCK, *needed_to_bind(config.lease.port)]
+        if is_gateway:
+            keep += _GATEWAY_CAPABILITIES
+        start_helper("leased", user, [Capability.NET_ADMIN] if is_gateway else [])
+        leased.run(partial(drop_privileges, user, keep))
 
 
 def main() -> None:
-    """``hafw-leased --node NAME --config FILE``: in the node's network namespace, as root."""
+    """``hafw-leased --node NAME --config FILE``: start it as root, in the node's namespace."""
     daemon_main("hafw-leased", "The lease loop of one node. Started by hafwd.", _run)
 
 

@@ -22,12 +22,13 @@ from cluster.lease.events import (
     VotersFailed,
     VotersPersisted,
 )
-from cluster.leased.era_file import had_voters, read_era, write_era
+from cluster.leased.era_file import had_voters, read_era, write_durable, write_era
 from cluster.leased.realtime import be_helper
-from cluster.leased.voters_file import read_voters, write_voters
+from cluster.leased.voters_file import encode_voters, read_voters, write_voters
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
 
 Written = EraPersisted | EraFailed | VotersPersisted | VotersFailed
 
@@ -61,6 +62,8 @@ class DiskWriter:
         self._lock = threading.Lock()  # Of both files. The lease loop never takes it.
         self._done: deque[Written] = deque()
         self._said, self._said_until = "", 0.0
+        self._store = AsRoot(self._store_files)
+        self._missing = AsRoot(self._missing_files)
 
     def begin(self) -> str:
         """Make the next era durable, before anything is heard or said. Why not; empty: it is."""
@@ -105,7 +108,7 @@ class DiskWriter:
         try:
             be_helper()
             with self._lock:
-                write_voters(self._paths.voters, record)
+                self._store(encode_voters(record), None)
                 self._stored = record
             self._done.append(VotersPersisted(record))
         except OSError as error:
@@ -113,10 +116,19 @@ class DiskWriter:
         self._wake.send(b"v")
 
     def _write(self, era: int) -> None:
-        if not self._paths.voters.exists():
-            write_voters(self._paths.voters, self._stored)
-        write_era(self._paths.era, era)
+        self._store(encode_voters(self._stored), era)
         self.era = era
+
+    def _store_files(self, voters: bytes, era: int | None) -> None:
+        """Write the voters file, or an era. An era is never written without a voters file."""
+        if era is None or not self._paths.voters.exists():
+            write_durable(self._paths.voters, voters)
+        if era is not None:
+            write_era(self._paths.era, era)
+
+    def _missing_files(self) -> str:
+        files = (self._paths.voters, self._paths.era)
+        return " and ".join(str(file) for file in files if not os.path.exists(file))
 
     def _keep(self, tell: Callable[..., None]) -> None:
         be_helper()
@@ -128,8 +140,10 @@ class DiskWriter:
     def put_back(self) -> str:
         """What is to be said of files that were missing; empty: none was."""
         with self._lock:
-            files = (self._paths.voters, self._paths.era)
-            gone = " and ".join(str(file) for file in files if not os.path.exists(file))
+            try:
+                gone = self._missing()
+            except OSError:  # The root helper has ended, and the daemon is stopping.
+                return ""
             if not gone or not self.era:  # Without an era the core has the first one written.
                 return ""
             said = f"somebody removed {gone}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from cluster.gate.deadlines import GateWriter
 from hafw.messages import RoleChange
 from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
 
 
 def wake_socket(paths: NodePaths) -> Path:
@@ -28,6 +29,7 @@ class Terms:
         self._gate, self._to = gate, str(wake_socket(paths))
         self._terms: dict[int, int] = {}
         self._woken = dict.fromkeys(followed, 0)
+        self._wake_roled = AsRoot(self._send_wakeup)
 
     def store(self, role: RoleChange) -> None:
         term = (self._terms.get(role.group) or role.epoch) if role.active else 0
@@ -39,7 +41,10 @@ class Terms:
         """If a term has begun or ended."""
         if group in self._woken and self._woken[group] != (term := self._gate.term(group)):
             self._woken[group] = term
-            # Not by the loop's socket: what a stopped reader leaves unread is charged to it.
-            kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-            with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
-                waking.sendto(b"!", self._to)
+            self._wake_roled.post()
+
+    def _send_wakeup(self) -> None:
+        # Not by the loop's socket: what a stopped reader leaves unread is charged to it.
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
+            waking.sendto(b"!", self._to)

@@ -70,10 +70,12 @@ def read_voters(path: Path, founders: VoterSet, *, first_start: bool) -> tuple[V
 
 def write_voters(path: Path, record: VoterRecord) -> None:
     """Make it durable. Raises OSError; the file then holds the old record or the new one."""
-    write_durable(path, _encode(record))
+    write_durable(path, encode_voters(record))
 
 
-def _encode(record: VoterRecord) -> bytes:
+def encode_voters(record: VoterRecord) -> bytes:
+    """Return the content of the file."""
+
     def plain(voters: VoterSet) -> _Set:
         return _Set(voters.id, list(voters.members))
 

@@ -6,14 +6,12 @@ what came, tick. Leases and forwarding need none of it; hafwd restarts it, with 
 What hafw-raftd may do once it runs: nothing but its folder, its sockets and its log. Shell.
 
 It starts as root, like all of hafw's daemons: to read its key and to make its socket in a folder
-of root's. Then it becomes the user `hafw` if there is one, else `nobody`, without groups and
+of root's. Then it becomes its own user (`hafw.privileges`), without groups and
 capabilities, and works in its own folder by relative paths: it may not even walk there again.
 """
 
 from __future__ import annotations
 
-import ctypes
-import grp
 import logging
 import os
 import pwd
@@ -60,26 +58,19 @@ from hafw.messages import (
     ReportsRequest,
 )
 from hafw.paths import NodePaths
+from hafw.privileges import drop_privileges, user_of
 
 if TYPE_CHECKING:
     import structlog
 
 USERS = ("hafw", "nobody")
-_PR_SET_NO_NEW_PRIVS = 38
-_PR_CAPBSET_DROP = 24
-_CAPS_MAX = 64
+"""The users that earlier releases ran as."""
 
 
 def user() -> pwd.struct_passwd:
     """Whom to become. Raises StateError."""
-    for name in USERS:
-        try:
-            found = pwd.getpwnam(name)
-        except KeyError:
-            continue
-        if found.pw_uid != 0:
-            return found
-    raise StateError(f"there is no user {' or '.join(USERS)} for hafw-raftd to run as")
+    name, uid, gid = user_of("raftd")
+    return pwd.struct_passwd((name, "x", uid, gid, "", "/nonexistent", "/usr/sbin/nologin"))
 
 
 def enter_folder(folder: Path) -> None:
@@ -102,23 +93,8 @@ def enter_folder(folder: Path) -> None:
 
 def become_unprivileged() -> int:
     """Returns the user id. Raises StateError: rather no Raft than one with root's rights."""
-    who = user()
-    libc = ctypes.CDLL(None, use_errno=True)
-    try:
-        for capability in range(_CAPS_MAX):
-            libc.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)  # Refused beyond the last: fine.
-        os.setgroups([])
-        os.setresgid(who.pw_gid, who.pw_gid, who.pw_gid)
-        os.setresuid(who.pw_uid, who.pw_uid, who.pw_uid)
-    except OSError as error:
-        raise StateError(f"cannot become {who.pw_name}: {error.strerror}") from None
-    if libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
-        raise StateError(f"cannot give up privileges: {os.strerror(ctypes.get_errno())}")
-    held = [line for line in Path("/proc/self/status").read_text().splitlines() if "Cap" in line]
-    left = [line for line in held if not line.startswith("CapInh") and int(line.split()[1], 16)]
-    if left or os.getuid() == 0 or grp.getgrgid(os.getgid()).gr_gid == 0:
-        raise StateError(f"privileges are left after giving them up: {'; '.join(left)}")
-    return who.pw_uid
+    drop_privileges(user_of("raftd"))
+    return os.getuid()
 
 
 KEEP_LOOK_S = 0.25

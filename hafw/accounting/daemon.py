@@ -33,6 +33,8 @@ from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.kernel import sysctl
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges, user_of
+from hafw.root_helper import AsRoot, start_helper
 
 TICK_S = 1.0
 GATHER_S = 0.005
@@ -79,7 +81,10 @@ class Acctd:
         for file in self._files.values():
             file.notice("start", version=VERSION, gap_ms=gap_ms)
         self._groups: dict[int, LogGroup] = {}
+        # The gate's map can only be mapped by whoever may write it, so it stays in the helper.
         self._gate: GateReader | None = None
+        self._read_gate, self._open_gate = AsRoot(self._open_groups), AsRoot(self._reopen_gate)
+        self._store_report = AsRoot(self._write_report)
         self._interim: Iterator[list[bytes]] | None = None
         self._interim_at = time.monotonic() + (config.interim_s or 0)
         self._lately: dict[str, float] = {}
@@ -120,7 +125,7 @@ class Acctd:
         now_ns = time.time_ns()
         ended = self._ends.read() if self._ends else []
         # Without replicas each entry is a flow of its own.
-        held = self._held_by_gate() if self._cluster.sync.enabled else range(16)
+        held = self._held_by_gate() if ended and self._cluster.sync.enabled else range(16)
         self._names.look(now_ns=now_ns)
         self._write(ended, held)
         if len(ended) == SLICE:
@@ -143,9 +148,25 @@ class Acctd:
         self._interim = None
         return more
 
-    def _held_by_gate(self) -> set[int]:
+    def _held_by_gate(self) -> Container[int]:
+        try:
+            return set(self._read_gate())
+        except OSError:  # The root helper has ended, and the daemon is stopping.
+            return ()
+
+    def _open_groups(self) -> bytes:
+        """Return the indexes of the groups whose gate is open."""
         indexes = (group.index for group in self._cluster.groups.values())
-        return {index for index in indexes if self._gate and self._gate.left_s(index)}
+        return bytes(index for index in indexes if self._gate and self._gate.left_s(index))
+
+    def _reopen_gate(self) -> None:
+        old, self._gate = self._gate, GateReader.open(self._paths)
+        if old is not None:
+            old.close()
+
+    def _write_report(self, report: terms.Report) -> None:
+        content = msgspec.json.encode(report)
+        write_atomically(self._paths.run / terms.REPORT_FILE, content, mode=0o600)
 
     def _write(self, messages: list[bytes], held: Container[int] | None) -> None:
         if flows := self._reader.records(messages, held, now_ns=time.time_ns()):
@@ -180,9 +201,8 @@ class Acctd:
             self._log.warning("accounting_alarms_changed", alarms=alarms)
         report.at, report.counters = now, dict(self._counters)
         report.alarms, report.notes = alarms, self._names.notes
-        with suppress(StateError):
-            content = msgspec.json.encode(report)
-            write_atomically(self._paths.run / terms.REPORT_FILE, content, mode=0o600)
+        with suppress(StateError, OSError):
+            self._store_report(report)
 
     def _count_losses(self) -> None:
         self._counters["ipfix_left_out"] += sum(one.tick() for one in self._exporters)
@@ -202,9 +222,7 @@ class Acctd:
         """What others may have changed; says what cannot be had."""
         _device.cache_clear()
         with suppress(HafwError, OSError):
-            old, self._gate = self._gate, GateReader.open(self._paths)
-            if old is not None:
-                old.close()
+            self._open_gate()
         with suppress(StateError, OSError):
             if not own.in_place():
                 own.renew()
@@ -231,6 +249,9 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
         with suppress(OSError):
             if os.getsid(0) == os.getpid():
                 Path("/proc/self/autogroup").write_text(str(NICE))
+        user = user_of(terms.DAEMON)
+        start_helper(terms.DAEMON, user)
+        drop_privileges(user, [Capability.NET_ADMIN])  # For conntrack, NFLOG and its sysctls.
         acctd.run(own)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import grp
 import os
 import stat
 import time
@@ -13,21 +14,29 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.root_helper import AsRoot, Descriptor
+
 RESERVE_BYTES = 256 << 20
 """Stay free, or a tenth of a small disk: the lease's era and Raft's journal may be on it."""
 VERSION = 1
+LOG_GROUP = "adm"
+"""The group that may read logs on Debian. It gets a directory that hafw creates."""
+_FILE_MODE, _DIRECTORY_MODE = 0o640, 0o750
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK
 _lines = msgspec.json.Encoder().encode_lines
 
 
 class LineFile:
-    """Raises nothing: `problem` says why the last lines were not written."""
+    """Raises nothing: `problem` says why the last lines were not written.
+
+    The files belong to root and to the group of their directory, which may read them."""
 
     def __init__(self, path: Path, node: str, bytes_max: int, files: int) -> None:
         self._path, self._node, self._bytes_max, self._files = path, node, bytes_max, files
         self._fd = -1
         self._untold: Counter[str] = Counter()
         self._notices: list[dict[str, object]] = []
+        self._open_file, self._shift_files = AsRoot(self._open_current), AsRoot(self._shift)
         self.problem = ""
 
     def notice(self, kind: str, **facts: object) -> None:
@@ -84,18 +93,60 @@ class LineFile:
     def _open(self) -> int:
         """Its size."""
         if self._fd < 0:
-            self._path.parent.mkdir(0o750, parents=True, exist_ok=True)
-            self._fd = os.open(self._path, _FLAGS, 0o640)
+            self._fd = self._open_file()
             found = os.fstat(self._fd)
-            if not stat.S_ISREG(found.st_mode):
-                self._close()
-                raise OSError(errno.EINVAL, "it is no plain file")
             if found.st_size and os.pread(self._fd, 1, found.st_size - 1) != b"\n":
                 os.write(self._fd, b"\n")  # A power cut has torn the last line.
         return os.fstat(self._fd).st_size
 
     def _rotate(self) -> None:
         self._close()
+        self._shift_files()
+
+    def _open_current(self) -> Descriptor:
+        directory = self._path.parent
+        if not directory.is_dir():
+            _create_directory(directory)
+        fd = os.open(self._path, _FLAGS | os.O_CLOEXEC, 0o600)
+        found = os.fstat(fd)
+        if not stat.S_ISREG(found.st_mode):
+            os.close(fd)
+            raise OSError(errno.EINVAL, "it is no plain file")
+        if stat.S_IMODE(found.st_mode) == 0o600:
+            with suppress(OSError):  # Some file systems have no owners.
+                # With content, it is from an earlier release, which made the directory 0700.
+                if found.st_size and _is_roots_alone(directory):
+                    _share_directory(directory)
+                os.fchown(fd, -1, directory.stat().st_gid)
+                os.fchmod(fd, _FILE_MODE)
+        return Descriptor(fd)
+
+    def _shift(self) -> None:
         for age in reversed(range(self._files - 1)):
             with suppress(FileNotFoundError):
                 os.replace(f"{self._path}.{age}" if age else self._path, f"{self._path}.{age + 1}")
+
+
+def _create_directory(directory: Path) -> None:
+    """Create it and its missing parents with modes that do not depend on the umask."""
+    for parent in reversed(directory.parents):
+        if not parent.exists():
+            parent.mkdir()
+            parent.chmod(0o755)
+    directory.mkdir(0o700)
+    with suppress(OSError):
+        _share_directory(directory)
+
+
+def _is_roots_alone(directory: Path) -> bool:
+    """Whether the directory is root's with mode 0700 and holds nothing but files of records."""
+    found = directory.stat()
+    if (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) != (0, 0, 0o700):
+        return False
+    return all(".jsonl" in name for name in os.listdir(directory))
+
+
+def _share_directory(directory: Path) -> None:
+    directory.chmod(_DIRECTORY_MODE)
+    with suppress(KeyError):
+        os.chown(directory, -1, grp.getgrnam(LOG_GROUP).gr_gid)

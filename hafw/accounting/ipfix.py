@@ -125,7 +125,7 @@ class Exporter:
     def _send(self, content: bytes) -> None:
         if self._socket is None:
             address, port = self._collector.address, self._collector.port
-            family, *_, where = socket.getaddrinfo(str(address), port)[0]
+            family, *_, where = socket.getaddrinfo(str(address).encode(), port)[0]
             self._socket = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 4 << 20)
             self._socket.setsockopt(*_RECVERR[address.version], 1)  # Of a dead host, too.

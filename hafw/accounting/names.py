@@ -14,6 +14,7 @@ from hafw.errors import KernelError, StateError
 from hafw.instance import write_atomically
 from hafw.kernel import netlink
 from hafw.kernel.netlink import attribute, attributes
+from hafw.root_helper import AsRoot
 
 POLICIES_MAX = 32
 _INET, _GETSETELEM, _GETGEN = 1, 13, 16
@@ -33,6 +34,7 @@ class RuleNames:
 
     def __init__(self, file: Path) -> None:
         self._file = file
+        self._store = AsRoot(self._write)
         self.socket = netfilter_socket()
         self._generation = b""
         self._known: list[Naming] = []
@@ -68,7 +70,10 @@ class RuleNames:
             new = Naming(now_ns, key - MASK_KEY, names.get(key, ""), names)
             if not self._known or self._known[0].names != names:
                 self._known = [new, *self._known][:POLICIES_MAX]
-                write_atomically(self._file, msgspec.json.encode(self._known), mode=0o600)
+                self._store(self._known)
+
+    def _write(self, known: list[Naming]) -> None:
+        write_atomically(self._file, msgspec.json.encode(known), mode=0o600)
 
 
 def _in_kernel() -> dict[int, str]:

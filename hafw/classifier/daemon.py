@@ -8,13 +8,11 @@ daemons it outlives hafwd.
 from __future__ import annotations
 
 import argparse
-import ctypes
 import math
 import os
 import select
 import signal
 import socket
-import struct
 import subprocess
 import sys
 import time
@@ -31,6 +29,7 @@ from hafw.errors import HafwError, StateError
 from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges
 
 if TYPE_CHECKING:
     import structlog
@@ -46,9 +45,14 @@ RESTART_S = 1.0
 ALARM_S = 60.0
 """So long after a packet went by the fail mode."""
 COUNTERS = ("accepted", "dropped", "failed", "late", "overflowed", "starts")
-_CAPABILITIES = (2, 5, 6, 7, 12)
-"""DAC_READ_SEARCH, KILL, SETGID and SETUID for workers; NET_ADMIN."""
-_CAPABILITY_VERSION_3, _PR_SET_NO_NEW_PRIVS = 0x20080522, 38
+_CAPABILITIES = (
+    Capability.NET_ADMIN,
+    Capability.DAC_READ_SEARCH,
+    Capability.KILL,
+    Capability.SETGID,
+    Capability.SETUID,
+)
+"""NET_ADMIN is for verdicts. The others are for starting and ending workers of another user."""
 
 
 class _Worker:
@@ -289,25 +293,13 @@ class _Classd:
             write_atomically(file, msgspec.json.encode(report), mode=0o600)
 
 
-def _give_up_capabilities() -> None:
-    """With no_new_privs no program that is started gets them back. Raises StateError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    header = ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
-    held = (ctypes.c_uint32 * 6)()
-    libc.capget(header, held)
-    kept = held[1] & sum(1 << capability for capability in _CAPABILITIES)
-    wanted = (ctypes.c_uint32 * 6)(kept, kept)
-    if libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or libc.capset(header, wanted):
-        raise StateError(f"cannot give up privileges: {os.strerror(ctypes.get_errno())}")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(prog="hafw-classd", description="Run the classifiers.")
     parser.add_argument("--node", required=True)
     try:
         paths = NodePaths(parser.parse_args().node)
         with claim_instance(paths, terms.DAEMON) as own:
-            _give_up_capabilities()
+            drop_privileges(None, _CAPABILITIES)
             classd = _Classd(paths, own)
             signal.signal(signal.SIGTERM, classd.stop)
             classd.run()

@@ -23,6 +23,7 @@ import msgspec
 from hafw.classifier.api import Accept, Drop, Packet
 from hafw.classifier.terms import ACCEPTED, DROPPED, RAISED, READY, Order, wish_of
 from hafw.flow import CHOSEN_SHIFT, USER_MARK_MASK
+from hafw.privileges import User, drop_privileges
 
 _PR_SET_PDEATHSIG = 1
 _WORDS_MAX = 200
@@ -62,13 +63,11 @@ def _raised(order: Order, error: Exception) -> bytes:
 
 
 def _become_nobody() -> None:
-    """Not the user hafw, who owns Raft's journal. The capabilities go with user 0."""
+    """No daemon of hafw runs as this user, so a classifier can signal none of them."""
     parent, who = os.getppid(), pwd.getpwnam("nobody")
     with suppress(OSError):  # The first to go when memory runs out.
         Path("/proc/self/oom_score_adj").write_text("1000")
-    os.setgroups([])
-    os.setresgid(who.pw_gid, who.pw_gid, who.pw_gid)
-    os.setresuid(who.pw_uid, who.pw_uid, who.pw_uid)
+    drop_privileges(User(who.pw_name, who.pw_uid, who.pw_gid))
     # One that hangs would not notice that classd is gone. A change of user clears this.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:

@@ -13,8 +13,10 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.errors import StateError
 from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
 
 
 class CleanEpochs:
@@ -26,6 +28,7 @@ class CleanEpochs:
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._before = msgspec.json.decode(self._file.read_bytes(), type=dict[int, int])
         self._now: dict[int, int] = {}
+        self._store = AsRoot(self._write)
 
     def was_clean(self, group: int, epoch: int) -> bool:
         """Did the process before this one note this epoch?"""
@@ -35,5 +38,8 @@ class CleanEpochs:
         if self._now.get(group) == epoch:
             return
         self._now[group] = epoch
-        with contextlib.suppress(OSError):
-            write_atomically(self._file, msgspec.json.encode(self._now), mode=0o600)
+        self._store.post(self._now)
+
+    def _write(self, epochs: dict[int, int]) -> None:
+        with contextlib.suppress(StateError):
+            write_atomically(self._file, msgspec.json.encode(epochs), mode=0o600)

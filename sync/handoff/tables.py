@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from hafw.flow import AF_INET6, HANDOVER_MARK, Tuple
 from hafw.kernel import bpf
 from hafw.kernel.device_list import index_of, mac_of
+from hafw.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
 from sync.handoff.site import Site
 
@@ -54,6 +55,8 @@ class DispatchTable:
         known = {family: one.fd for family, one in self._known.items()}
         self._maps = p.Maps(self._page.fd, known, self._young.fd, self._reports.fd)
         self._links: dict[str, int] = {}
+        maps = [self._page.fd, *known.values(), self._young.fd, self._reports.fd]
+        self._attach = AsRoot(self._load_and_attach, uses=maps)
         self.report_from(site.handoff_packets)
 
     def attach_next(self) -> bool:
@@ -67,14 +70,21 @@ class DispatchTable:
             link = self._links.get(name)
             if not index or (link is not None and bpf.link_info(link).ifindex == index):
                 continue
-            address = p.dispatch_address(site.tag, site.node, segment=place)
-            code = p.dispatch_program(self._maps, address, ipv4=segment.ipv4)
-            with bpf.closing(bpf.load_program(f"hafw_dispatch_{site.group:x}", code)) as fd:
-                self._links[name] = bpf.tcx_attach(fd, index, bpf.TCX_INGRESS, name, first=False)
+            self._links[name] = self._attach(place)
             if link is not None:
                 os.close(link)
             return True
         return False
+
+    def _load_and_attach(self, place: int) -> Descriptor:
+        """Attach a new program to a segment's virtual MAC device, and return its link."""
+        site = self._site
+        segment = site.segments[place]
+        name, index = segment.virtual, index_of(segment.virtual)
+        address = p.dispatch_address(site.tag, site.node, segment=place)
+        code = p.dispatch_program(self._maps, address, ipv4=segment.ipv4)
+        with bpf.closing(bpf.load_program(f"hafw_dispatch_{site.group:x}", code)) as fd:
+            return Descriptor(bpf.tcx_attach(fd, index, bpf.TCX_INGRESS, name, first=False))
 
     # -- young flows
 
@@ -139,6 +149,7 @@ class AdmitTable:
         self._name = f"{bpf.ADMIT_NAME}{site.group:x}"
         self._fd = bpf.load_program(self._name, p.admit_program(self._page.fd, site.tag))
         self._id = bpf.program_info(self._fd).id
+        self._replace = AsRoot(self._replace_program, uses=[self._fd])
 
     def keep(self) -> None:
         """As the devices are now; in place of the program of an earlier process."""
@@ -147,11 +158,16 @@ class AdmitTable:
             row = struct.pack("=6sxxII", mac_bytes(segment.device), index_of(segment.device), mark)
             at = p.SEGMENTS + place * p.SEGMENT_BYTES
             self._page.u8[at : at + p.SEGMENT_BYTES] = row
-        for device in self._site.links.values():
+        for link, device in self._site.links.items():
             index = index_of(device)
             if index and (self._id, 0) not in bpf.query_tcx(index, bpf.TCX_INGRESS, device):
-                bpf.tcx_remove_named(self._name, index, device)
-                bpf.tcx_add(self._fd, index, bpf.TCX_INGRESS, device)
+                self._replace(link)
+
+    def _replace_program(self, link: str) -> None:
+        device = self._site.links[link]
+        index = index_of(device)
+        bpf.tcx_remove_named(self._name, index, device)
+        bpf.tcx_add(self._fd, index, bpf.TCX_INGRESS, device)
 
     def admit(self, director: int, until: float) -> None:
         self._page.u32[p.DIRECTOR // 4] = director

@@ -3,6 +3,7 @@
 import errno
 import os
 import resource
+import subprocess
 import time
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -17,17 +18,26 @@ from tests.integration.waiting import wait_for
 pytestmark = pytest.mark.integration
 
 
+def prlimit(pid, *limits):
+    """Read or set the limits of open files as the process's user, which needs no capability."""
+    owner = os.stat(f"/proc/{pid}")
+    argv = ["prlimit", f"--pid={pid}", "--noheadings", "--output=SOFT,HARD"]
+    argv.append("--nofile={}:{}".format(*limits) if limits else "--nofile")
+    shown = subprocess.check_output(argv, user=owner.st_uid, group=owner.st_gid)
+    return tuple(map(int, shown.split()))
+
+
 @contextmanager
 def no_descriptor_free(gateway):
     assert gateway.process is not None
     pid = gateway.process.pid
-    _, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+    _, hard = prlimit(pid)
     used = {int(name) for name in os.listdir(f"/proc/{pid}/fd")}
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, (min(set(range(4096)) - used), hard))
+    prlimit(pid, min(set(range(4096)) - used), hard)
     try:
         yield
     finally:
-        resource.prlimit(pid, resource.RLIMIT_NOFILE, (hard, hard))
+        prlimit(pid, hard, hard)
 
 
 def test_syncd_asks_for_all_descriptors_it_may_have(tmp_path):
@@ -39,7 +49,7 @@ def test_syncd_asks_for_all_descriptors_it_may_have(tmp_path):
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         assert world[1].process is not None
-        limits = resource.prlimit(world[1].process.pid, resource.RLIMIT_NOFILE)
+        limits = prlimit(world[1].process.pid)
         assert limits == (hard, hard)
 
 
