@@ -62,6 +62,7 @@ class KernelError(HafwError):
         self.errno = errno
         self.request = request
         self.target = target
+        self.hint = hint
         name = _errno.errorcode.get(errno, str(errno))
         text = f"kernel refused {request} on {target}: {name}"
         super().__init__(f"{text}; {hint}" if hint else text)

@@ -117,6 +117,17 @@ class Parts:
         balanced = self._open_balance(config, node_name)
         before_threads()
         self._open_snapshots(config, node_name, ring)
+        self._open_follower(config)
+        self._open_reader(random, balanced)
+        self.prober = Prober(
+            config, self.reach, self.transport, self.outbox, self.reader, self.server
+        )
+        self.verifier = Verifier(
+            node.id, self.registry, self.roles.states, self.follower.upkeep.watches, self.applier,
+            start_dump=self._start_dump, answer=self.bus.answer,
+        )  # fmt: skip
+
+    def _open_follower(self, config: ClusterConfig) -> None:
         self.follower = Follower(
             registry=self.registry,
             groups=self.groups,
@@ -130,14 +141,6 @@ class Parts:
         )
         arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = Reception(self.transport, self.inbox, self.follower, arrivals)
-        self._open_reader(random, balanced)
-        self.prober = Prober(
-            config, self.reach, self.transport, self.outbox, self.reader, self.server
-        )
-        self.verifier = Verifier(
-            node.id, self.registry, self.roles.states, self.follower.upkeep.watches, self.applier,
-            start_dump=self._start_dump, answer=self.bus.answer,
-        )  # fmt: skip
 
     def _open_balance(self, config: ClusterConfig, node_name: str) -> list[Balance]:
         self.balanced: dict[int, Balance] = {}

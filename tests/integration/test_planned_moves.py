@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 
@@ -63,7 +64,8 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
     for node in lab.config.nodes:
         lab.hold(node)
         for pid in lab.all_pids(node):
-            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # A root helper dies with its daemon.
+                os.kill(pid, signal.SIGKILL)
     wait_for("all are dead", lambda: not any(map(lab.all_pids, lab.config.nodes)))
     for node in lab.config.nodes:
         lab.release(node)
