@@ -9,6 +9,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
   iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
 
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
+UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
 .PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
@@ -32,7 +33,7 @@ $(VENV)/.installed: requirements.txt pyproject.toml
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
 	@touch $@
 
-install: debian $(VENV)/.installed $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(VENV)/.keepalived ## Debian packages and the .venv
+install: debian $(VENV)/.installed $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(UNPACKED_WITH_LIBRARIES) ## Debian packages and the .venv
 
 # Half of a daemon's start, where Python is told not to write it by itself (containers often do).
 $(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py')
@@ -51,11 +52,11 @@ $(UNPACKED): $(VENV)/.%: $(VENV)/.installed
 	  && dpkg -x $*_*.deb . && rm $*_*.deb
 	@touch $@
 
-# The same, with the libraries that only it needs.
-$(VENV)/.keepalived: $(VENV)/.installed
-	rm -rf $(VENV)/keepalived && mkdir $(VENV)/keepalived
-	cd $(VENV)/keepalived && names() { apt-get install -s --no-install-recommends keepalived | awk '/^Inst/ { print $$2 }'; }; \
-	  { $(APT_DOWNLOAD) keepalived $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) keepalived $$(names); }; } \
+# The same, with the libraries that only they need.
+$(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.installed
+	rm -rf $(VENV)/$* && mkdir $(VENV)/$*
+	cd $(VENV)/$* && names() { apt-get install -s --no-install-recommends $* | awk '/^Inst/ { print $$2 }'; }; \
+	  { $(APT_DOWNLOAD) $* $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) $* $$(names); }; } \
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
 

@@ -22,6 +22,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.accounting import terms
 from hafw.accounting.files import VERSION, LineFile
 from hafw.accounting.flows import FlowReader, as_text
+from hafw.accounting.interfaces import Interfaces
 from hafw.accounting.ipfix import Exporter, data_sets
 from hafw.accounting.listening import SLICE, Ends, LogGroup, take_counts
 from hafw.accounting.names import RuleNames
@@ -68,6 +69,8 @@ class Acctd:
         self._report = terms.Report(pid=os.getpid(), config=terms.config_id(cluster))
         self._names = RuleNames(paths.run / "acctd.names")
         self._reader = FlowReader(config, node, self._names.of_mark, self._counters)
+        self._reader.parts.last_pass = before.last_pass
+        self._interfaces = Interfaces()
         self._exporters = [Exporter(one, cluster.nodes[node].id) for one in config.ipfix]
         self._files = {
             kind: LineFile(
@@ -142,7 +145,7 @@ class Acctd:
                 self._write(next(self._interim), None)
                 return True
         except StopIteration:
-            pass
+            self._reader.parts.end_pass()
         except OSError as error:
             self._alarm(f"the table cannot be read for interim records: {error}")
         self._interim = None
@@ -170,15 +173,19 @@ class Acctd:
 
     def _write(self, messages: list[bytes], held: Container[int] | None) -> None:
         if flows := self._reader.records(messages, held, now_ns=time.time_ns()):
-            for data_set, records in data_sets(flows) if self._exporters else ():
-                for exporter in self._exporters:
-                    exporter.send(data_set, records)
+            for biflow in {exporter.biflow for exporter in self._exporters}:
+                for data_set, records in data_sets(flows, self._interfaces.towards, biflow=biflow):
+                    for exporter in self._exporters:
+                        if exporter.biflow == biflow:
+                            exporter.send(data_set, records)
             if "flows" in self._files:
                 self._counters["file_left_out"] += self._files["flows"].write(as_text(flows))
 
     def _begin_interim(self, age_s: int) -> None:
         if self._ends:
-            before_ns = time.time_ns() - age_s * 10**9
+            now_ns = time.time_ns()
+            before_ns = now_ns - age_s * 10**9
+            self._reader.parts.begin_pass(now_ns=now_ns, before_ns=before_ns)
             self._interim = take_counts(partial(self._reader.has_news, before_ns=before_ns))
 
     def _alarm(self, text: str) -> None:
@@ -201,6 +208,7 @@ class Acctd:
             self._log.warning("accounting_alarms_changed", alarms=alarms)
         report.at, report.counters = now, dict(self._counters)
         report.alarms, report.notes = alarms, self._names.notes
+        report.last_pass = self._reader.parts.last_pass
         with suppress(StateError, OSError):
             self._store_report(report)
 
@@ -221,6 +229,7 @@ class Acctd:
     def _mend(self, own: Instance) -> Iterator[str]:
         """What others may have changed; says what cannot be had."""
         _device.cache_clear()
+        self._interfaces.forget()
         with suppress(HafwError, OSError):
             self._open_gate()
         with suppress(StateError, OSError):

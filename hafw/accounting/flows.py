@@ -94,6 +94,8 @@ class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
     reply_packets: int | None
     reply_bytes: int | None
     flows: int
+    mark: int | msgspec.UnsetType = msgspec.UNSET
+    """The ct mark, which tells the flow's uplink. `as_text` removes it."""
 
 
 def as_text(flows: list[Flow]) -> list[Flow]:
@@ -104,7 +106,7 @@ def as_text(flows: list[Flow]) -> list[Flow]:
         flow.src, flow.dst = inet_ntop(family, src), inet_ntop(family, dst)
         flow.nat_src = flow.src if flow.nat_src == src else inet_ntop(family, flow.nat_src)
         flow.nat_dst = flow.dst if flow.nat_dst == dst else inet_ntop(family, flow.nat_dst)
-        flow.protocol = PROTOCOL_NAMES[flow.protocol]
+        flow.protocol, flow.mark = PROTOCOL_NAMES[flow.protocol], msgspec.UNSET
     return flows
 
 
@@ -170,6 +172,38 @@ class _Networks:
         return False
 
 
+class PartStarts:
+    """The times since which entries have counted, where interim records have reset their counters.
+
+    A pass over the table resets every old entry that has packets. An old entry that the last pass
+    left alone had none, so it counts from that pass. Only the entries that were reset in this pass
+    and in the last one are therefore remembered. Times are Unix time.
+    """
+
+    def __init__(self) -> None:
+        self.last_pass = self._this_pass = (0, 0)
+        """When the last complete pass began, and before when its entries were created (ns)."""
+        self._earlier: dict[int, int] = {}
+        self._recent: dict[int, int] = {}
+
+    def begin_pass(self, *, now_ns: int, before_ns: int) -> None:
+        self._this_pass = now_ns, before_ns
+
+    def end_pass(self) -> None:
+        """Call this only if the whole table was read."""
+        self.last_pass, self._earlier, self._recent = self._this_pass, self._recent, {}
+
+    def take(self, key: int, created_ns: int, end_ns: int, *, goes_on: bool) -> int:
+        """Return the start of the part of a group's flow that ends at `end_ns`."""
+        start_ns = max(self._recent.pop(key, 0), self._earlier.pop(key, 0))
+        if not start_ns:
+            began_ns, before_ns = self.last_pass
+            start_ns = began_ns if created_ns < before_ns and began_ns <= end_ns else created_ns
+        if goes_on:
+            self._recent[key] = end_ns
+        return min(start_ns, end_ns)  # The clock may have been set back.
+
+
 class FlowReader:
     """`rule_of` names the rule of a mark, for an entry made at a time (ns)."""
 
@@ -182,6 +216,7 @@ class FlowReader:
     ) -> None:
         self._node, self._rule_of, self._counters = node, rule_of, counters
         self._read = _Layouts().read
+        self.parts = PartStarts()
         self._protocols = frozenset(config.protocols)
         self._only = _Networks(config.networks) if config.networks else None
         self._never = _Networks(config.except_networks) if config.except_networks else None
@@ -230,12 +265,16 @@ class FlowReader:
             if packets is None:
                 self._counters["uncounted"] += 1
             ended += ends
+            since, until = start, stop or now_ns
+            if start and mark & MARK_MASK:
+                key = hash((start, src, dst, sport))
+                since = self.parts.take(key, start, until, goes_on=held is None)
             made.append(
                 Flow(
-                    self._node, self._rule_of(mark, start), start // 1_000_000 or None,
-                    (stop or now_ns) // 1_000_000, protocol, src, sport, dst, dport, nat_src,
+                    self._node, self._rule_of(mark, start), since // 1_000_000 or None,
+                    until // 1_000_000, protocol, src, sport, dst, dport, nat_src,
                     nat_sport, nat_dst, nat_dport, zone, packets, octets, replies, reply_octets,
-                    +ends,
+                    +ends, mark,
                 )
             )  # fmt: skip
         self._counters["records"] += len(made)

@@ -1,4 +1,9 @@
-"""Records as IPFIX (RFC 7011) over UDP, both directions in one (RFC 5103). Shell."""
+"""Records as IPFIX (RFC 7011) over UDP. Shell.
+
+A collector gets either one record for both directions (a biflow, RFC 5103), or a plain record for
+each direction. The plain record of the replies mirrors that of the requests, so the host that
+opened the flow has the same address in both.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 
 from hafw.accounting.flows import Flow
@@ -24,26 +29,32 @@ _ACTIVE_TIMEOUT = 2
 """flowEndReason; one more is "end of flow detected"."""
 _SO_SNDBUFFORCE = 32
 _RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
-_REST = {
-    7: "H", 11: "H", 227: "H", 228: "H", 4: "B", 152: "Q", 153: "Q",
-    2: "Q", 1: "Q", _REVERSE | 2: "Q", _REVERSE | 1: "Q", 3: "B", 136: "B",
+_ADDRESSES = {4: (8, 12, 225, 226), 16: (27, 28, 281, 282)}
+_PLAIN = {
+    7: "H", 11: "H", 227: "H", 228: "H", 10: "I", 14: "I", 2: "Q", 1: "Q", 3: "B",
+    4: "B", 152: "Q", 153: "Q", 136: "B",
 }  # fmt: skip
+_BIFLOW = _PLAIN | {_REVERSE | 2: "Q", _REVERSE | 1: "Q"}
 _FIELDS = {
-    4: dict.fromkeys((8, 12, 225, 226), "4s") | _REST,
-    16: dict.fromkeys((27, 28, 281, 282), "16s") | _REST,
+    (size, biflow): dict.fromkeys(addresses, f"{size}s") | (_BIFLOW if biflow else _PLAIN)
+    for size, addresses in _ADDRESSES.items()
+    for biflow in (True, False)
 }
-"""By the size of an address: information elements, in the order of `data_sets`."""
-_TEMPLATE_IDS = {4: 256, 16: 257}
-_PACK = {size: struct.Struct("!" + "".join(of.values())).pack for size, of in _FIELDS.items()}
+"""By the size of an address and the kind of record: information elements, in their order."""
+_TEMPLATE_IDS = {(4, True): 256, (16, True): 257, (4, False): 258, (16, False): 259}
+_PACK = {kind: struct.Struct("!" + "".join(of.values())).pack for kind, of in _FIELDS.items()}
+_ICMP_REPLIES = {1: {8 << 8: 0}, 58: {128 << 8: 129 << 8}}
+"""By protocol: the type and code of an echo request, and those of its reply."""
 
 
 def _set(number: int, content: bytes) -> bytes:
     return struct.pack("!HH", number, 4 + len(content)) + content
 
 
-def _templates() -> Iterator[bytes]:
-    for size, fields in _FIELDS.items():
-        yield struct.pack("!HH", _TEMPLATE_IDS[size], len(fields) + 1)
+def _templates(biflow: bool) -> Iterator[bytes]:
+    for size in _ADDRESSES:
+        fields = _FIELDS[size, biflow]
+        yield struct.pack("!HH", _TEMPLATE_IDS[size, biflow], len(fields) + 1)
         for element, form in fields.items():
             yield struct.pack("!HH", element, struct.calcsize(form))
             if element & _REVERSE:
@@ -51,7 +62,7 @@ def _templates() -> Iterator[bytes]:
         yield struct.pack("!HH", _RULE, 0xFFFF)
 
 
-_TEMPLATES = _set(2, b"".join(_templates()))
+_TEMPLATES = {biflow: _set(2, b"".join(_templates(biflow))) for biflow in (True, False)}
 
 
 @lru_cache(4096)
@@ -60,22 +71,47 @@ def _counted(rule: str | None) -> bytes:
     return bytes([len(name)]) + name
 
 
-def data_sets(flows: Iterable[Flow]) -> Iterator[tuple[bytes, int]]:
-    """One for each datagram, and how many records it has."""
+def _reply_ports(flow: Flow) -> tuple[int, int, int, int]:
+    if (replies := _ICMP_REPLIES.get(flow.protocol)) is not None:
+        kind = replies.get(flow.dport, flow.dport)
+        return flow.sport, kind, flow.nat_sport, kind
+    return flow.dport, flow.sport, flow.nat_dport, flow.nat_sport
+
+
+def data_sets(
+    flows: Iterable[Flow],
+    towards: Callable[[bytes, int], int] = lambda *_: 0,
+    *,
+    biflow: bool = True,
+) -> Iterator[tuple[bytes, int]]:
+    """Yield one set for each datagram, with the number of its records.
+
+    `towards` returns the index of the interface that leads to an address, given the ct mark."""
     records: dict[int, list[bytes]] = {4: [], 16: []}
     for f in flows:
-        size = len(f.src)
-        record = _PACK[size](
-            f.src, f.dst, f.nat_src, f.nat_dst, f.sport, f.dport, f.nat_sport, f.nat_dport,
-            f.protocol, f.start_ms or f.end_ms, f.end_ms, f.packets or 0, f.bytes or 0,
-            f.reply_packets or 0, f.reply_bytes or 0, f.flows, _ACTIVE_TIMEOUT + f.flows,
-        )  # fmt: skip
-        records[size].append(record + _counted(f.rule))
+        size, rule, mark = len(f.src), _counted(f.rule), f.mark or 0
+        pack, add = _PACK[size, biflow], records[size].append
+        ingress, egress = towards(f.src, mark), towards(f.nat_dst, mark)
+        both = f.protocol, f.start_ms or f.end_ms, f.end_ms, _ACTIVE_TIMEOUT + f.flows
+        replies = f.reply_packets or 0, f.reply_bytes or 0
+        if biflow or f.packets or f.flows:
+            record = pack(
+                f.src, f.dst, f.nat_src, f.nat_dst, f.sport, f.dport, f.nat_sport, f.nat_dport,
+                ingress, egress, f.packets or 0, f.bytes or 0, f.flows, *both,
+                *(replies if biflow else ()),
+            )  # fmt: skip
+            add(record + rule)
+        if not biflow and f.reply_packets:
+            record = pack(
+                f.dst, f.src, f.nat_dst, f.nat_src, *_reply_ports(f), egress, ingress, *replies,
+                0, *both,
+            )  # fmt: skip
+            add(record + rule)
     for size, found in records.items():
         most = (DATAGRAM_BYTES - _HEADER.size - 4) // max(map(len, found), default=1)
         for at in range(0, len(found), most):
             some = found[at : at + most]
-            yield _set(_TEMPLATE_IDS[size], b"".join(some)), len(some)
+            yield _set(_TEMPLATE_IDS[size, biflow], b"".join(some)), len(some)
 
 
 class Exporter:
@@ -84,6 +120,7 @@ class Exporter:
 
     def __init__(self, collector: Collector, domain: int) -> None:
         self._collector, self._domain = collector, domain
+        self.biflow = collector.biflow
         self._socket: socket.socket | None = None
         self._sequence = self._last = self._lost = self._well = 0
         self._templates_due, self._resting = True, False
@@ -94,7 +131,7 @@ class Exporter:
             if not self._resting:
                 if self._templates_due:
                     self._last = 0
-                    self._send(_TEMPLATES)
+                    self._send(_TEMPLATES[self.biflow])
                     self._templates_due = False
                 self._send(data_set)
                 self._last = records
@@ -113,7 +150,7 @@ class Exporter:
             self.problem = ""
         self._templates_due, self._resting = True, False
         if self.problem:  # A node without flows, too, must learn that it is over.
-            self.send(_TEMPLATES, 0)
+            self.send(_TEMPLATES[self.biflow], 0)
         lost, self._lost = self._lost, 0
         return lost
 

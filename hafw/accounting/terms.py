@@ -43,6 +43,8 @@ class Report(msgspec.Struct):
     counters: dict[str, int] = {}
     alarms: list[str] = []
     notes: list[str] = []
+    last_pass: tuple[int, int] = (0, 0)
+    """`hafw.accounting.flows.PartStarts.last_pass`, for the next process."""
 
 
 def read_report(paths: NodePaths) -> Report:

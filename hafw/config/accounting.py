@@ -31,6 +31,11 @@ class Collector(Model):
 
     address: Address = Field(description="IPv4 or IPv6; no name.")
     port: int = Field(4739, ge=1, le=65535, description="UDP.")
+    biflow: bool = Field(
+        True,
+        description="One record for both directions (RFC 5103). `false`: a plain record for each "
+        "direction, for collectors that do not read reverse elements.",
+    )
 
 
 class AccountingConfig(Model):

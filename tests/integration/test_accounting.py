@@ -2,6 +2,8 @@
 
 import io
 import json
+import os
+import signal
 import socket
 import struct
 import subprocess
@@ -21,6 +23,7 @@ from hafw.accounting.listening import Ends, LogGroup, take_counts
 from hafw.accounting.names import RuleNames
 from hafw.accounting.terms import SYSCTLS, read_report
 from hafw.config.accounting import AccountingConfig
+from hafw.config.load import load_cluster
 from hafw.flow import SYNCD_PORT
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
@@ -35,6 +38,7 @@ from tests.integration.waiting import wait_20s
 
 pytestmark = pytest.mark.integration
 NFDUMP = Path(sys.prefix, "nfdump/usr/bin")
+PMACCT = Path(sys.prefix, "pmacct/usr")
 ODD = "<b>né {x} 100%"
 MERGED = "".join(
     f"  - {{from: lan, to: wan, destination: [198.51.100.{n}],"
@@ -194,6 +198,75 @@ def test_every_kind_of_flow_with_its_rule_in_the_file_and_in_nfdump(site, tmp_pa
     assert sorted(line.split() for line in read) == sorted(
         [str(one[key]) for key in columns.values()] for one in shown
     )
+
+
+@contextmanager
+def nfacctd(site, directory):
+    """Run pmacct's collector, and yield a function that returns what it has written."""
+    settings = {
+        "nfacctd_ip": "127.0.0.1", "nfacctd_port": 4740, "plugins": "print",
+        "aggregate": "src_host,dst_host,src_port,dst_port,proto,in_iface,out_iface",
+        "print_output": "json", "print_output_file": directory / "sums.json",
+        "print_output_file_append": "true", "print_refresh_time": 1,
+    }  # fmt: skip
+    file = directory / "nfacctd.conf"
+    file.write_text("".join(f"{key}: {value}\n" for key, value in settings.items()))
+    (directory / "sums.json").touch()
+    libraries = ":".join(map(str, PMACCT.glob("lib/*-linux-*")))
+    argv = "env", f"LD_LIBRARY_PATH={libraries}", PMACCT / "sbin/nfacctd", "-f", file
+    with entered(site.gateway):
+        process = subprocess.Popen(argv, start_new_session=True)
+    try:
+        wait_20s("nfacctd", lambda: inside(site.gateway, "ss", "-Hlnu", "sport", "4740"))
+        yield lambda: list(map(json.loads, (directory / "sums.json").read_text().split("\n")[:-1]))
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)  # Its plugin is a process of its own.
+        process.wait(60)
+
+
+def test_pmacct_gets_both_directions_with_their_interfaces(site, tmp_path):
+    collectors = [{"address": "127.0.0.1", "port": 4740, "biflow": False}, {"address": "::1"}]
+    with entered(site.gateway):
+        config = load_cluster(site.cluster).nodes["gw1"].segments
+        lan, wan = (socket.if_nametoindex(config[name].device) for name in ("lan", "wan"))
+    with (
+        site.socket(site.gateway, 6, socket.SOCK_DGRAM, "::1", 4739) as of_biflows,
+        nfacctd(site, tmp_path) as sums,
+        acctd(site, tmp_path, ipfix=collectors),
+    ):
+        for family in (4, 6):
+            exchange(site, family, 10)
+            exchange(site, family, 6, inbound=True)
+        end_all(site)
+        wait_20s("eight records", lambda: len(sums()) >= 8)
+        biflow = first_record(of_biflows)
+    keys = "ip_src", "ip_dst", "iface_in", "iface_out", "packets", "bytes"
+    expected = []
+    for family, head in ((4, 28), (6, 48)):
+        for near, far, ingress, egress in (CLIENT, SERVER, lan, wan), (SERVER, VIP_WAN, wan, lan):
+            expected.append((near[family], far[family], ingress, egress, 2, 200 + 2 * head))
+            expected.append((far[family], near[family], egress, ingress, 1, 300 + head))
+    assert sorted(tuple(one[key] for key in keys) for one in sums()) == sorted(expected)
+    assert {int.from_bytes(biflow[element]) for element in (10, 14)} == {lan, wan}
+    assert all("mark" not in one for one in lines(tmp_path))
+
+
+def test_a_part_begins_where_the_one_before_ended_also_after_a_restart(site, tmp_path):
+    sock = site.socket(site.client, 4, socket.SOCK_DGRAM)
+
+    def has_parts(count):
+        sock.sendto(b"?", (SERVER[4], 12))
+        return len(lines(tmp_path)) >= count
+
+    with acctd(site, tmp_path, interim_s=1):
+        wait_20s("two parts", lambda: has_parts(2))
+    with acctd(site, tmp_path):
+        has_parts(0)
+        end_all(site)
+    parts = lines(tmp_path)
+    assert [part["flows"] for part in parts[-3:]] == [0, 0, 1]
+    assert parts[1]["start_ms"] == parts[0]["end_ms"]
+    assert parts[-1]["start_ms"] > parts[-3]["end_ms"] - 500 > parts[0]["start_ms"]
 
 
 def first_record(collector):
