@@ -90,10 +90,10 @@ build/box/disk.qcow2: vagrant/box
 
 box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 
-vm-test: install box ## package, systemd, bond, VLANs, reboots on three virtual machines (an hour)
+vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPsec in virtual machines (up to an hour)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
-	tests/world -m pytest -x tests/vm/test_debian_13.py
+	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py $(wildcard tests/vm/test_ipsec_balance.py)
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 PROGRAMS := systemd busybox charon-systemd dnsmasq frr libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
@@ -201,7 +201,7 @@ requirements: ## export the pinned requirements again (needs uv)
 wheel: install ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
-deb: install ## dist/hafw_*.deb, for this release of Debian and this architecture
+deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian and this architecture
 	rm -rf build/deb build/lib*  # Or modules that are gone would be packaged.
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir build/deb .
 	$(BIN)/python debian/build.py build/deb/hafw-*.whl

@@ -2,9 +2,10 @@
 
 One story, told in order.
 
-The gateways' segments are VLANs on a bond of two devices. The client and the server live in
-namespaces of the witness. Everything is provisioned by what Vagrant runs, and at the end once more
-by what the install page says.
+The gateways' segments are VLANs on a bond of two devices: gw1 has them from ifupdown, and gw2 from
+systemd-networkd, with cloud-init enabled. The client and the server live in namespaces of the
+witness. Everything is provisioned by what Vagrant runs, and at the end once more by what the
+install page says.
 """
 
 import re
@@ -17,7 +18,6 @@ from functools import partial
 
 import msgspec
 import pytest
-from ruamel.yaml import YAML
 
 from hafw.config.load import load_cluster
 from hafw.lab.probes import plan
@@ -25,10 +25,21 @@ from hafw.lab.probes.record import lost_reason, progressed
 from hafw.lab.probes.tcp import SEND_BUFFER_BYTES
 from tests.integration.waiting import wait_for
 from tests.vm.machines import BOOT_S, BUILD, SECOND_S, Machine, make_key, make_network
+from tests.vm.systems import (
+    FORWARD_AT_BOOT,
+    LAB,
+    ROOT,
+    WITH_CLOUD_INIT,
+    WITH_IFUPDOWN,
+    check_boot,
+    check_cloud_init,
+    check_hafwd_stopped_first,
+    check_privileges,
+    check_rival,
+    prepare,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
-ROOT = BUILD.parent
-LAB = ROOT / "hafw/lab/cluster.yaml"
 KINDS = frozenset(
     {"snat icmp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down", "dnat tcp-echo"}
 )
@@ -46,47 +57,10 @@ PACKAGE, NEWER = BUILD / "vm/hafw.deb", BUILD / "vm/newer.deb"
 """Made by `package`."""
 
 
-def places(node):
-    """Device and addresses, as Vagrant takes them from the same file."""
-    found = YAML(typ="safe").load(LAB.read_text())["nodes"][node]
-    for place in (*found.get("segments", {}).values(), *found["links"].values()):
-        yield place["device"], place.get("addresses") or [place["address"]]
-
-
 SLOW = "lease: {heartbeat_ms: 200, lease_ms: 1000}\nsync: {beacon_ms: 200}\n"
 """Ten times the defaults."""
-BOND = {
-    "10-bond0.netdev": """\
-[NetDev]
-Name=bond0
-Kind=bond
-[Bond]
-Mode=active-backup
-MIIMonitorSec=100ms
-""",
-    "10-members.network": "[Match]\nName=eth1 eth2\n[Network]\nBond=bond0\n",
-    "10-bond0.network": """\
-[Match]
-Name=bond0
-[Network]
-VLAN=lan0
-VLAN=wan0
-LinkLocalAddressing=no
-""",
-    "10-lan0.netdev": "[NetDev]\nName=lan0\nKind=vlan\n[VLAN]\nId=10\n",
-    "10-wan0.netdev": "[NetDev]\nName=wan0\nKind=vlan\n[VLAN]\nId=20\n",
-}
-
-
-def put_vlans_on_a_bond(machine):
-    for name, text in BOND.items():
-        machine.write(f"/etc/systemd/network/{name}", text)
-    for device, addresses in places(machine.name):
-        if device in ("lan0", "wan0"):
-            lines = [f"[Match]\nName={device}\n[Network]", *(f"Address={a}" for a in addresses)]
-            machine.write(f"/etc/systemd/network/10-{device}.network", "\n".join(lines) + "\n")
-
-
+LEASE_GAP_MS = 800
+"""The shortest outage if a lease has to run out: the lease less one heartbeat."""
 HOSTS = """\
 ip link set eth1 up
 for host in "client lan0 10 192.0.2 2001:db8:1:" "server wan0 20 198.51.100 2001:db8:2:"; do
@@ -125,20 +99,7 @@ def running_machines(folder):
     }
     for machine in made.values():
         machine.start()
-
-    def prepare(machine):
-        machine.wait_up()
-        machine.run(f"hostnamectl set-hostname {machine.name}")
-        if machine.name != "wit":
-            put_vlans_on_a_bond(machine)
-        addresses = dict(places(machine.name))
-        devices = zip(("sync0", "sync1"), machine.macs[-2:], strict=True)
-        lines = [f"{device} {mac} {' '.join(addresses[device])}" for device, mac in devices]
-        machine.write("/tmp/prepare", (ROOT / "vagrant/prepare").read_text())
-        public = key.with_suffix(".pub").read_text().strip()
-        machine.run(shlex.join(["bash", "/tmp/prepare", public, *lines]))
-
-    on_all(made, prepare)
+    on_all(made, prepare, key)
     made["wit"].run(f"bash -euc {shlex.quote(HOSTS)}")
     made["gw1"].write("/tmp/between-nodes", key.read_bytes())
     yield made
@@ -178,8 +139,16 @@ def standby(machines):
     return machines["gw2" if active(machines).name == "gw1" else "gw1"]
 
 
+def make_active(machines, name):
+    """Move the group to this gateway unless it is there, and return the gateway."""
+    if active(machines).name != name:
+        move(machines)
+        wait_for(f"{name} is ACTIVE", lambda: active(machines) is machines[name], 60)
+    return machines[name]
+
+
 @contextmanager
-def living_flows(machines, capsys, what):
+def living_flows(machines, capsys, what, longest_gaps_ms):
     """Through both translations, in both families. Each has to live on."""
     wit = machines["wit"]
 
@@ -236,8 +205,9 @@ def living_flows(machines, capsys, what):
             if "icmp" in probe.name
             for start, end in after.flows[probe.spec.flow].gaps
         ]
+        longest_gaps_ms[what] = max(gaps, default=0) / 1e6
         with capsys.disabled():
-            print(f"\n{what}: longest gap {max(gaps, default=0) / 1e6:.0f} ms")
+            print(f"\n{what}: longest gap {longest_gaps_ms[what]:.0f} ms")
     finally:
         flows.close()
 
@@ -289,7 +259,8 @@ def pull_a_cable(machines):
 
 
 def configure_the_network_again(machines):
-    active(machines).run("networkctl reload && networkctl reconfigure lan0 wan0 sync0 sync1")
+    holder = make_active(machines, WITH_CLOUD_INIT)
+    holder.run("networkctl reload && networkctl reconfigure lan0 wan0 sync0 sync1")
 
 
 def upgrade(machines):
@@ -304,22 +275,25 @@ def upgrade(machines):
     machines["wit"].run("systemctl restart hafwd")
 
 
-def restart(machine):
-    """It answers for a while yet."""
-    machine.run("touch /run/old-boot && systemctl reboot", codes=(0, 255))
-    wait_for(f"{machine.name} is back", lambda: machine.answers("! test -e /run/old-boot"), BOOT_S)
-
-
 def reboot(machines):
-    restart(active(machines))
+    """Reboot the ACTIVE gateway, which has ifupdown. It answers for a while yet."""
+    holder = make_active(machines, WITH_IFUPDOWN)
+    holder.run(f"{FORWARD_AT_BOOT} && touch /run/old-boot && systemctl reboot", codes=(0, 255))
+    wait_for(f"{holder.name} is back", lambda: holder.answers("! test -e /run/old-boot"), BOOT_S)
 
 
 def cut_the_power(machines):
-    holder = active(machines)
+    holder = make_active(machines, WITH_CLOUD_INIT)
+    holder.run(f"{FORWARD_AT_BOOT} && sync")
     holder.cut()
     wait_for("another takes over", lambda: active(machines) not in (holder, None), 60)
     holder.start()
     holder.wait_up()
+
+
+@pytest.fixture(scope="module")
+def longest_gaps_ms():
+    return {}
 
 
 @pytest.mark.parametrize(
@@ -327,30 +301,40 @@ def cut_the_power(machines):
     [move, pull_a_cable, configure_the_network_again, upgrade, reboot, cut_the_power],
     ids=lambda event: event.__name__,
 )
-def test_flows_survive(machines, capsys, event):
-    with living_flows(machines, capsys, event.__name__):
+def test_flows_survive(machines, capsys, longest_gaps_ms, event):
+    with living_flows(machines, capsys, event.__name__, longest_gaps_ms):
         event(machines)
     wait_healthy(machines)
 
 
-def test_a_gateway_forwards_nothing_before_it_has_a_policy(machines):
-    """Not even if the system says that it should."""
-    machine = standby(machines)
-    machine.write("/etc/sysctl.d/90-router.conf", "net.ipv4.ip_forward=1\n")
-    restart(machine)
+def test_the_gateway_with_ifupdown_handed_over_before_its_network_went(machines, longest_gaps_ms):
+    check_hafwd_stopped_first(machines[WITH_IFUPDOWN])
+    assert longest_gaps_ms["reboot"] < LEASE_GAP_MS
 
-    def when(unit, what):
-        return int(machine.run(f"systemctl show --value --property={what} {unit}"))
 
-    started = when("hafwd", "ActiveEnterTimestampMonotonic")
-    assert 0 < started < when("systemd-networkd", "ExecMainStartTimestampMonotonic")
-    wait_healthy(machines)
+@pytest.mark.parametrize("name", [WITH_IFUPDOWN, WITH_CLOUD_INIT])
+def test_a_gateway_booted_in_order_and_was_closed_until_it_had_a_policy(machines, name):
+    check_boot(machines[name])
+
+
+def test_cloud_init_ran_all_its_stages(machines):
+    check_cloud_init(machines[WITH_CLOUD_INIT])
+
+
+def test_the_daemons_have_their_own_users_and_few_capabilities(machines):
+    check_privileges(machines["gw1"], ("leased", "syncd", "raftd", "acctd"))
+    check_privileges(machines["wit"], ("leased", "raftd"))
+
+
+def test_starting_keepalived_does_not_stop_hafwd(machines):
+    check_rival(machines["gw1"])
 
 
 def test_a_purge_leaves_nothing(machines):
     on_all(machines, Machine.run, "apt-get purge -y hafw")
     for machine in machines.values():
-        assert machine.run("ls -d /etc/hafw /var/lib/hafw /run/hafw 2>/dev/null; true") == ""
+        places = "/etc/hafw /var/lib/hafw /run/hafw /etc/systemd/system/*.wants/hafw*"
+        assert machine.run(f"ls -d {places} 2>/dev/null; true") == ""
         assert "hafw" not in machine.run("nft list tables; ip link; ps -e")
 
 
@@ -390,7 +374,7 @@ def set_up(machines):
         if found := re.match(r"On (\w+):", line):
             other = machines[found[1]]
         elif line.startswith("hafwctl setup join"):
-            command = f"{line.strip()} --no-start"
+            command = f"echo {shlex.quote(line.strip())} | hafwctl setup join --no-start"
             joining.append(other.start_command(command, stdin=subprocess.DEVNULL))
             if len(joining) == 2:
                 assert [process.wait() for process in joining] == [0, 0], "".join(said)
@@ -401,13 +385,14 @@ def set_up(machines):
 
 
 def test_every_command_of_the_install_page_works(machines):
-    for machine in machines.values():
-        machine.run("systemctl enable --now nftables")  # As on many a machine that is reused.
-        machine.write("/root/hafw_1_amd64.deb", PACKAGE.read_bytes())
+    # As on many a machine that is reused. The package is still there from the first installation.
+    on_all(
+        machines, Machine.run, "systemctl enable --now nftables && mv hafw.deb hafw_1_amd64.deb"
+    )
     ran = []
     for name, command in commands(PAGE):
         ran.append(command)
-        if command in BUILT_BEFORE or "TOKEN" in command:  # `set_up` types that one.
+        if command in BUILT_BEFORE or command == "hafwctl setup join":  # `set_up` types that one.
             continue
         if command == "hafwctl setup":
             set_up(machines)
