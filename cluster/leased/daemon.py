@@ -73,6 +73,7 @@ from hafw.config.key_mismatch import other_keys
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.instance import claim_instance
+from hafw.kernel.device_list import is_up
 from hafw.keyring import read_key
 from hafw.local_socket import LocalSocket
 from hafw.logs import configure_logs
@@ -183,9 +184,10 @@ class Leased:
         gate = GateWriter.open(self._paths)  # StateError: no bpffs, private mount, no map.
         for name, group in self._config.groups.items():
             for port in announced_ports(self._config, name, node_name):
-                if not attached(self._paths, port.ifname):
+                # A device that is missing or down lets nothing in: its segment is dead.
+                if is_up(port.ifname) and not attached(self._paths, port.ifname):
                     raise StateError(
-                        f"{port.ifname} of group {name} (index {group.index}) is missing or its "
+                        f"{port.ifname} of group {name} (index {group.index}) is up, but its "
                         f"gate is not attached; prepare the node first (hafwd does it at start)"
                     )
         return gate
