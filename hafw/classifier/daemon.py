@@ -13,7 +13,6 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -24,6 +23,7 @@ import msgspec
 
 from hafw.classifier import terms
 from hafw.classifier.line import Line
+from hafw.classifier.startup import ENDED, START_S_MAX, Worker, printable
 from hafw.classifier.terms import Order, Report
 from hafw.errors import HafwError, StateError
 from hafw.instance import Instance, claim_instance, write_atomically
@@ -39,9 +39,10 @@ LOOK_S = 0.25
 """Between two looks at the orders and the workers, and two reports."""
 HUNG_S = 2.0
 """A worker that is at one packet for so long is killed."""
-START_S_MAX = 30.0
 RESTART_S = 1.0
 """Between two starts of a worker, at least."""
+RETRY_S = 5.0
+"""Between two starts of changed code, while the previous code still answers."""
 ALARM_S = 60.0
 """So long after a packet went by the fail mode."""
 COUNTERS = ("accepted", "dropped", "failed", "late", "overflowed", "starts")
@@ -55,37 +56,6 @@ _CAPABILITIES = (
 """NET_ADMIN is for verdicts. The others are for starting and ending workers of another user."""
 
 
-class _Worker:
-    """Raises OSError."""
-
-    def __init__(self, order: Order) -> None:
-        self.socket, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self.socket.setblocking(False)
-        with its, open(os.memfd_create("order"), "w+b") as given:
-            given.write(msgspec.json.encode(order))
-            given.seek(0)
-            self._process = subprocess.Popen(
-                [sys.executable, "-u", "-m", "hafw.classifier.worker", str(its.fileno())],
-                stdin=given,
-                pass_fds=[its.fileno()],
-                process_group=0,
-            )
-
-    def hear(self) -> tuple[bytes, bytes]:
-        """The kind of its message, and the rest; both empty if it has ended."""
-        said = b""
-        with suppress(OSError):
-            said = self.socket.recv(1024)
-        return said[:1], said[1:]
-
-    def kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self.socket.close()
-        with suppress(subprocess.TimeoutExpired):  # Else the next Popen reaps it.
-            self._process.wait(0.005)
-
-
 class _Classifier:
     """Its queue, its worker, and one that starts. Raises OSError without the queue."""
 
@@ -95,17 +65,18 @@ class _Classifier:
         self._order, self._log = order, log.bind(child=order.name)
         self.line: Line[Packet] = Line(order.queue_packets, order.timeout_ms / 1000)
         self._counts = dict.fromkeys(COUNTERS, 0)
-        self._worker: _Worker | None = None
-        self._starting: _Worker | None = None
+        self._worker: Worker | None = None
+        self._starting: Worker | None = None
         self._started_at = self._failed_at = -math.inf
-        self._why_down = self._why_failed = ""
+        self._why_down = self._why_failed = self._why_old = ""
+        self._last_started: Order | None = None
         self._queue = Queue(order.queue, self._came)
         self._begin()
 
     def follow(self, order: Order) -> None:
-        """The old worker answers until the new one is ready, or has failed."""
+        """Change over to a new order. The old worker answers until the new one is ready."""
         if order != self._order:
-            self._order, self._failed_at = order, -math.inf
+            self._order, self._failed_at, self._why_old = order, -math.inf, ""
             self._begin()
 
     def _begin(self) -> None:
@@ -145,13 +116,13 @@ class _Classifier:
             try:
                 self._worker.socket.send(packet.get_payload())
             except OSError:
-                self._down("its process ended")
+                self._down(ENDED)
 
     def _hear_answer(self) -> None:
         assert self._worker
         kind, rest = self._worker.hear()
         if not kind:
-            self._down("its process ended")
+            self._down(ENDED)
         elif (packet := self.line.answered()) is None:
             return
         elif kind == terms.ACCEPTED:
@@ -163,7 +134,7 @@ class _Classifier:
             packet.drop()
             self._counts["dropped"] += 1
         else:
-            self._fail(packet, "failed", _printable(rest))
+            self._fail(packet, "failed", printable(rest))
 
     def _fail(self, packet: Packet, counter: str, why: str) -> None:
         if self._order.fail == "accept":
@@ -182,31 +153,51 @@ class _Classifier:
         if self.line.asked_at is not None and now - self.line.asked_at >= HUNG_S:
             self._down("it hung, and was killed")
         if self._starting and now - self._started_at >= START_S_MAX:
-            self._down(f"it did not start within {START_S_MAX:g} s")
-        if not (self._worker or self._starting) and now - self._started_at >= RESTART_S:
+            self._start_failed(f"it did not start within {START_S_MAX:g} s")
+        if self._starting:
+            return
+        waited_s = now - self._started_at
+        if self._worker is None and waited_s >= RESTART_S:
+            # The previous code comes first, for the changed code is known not to start.
+            self._start(self._last_started if self._why_old else None)
+        elif self._worker and self._why_old and waited_s >= RETRY_S:
             self._start()
 
-    def _start(self) -> None:
+    def _start(self, order: Order | None = None) -> None:
         if self._starting:
             self._starting.kill()
         self._starting, self._started_at = None, time.monotonic()
         try:
-            self._starting = _Worker(self._order)
+            self._starting = Worker(order or self._order)
         except OSError as error:
-            self._down(f"it cannot be started: {error.strerror}")
+            self._start_failed(f"it cannot be started: {error.strerror}")
 
     def _hear_start(self) -> None:
         assert self._starting
-        kind, rest = self._starting.hear()
-        if kind != terms.READY:
-            self._down(_printable(rest) or "its process ended")
+        if why := self._starting.start_error():
+            self._start_failed(why)
             return
         if self._worker:
             self._worker.kill()
         self._worker, self._starting, self._why_down = self._starting, None, ""
+        self._last_started = self._worker.order
+        if self._last_started == self._order:
+            self._why_old = ""
         self.line.ask_anew()
         self._counts["starts"] += 1
         self._log.info("classifier_started")
+
+    def _start_failed(self, why: str) -> None:
+        """Keep the running worker, if there is one."""
+        if self._worker is None:
+            self._why_old = ""  # The next start tries the current order.
+            self._down(why)
+            return
+        if self._starting:
+            self._starting.kill()
+        if why != self._why_old:
+            self._log.error("classifier_start_failed", why=why)
+        self._starting, self._why_old = None, why
 
     def _down(self, why: str) -> None:
         self._log.error("classifier_ended", why=why)
@@ -226,16 +217,16 @@ class _Classifier:
         for counter, count in self._counts.items():
             report.counters[f"classifier_{name}_{counter}"] = count
         report.counters[f"classifier_{name}_overflowed"] += self._queue.dropped()
+        if self._why_old:
+            report.alarms.append(
+                f"classifier {name} runs its previous code, because the changed code cannot "
+                f"start: {self._why_old}"
+            )
         if self._why_down:
             report.alarms.append(f"classifier {name} is down (fail: {fail}): {self._why_down}")
         elif report.at - self._failed_at < ALARM_S:
             why = self._why_failed
             report.alarms.append(f"classifier {name} left packets unjudged (fail: {fail}): {why}")
-
-
-def _printable(said: bytes) -> str:
-    """An exception may quote a packet, and alarms reach terminals."""
-    return "".join(c if c.isprintable() else "?" for c in said.decode(errors="replace"))
 
 
 class _Classd:

@@ -23,6 +23,9 @@ _SOCKET_BYTES = 32 << 20
 _READS_MAX = 8
 # linux/netfilter/nfnetlink_queue.h
 _CONFIG, _MAXLEN, _MASK, _FLAGS, _FAIL_OPEN = 3 << 8 | 2, 3, 4, 5, 1
+_GSO = 4
+"""NFQA_CFG_F_GSO: queue a packet that GRO has merged as it is. Without the flag the kernel splits
+it, and some kernels drop the pieces of a first packet, which share an unconfirmed entry."""
 
 
 class Queue:
@@ -37,7 +40,8 @@ class Queue:
 
     def limit(self, packets_max: int, *, accept_more: bool) -> None:
         """What the kernel does by itself while nobody reads. The library has no word for it."""
-        values = {_MAXLEN: packets_max, _MASK: _FAIL_OPEN, _FLAGS: _FAIL_OPEN * accept_more}
+        flags = _GSO | _FAIL_OPEN * accept_more
+        values = {_MAXLEN: packets_max, _MASK: _GSO | _FAIL_OPEN, _FLAGS: flags}
         said = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
         self.socket.send(message(_CONFIG, 1, struct.pack("!BBH", 0, 0, self._number) + said))
 

@@ -55,7 +55,7 @@ def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> by
         return _raised(order, error)
 
 
-def _raised(order: Order, error: Exception) -> bytes:
+def _raised(order: Order, error: BaseException) -> bytes:
     frames = traceback.walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == order.file]
     place = f"{order.file}:{lines[-1]}: " if lines else ""
@@ -81,7 +81,7 @@ def main() -> None:
         try:
             _become_nobody()
             function = load(order)
-        except Exception as error:  # noqa: BLE001  # As above.
+        except (Exception, SystemExit) as error:  # noqa: BLE001  # As above.
             classd.send(_raised(order, error))
             return
         classd.send(READY)

@@ -88,6 +88,7 @@ while True:
             sender.sendto(b"flood", (server, 6001))
 """
 PORTS = count(10_000)
+UDP_SEGMENT = 103
 
 
 def mark(wish=0, bits=0):
@@ -102,13 +103,13 @@ class Gateway:
     def order(self, orders):
         write_atomically(self.run / ORDERS_FILE, msgspec.json.encode(orders), mode=0o600)
 
-    def start(self):
+    def start(self, names=("closed", "open", "dns")):
         (self.run / REPORT_FILE).unlink(missing_ok=True)
         with entered(self.site.gateway):
             command = [sys.executable, "-m", "hafw.classifier.daemon", "--node", "gw1"]
             self.classd = subprocess.Popen(command)
         wait_for("a report", (self.run / REPORT_FILE).exists)
-        for name in ("closed", "open", "dns"):
+        for name in names:
             self.counted(f"{name}_starts", 1)
 
     def kill(self):
@@ -330,9 +331,48 @@ def test_under_a_flood_other_rules_lose_nothing(gateway, site):
         flood.wait()
 
 
-def test_new_code_that_cannot_start_is_not_hidden_by_the_old(gateway):
+@both
+def test_a_first_packet_that_is_merged_from_segments_is_judged_once(gateway, family):
+    server = gateway.server(family, CLOSED)
+    client = gateway.send(server)
+    client.setsockopt(socket.SOL_UDP, UDP_SEGMENT, 2)
+    client.send(b"yes")  # The classifier knows neither "ye" nor "s".
+    assert [server.recv(9), server.recv(9)] == [b"ye", b"s"]
+
+
+def test_the_old_code_answers_while_the_new_cannot_start(gateway):
+    def alarms():
+        return [alarm for alarm in gateway.report().alarms if "previous code" in alarm]
+
+    def passes():
+        server = gateway.server(4, CLOSED)
+        gateway.send(server, b"yes")
+        assert server.recv(9) == b"yes"
+        gateway.site.close_sockets()
+
+    others = [o for o in gateway.orders if o.name != "closed"]
+    (closed,) = (o for o in gateway.orders if o.name == "closed")
+    gateway.order([*others, msgspec.structs.replace(closed, code="import nowhere")])
+    try:
+        wait_for("an alarm", lambda: "'nowhere'" in str(alarms()))
+        passes()
+        starts = gateway.count("closed_starts")
+        gateway.send(gateway.server(4, CLOSED), b"die")
+        gateway.site.close_sockets()
+        gateway.counted("closed_starts", starts + 1)
+        passes()
+        gateway.order(gateway.orders)
+        wait_for("no alarm", lambda: not alarms())
+    finally:
+        gateway.kill()
+        gateway.order(gateway.orders)
+
+
+def test_code_that_never_started_follows_the_fail_mode(gateway):
+    gateway.kill()
     gateway.order([msgspec.structs.replace(o, code="import nowhere") for o in gateway.orders])
     try:
+        gateway.start(names=())
         wait_for("alarms", lambda: str(gateway.report().alarms).count("'nowhere'") == 3)
         follows_the_fail_mode(gateway, b"yes")
     finally:
