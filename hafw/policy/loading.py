@@ -19,6 +19,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.instance import claim_instance
 from hafw.kernel.nft_batch import make_batch, send_batch, without
+from hafw.kernel.nft_event_masks import with_listable_masks
 from hafw.kernel.nft_queue import write_queues
 from hafw.kernel.nft_tables import file_tables
 from hafw.kernel.nftables import Nftables
@@ -27,12 +28,15 @@ from hafw.policy.apply import HASHED, PolicyResult, Ruleset, write_batch, write_
 from hafw.policy.checks.handoff import why_flows_stay
 from hafw.policy.checks.warned import policy_warnings
 from hafw.policy.compile import compile_policy, document_hash, policy_hash
+from hafw.policy.cut_flows import statements
 from hafw.policy.door.entry import is_used
 from hafw.policy.load import read_policy
+from hafw.policy.load_record import Statement
 from hafw.policy.loaded import kernel_contents, loaded_marker, send_ruleset
 from hafw.policy.long_lists import emptied, filled, shortened
 from hafw.policy.sources import Sources
 from hafw.policy.tables.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
+from hafw.policy.tables.site import Site
 from hafw.policy.tables.wishes import least_packets, orders, queues
 from hafw.policy.trial import Trial
 
@@ -51,6 +55,8 @@ class Prepared(msgspec.Struct, frozen=True):
     long_lists: tuple[str, ...] = ()
     short_digest: str = ""
     """Without their elements, which are not read back."""
+    statements: dict[str, Statement] = {}
+    """Those that established flows depend on."""
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
@@ -72,7 +78,7 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
     source, policy = read_policy(file, cluster, sources := Sources(file))
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
-    document = compile_policy(policy, cluster, node, merged=merged)
+    document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
     short, keys = shortened(document)
     wanted = filled(Trial(source, policy, cluster, node).run(short), keys)
     batch = make_batch(wanted, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES)
@@ -100,6 +106,7 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
         sources.packed(),
         tuple(keys),
         emptied(wanted, keys).digest() if keys else "",
+        statements(Site(policy, cluster, node)),
     )
 
 

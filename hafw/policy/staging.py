@@ -19,8 +19,11 @@ from hafw.instance import write_atomically
 from hafw.kernel.nftables import Nftables
 from hafw.paths import NodePaths
 from hafw.policy.apply import PolicyResult
+from hafw.policy.changeover import check_classifiers, record_load, with_cut_flows
+from hafw.policy.load_record import read_loaded
 from hafw.policy.loaded import send_ruleset
 from hafw.policy.loading import Prepared, prepare, put
+from hafw.policy.sources import MAGIC
 from hafw.policy.stored.elements import filling
 
 
@@ -37,10 +40,11 @@ def try_here(
         except KernelError:
             with Nftables() as nft:  # The second way of `put`.
                 nft.json_cmd(json.loads(zlib.decompress(prepared.document)), dry_run=True)
+    check_classifiers(paths, prepared)
     with suppress(OSError, StateError):  # A full /run: the load compiles it again.
         staged.parent.mkdir(exist_ok=True)
         write_atomically(staged, msgspec.msgpack.encode(prepared), mode=0o600)
-    return prepared.result
+    return with_cut_flows(paths, prepared)
 
 
 def load(
@@ -51,19 +55,31 @@ def load(
     is_awaited: Callable[[], bool],
 ) -> PolicyResult:
     """With the live lists. Raises HafwError, as `put`."""
-    prepared = _taken(staged) or prepare(cluster, paths.node, file)
-    prepared = replace(prepared, result=replace(prepared.result, file=str(file)))
+    if (prepared := _taken(staged)) is None:
+        prepared = prepare(cluster, paths.node, file)
+        # The cluster has decided on a generation: no classifier may block the end of a trial.
+        if not _is_generation(file):
+            check_classifiers(paths, prepared)
+    prepared = replace(prepared, result=replace(with_cut_flows(paths, prepared), file=str(file)))
+    before = read_loaded(paths)
     lists = filling(paths, cluster, prepared.batch)
     with suppress(OSError):
         paths.load_begun.touch()
     if not is_awaited():
         raise StateError("hafwd has ended, and the next one may have loaded another policy")
     result = put(paths, prepared, lists)
+    record_load(paths, before, prepared)
     try:
         write_atomically(paths.loaded_pack, prepared.pack, mode=0o600)
     except StateError:
         paths.loaded_pack.unlink(missing_ok=True)
     return result
+
+
+def _is_generation(file: Path) -> bool:
+    with suppress(OSError), file.open("rb") as opened:
+        return opened.read(len(MAGIC)) == MAGIC
+    return False
 
 
 def _taken(staged: Path | None) -> Prepared | None:

@@ -19,6 +19,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.node.generations.changes import UNCHANGED, Change, NotTogetherError
 from hafw.node.generations.keeper import GenerationKeeper
 from hafw.node.local import api
+from hafw.policy.load_record import read_loaded
 from hafw.policy.stored.elements import now_ms
 from hafw.policy.stored.spans import Lists
 from hafw.policy.stored.terms import Decision, Facts, Generation, ShareLists
@@ -68,7 +69,11 @@ async def _carry_out(
         return await change.confirm()
     if request.verb == "rollback":
         if head.on_trial and request.number is None:
-            return await change.undo(f"rolled back by {by}", keep_flows=True)
+            undone = await change.undo(f"rolled back by {by}", keep_flows=True)
+            # The end of a trial is not tried first, so its warnings come from the load.
+            if loaded := await asyncio.to_thread(read_loaded, keeper.paths):
+                warnings += loaded.cut_flows
+            return undone
         former = _former(head, request.number, has_own=keeper.has_own)
         pack, file = former.pack, former.file
     else:

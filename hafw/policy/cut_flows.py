@@ -1,0 +1,175 @@
+"""Find the changes of a policy that cut established flows. Pure.
+
+An established flow survives a load because its conntrack entry does. That fails where a policy
+decides per packet whether, or where, the entry is looked up: `notrack`, and in nft files also
+`ct zone set`, `tproxy` and stateless address translation. Each load records a fingerprint of every
+such statement, and the next load compares its own with these.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from hafw.policy.door.variables import definitions
+from hafw.policy.file.model import Notrack
+from hafw.policy.file.nft_text import Line, NftText
+from hafw.policy.load_record import Statement
+from hafw.policy.tables.matches import service_matches
+from hafw.policy.tables.site import Site
+
+PLACES_MAX = 3
+"""Places that one warning names."""
+_STATEMENTS = {
+    "notrack": r"\bnotrack\b",
+    "ct zone": r"\bct\s+(?:original\s+|reply\s+)?zone\s+set\b",
+    "tproxy": r"\btproxy\b",
+    "stateless NAT": r"\b(?:ip6?\s+[sd]addr|(?:tcp|udp|th)\s+[sd]port)\s+set\b",
+}
+
+
+def statements(site: Site) -> dict[str, Statement]:
+    """Return the policy's statements by fingerprint. A fingerprint changes with the packets that
+    the statement applies to, but not with its position or comment."""
+    found = {
+        _fingerprint(_scope(site, item)): Statement("notrack", f"notrack.{number}")
+        for number, item in enumerate(site.policy.notrack)
+    }
+    if site.policy.nft_text.says("|".join(_STATEMENTS.values())):
+        found |= _in_files(site)
+    return found
+
+
+def cut_flows(before: Mapping[str, Statement], after: Mapping[str, Statement]) -> Iterator[str]:
+    """Yield a warning for each way in which the change cuts established flows."""
+    for kind in _STATEMENTS:
+        removed, added = _only_in(before, after, kind), _only_in(after, before, kind)
+        if kind == "notrack":
+            if removed:
+                yield (
+                    f"notrack is removed or changed ({removed} of the previous policy): "
+                    "established TCP connections that are no longer exempt have no conntrack "
+                    "entry and are cut"
+                )
+            if added:
+                yield (
+                    f"notrack is new or changed ({added}): established flows that become "
+                    "untracked are cut if they use NAT or synproxy"
+                )
+        elif removed or added:
+            place = added or f"{removed} of the previous policy"
+            yield (
+                f"{kind} is added, changed or removed ({place}): established flows that it now "
+                "treats differently are cut"
+            )
+
+
+def _only_in(one: Mapping[str, Statement], other: Mapping[str, Statement], kind: str) -> str:
+    places = [found.place for key, found in one.items() if key not in other and found.kind == kind]
+    more = f" and {len(places) - PLACES_MAX} more" if len(places) > PLACES_MAX else ""
+    return ", ".join(places[:PLACES_MAX]) + more
+
+
+def _fingerprint(parts: object) -> str:
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
+
+
+def _scope(site: Site, item: Notrack) -> list[object]:
+    """Describe the packets that an entry matches, with every name resolved."""
+    scope: list[object] = [
+        sorted({device for zone in zones for device in site.incoming(zone)})
+        for zones in (item.from_, item.to)
+    ]
+    scope += service_matches(site, item.services, item.source_ports)
+    for entries in (item.source, item.except_source, item.destination, item.except_destination):
+        live = sorted(name for name in site.policy.live_lists if name in (entries or ()))
+        ranges = [site.lists.resolved(entries).of(family) for family in (4, 6)] if entries else []
+        scope.append((live, ranges))
+    return scope
+
+
+# ---- nft files ----------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Command:
+    """A rule or declaration without comments and counters, and the chain or set that it is in."""
+
+    line: Line
+    code: str
+    text: str
+    block: str
+
+
+def _in_files(site: Site) -> dict[str, Statement]:
+    files = site.policy.nft_text
+    commands = list(_commands(NftText((*definitions(site, files), *files.lines))))
+    return {
+        _fingerprint(_context(site, commands, command)): Statement(
+            kind, f"{command.line.file}:{command.line.number}"
+        )
+        for command in commands
+        for kind, pattern in _STATEMENTS.items()
+        if re.search(pattern, command.code)
+    }
+
+
+def _commands(files: NftText) -> Iterator[_Command]:
+    """Split the files at line ends and semicolons, but not inside the braces of a value."""
+    blocks: list[str] = []
+    depth, words, first = 0, list[str](), Line("", 0, "")
+    for line in files.lines:
+        for token in (*re.findall(r'"[^"]*"|#.*|[{};\\]|[^\s{};"#\\]+', line.text), "\n"):
+            if token.startswith("#") or token == "counter":
+                continue
+            if token == "\n" and words[-1:] == ["\\"]:
+                words.pop()
+            elif token == "{" and not depth and {"table", "chain", "set", "map"} & {*words[:1]}:
+                blocks.append(words[-1])
+                words = []
+            elif not depth and token in ("\n", ";", "}"):
+                if text := re.sub(r' comment "[^"]*"', "", " ".join(words)):
+                    named = re.match(r"(?:add|insert) (?:rule|element) \S+ \S+ (\S+)", text)
+                    block = named[1] if named else "".join(blocks[-1:])
+                    yield _Command(first, re.sub(r'"[^"]*"', "", text), text, block)
+                words = []
+                if token == "}":
+                    del blocks[-1:]
+            elif token != "\n":
+                first = first if words else line
+                depth += (token == "{") - (token == "}")
+                words.append(token)
+
+
+def _context(site: Site, commands: list[_Command], rule: _Command) -> list[object]:
+    """Collect the rule and all that decides which packets it gets: the hook and earlier verdicts
+    of its chain, the jumps to that chain, and the variables and sets that any of these use."""
+    found, seen = [rule], {id(rule)}
+    values: list[object] = []
+    for one in found:  # The list grows until nothing new is referred to.
+        names = set(re.findall(r"[$@]([\w./-]+)", one.code))
+        values += [
+            [addresses.of(family) for family in (4, 6)]
+            for name, addresses in site.policy.addresses.items()
+            if f"@list_{name}_" in one.code
+        ]
+        is_earlier = not one.code.startswith(("define", "redefine", "elements", "type", "flags"))
+        for other in commands:
+            is_earlier &= other is not one
+            words = other.code.split() or [""]
+            if id(other) not in seen and (
+                other.block in names
+                or (words[0] in ("define", "redefine") and {*words[1:2]} & names)
+                or (is_earlier and other.block == one.block and _ends_chain(words))
+                or ({"jump", "goto"} & {*words} and one.block in (w.strip(",") for w in words))
+            ):
+                seen.add(id(other))
+                found.append(other)
+    return [*(one.text for one in found), *values]
+
+
+def _ends_chain(words: list[str]) -> bool:
+    """Tell whether a command is a hook, or lets some packets skip the rules behind it."""
+    return "notrack" not in words and bool({"hook", "accept", "return", "goto"} & {*words})
