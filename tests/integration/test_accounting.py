@@ -209,6 +209,7 @@ def nfacctd(site, directory):
         "print_output": "json", "print_output_file": directory / "sums.json",
         "print_output_file_append": "true", "print_refresh_time": 1,
     }  # fmt: skip
+    assert PMACCT.is_dir(), "pmacct is missing: make install"
     file = directory / "nfacctd.conf"
     file.write_text("".join(f"{key}: {value}\n" for key, value in settings.items()))
     (directory / "sums.json").touch()

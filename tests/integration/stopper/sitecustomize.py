@@ -1,7 +1,7 @@
 """Loaded by Python at start when this folder is on PYTHONPATH: hafw-leased stops at a step.
 
 The file ``<run>/stop-at`` names a step of the renewal; when the lease loop comes to it, the file
-is removed and the process sends itself SIGSTOP right there, as a scheduler, a hypervisor or a
+is emptied and the process sends itself SIGSTOP right there, as a scheduler, a hypervisor or a
 debugger might. Nothing of this is in the product.
 
 ============== ====================================================================
@@ -20,21 +20,23 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from functools import cache
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import PathFinder
 
 
-def stop_if_asked(step):
+@cache
+def order_file():
+    """Return a descriptor of the file. The first call comes before hafw-leased gives up root."""
     path = os.path.join(
         os.environ.get("HAFW_RUN_ROOT", "/run/hafw"), os.environ.get("HAFW_NODE", ""), "stop-at"
     )
-    try:
-        with open(path) as file:
-            wanted = file.read().strip()
-    except OSError:
-        return
-    if wanted == step:
-        os.unlink(path)
+    return os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+
+
+def stop_if_asked(step):
+    if os.pread(order_file(), 64, 0).decode().strip() == step:
+        os.ftruncate(order_file(), 0)
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
@@ -84,4 +86,5 @@ PATCHES: dict[str, list[tuple[str, str, str | None, str | None]]] = {
 }
 
 if os.path.basename(sys.argv[0] if sys.argv else "").startswith("hafw-leased"):
+    order_file()
     sys.meta_path.insert(0, Finder())
