@@ -9,6 +9,7 @@ forward                 before the rules: which events of a flow become messages
                         (`hafw.policy.tables.event_masks`); what is established goes on; untracked,
                         invalid, and first packets that came another way than by a virtual MAC
                         device drop
+to_own_mac              before what is established: packets of another gateway's flows drop
 input                   before the rules, to a VIP: first by another way drops; what is invalid
                         has its own chain (`hafw.policy.tables.vip_part`), because a stack without
                         the entry would answer with a RST from the VIP. A flow that ends here is
@@ -24,7 +25,15 @@ Every drop has a named counter. What is before connection tracking is in
 
 from __future__ import annotations
 
-from hafw.flow import MARK_MASK, USER_MARK_MASK, hafw_mark
+from hafw.flow import (
+    GROUP_MASK,
+    GROUP_SHIFT,
+    MARK_MASK,
+    OWNER_MASK,
+    OWNER_SHIFT,
+    USER_MARK_MASK,
+    hafw_mark,
+)
 from hafw.policy.tables.event_masks import at_ends, at_tags, first_mask, mask_chain, silence
 from hafw.policy.tables.expressions import (
     DROP,
@@ -47,6 +56,7 @@ from hafw.policy.tables.judged_devices import GATE_HANDOVER_MARK, drop_shut
 from hafw.policy.tables.site import Site
 
 FIRST_PACKETS, UNKNOWN_TO_VIP = "first_packets", "unknown_to_vip"
+STRAYS = "to_own_mac"
 FIRST_PACKETS_PRIORITY = -190
 COUNTERS = {
     "handover": "first packets during a planned hand-over",
@@ -98,9 +108,27 @@ def _first_packets(table: TableWriter, site: Site) -> None:
 def before_established(table: TableWriter, site: Site) -> None:
     """Rules of chain forward that every packet meets."""
     drop_shut(table, site, "forward")
+    _drop_strays(table, site)
     mask_chain(table, *site.told)
     table.rule("forward", *at_ends())
     table.rule("forward", *at_tags())
+
+
+def _drop_strays(table: TableWriter, site: Site) -> None:
+    """Drop packets of another gateway's flows that were sent to this node's own MAC.
+
+    A replica would let them pass as established. The ACTIVE node would then miss a part of the
+    stream, and find the rest outside its TCP windows. Balanced groups are exempt: an owner gets
+    handed-off packets this way, before the flow's mark names it.
+    """
+    groups = [group.index for group in site.cluster.groups.values() if not group.is_balanced]
+    if not groups:
+        return
+    table.chain(STRAYS)
+    not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
+    table.rule("forward", not_ours, iifname("@unforwarded"), jump(STRAYS))
+    for index in sorted(groups):
+        table.rule(STRAYS, ct_mark_is(GROUP_MASK, index << GROUP_SHIFT), count("other_way"), DROP)
 
 
 def not_established(table: TableWriter, site: Site) -> None:
