@@ -51,7 +51,7 @@ from hafw.policy.tables.expressions import (
 )
 from hafw.policy.tables.helpers import accept_known, helpers_part
 from hafw.policy.tables.nat import accept_translated
-from hafw.policy.tables.own_protocols import accept_own, peer_sets
+from hafw.policy.tables.own_protocols import accept_own, drop_strangers, peer_sets
 from hafw.policy.tables.site import Site
 from hafw.policy.tables.sync_classes import class_chains
 from hafw.policy.tables.ways import ROUTED, to_gateway, zone_sets
@@ -175,6 +175,7 @@ def _before_rules(table: TableWriter, site: Site) -> None:
             ssh = payload("tcp", "dport", 22)
             table.rule("input", sources, not_vip, ssh, ACCEPT, comment="ssh_from")
             table.rule("forward", sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
+    drop_strangers(table, site)
 
 
 def _routed_input(table: TableWriter, site: Site) -> None:

@@ -172,8 +172,9 @@ def drop_strangers(table: TableWriter, site: Site) -> None:
     ports = sorted({site.cluster.sync.snapshot_port, site.cluster.raft.port})
     for family in (4, 6):
         if to_us := address_in("daddr", [*addresses, *_own(site.stand_ins())], family):
-            own_port = payload("tcp", "dport", one_of(ports))
-            table.rule("input", to_us, own_port, *refuse, comment="hafw's ports are for gateways")
+            for port in ports:
+                own = payload("tcp", "dport", port)
+                table.rule("input", to_us, own, *refuse, comment="hafw's ports are for gateways")
 
 
 def _own(found: Sequence[Peers]) -> list[Ip]:
