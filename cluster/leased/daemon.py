@@ -140,7 +140,7 @@ class Leased:
             group.index: Announcer(announced_ports(config, name, node_name))
             for name, group in config.groups.items()
         }
-        self._balanced = [group.index for group in config.groups.values() if group.is_balanced]
+        self._balanced = {g.index: g for g in config.groups.values() if g.is_balanced}
         self._has_syncd = node.role == "gateway"
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
@@ -360,11 +360,17 @@ class Leased:
                 self._tell_fitness(group)
 
     def _tell_fitness(self, group: int) -> None:
-        """Whether this node may forward for the group's director."""
+        """Whether this node may forward for the group's director, and whom it does not hear."""
         if group in self._balanced:
             fitness = self._core.view.fitness
             why_not = fitness.why_not(group) or fitness.upstream(group)
-            self._local.send(encode(Fitness(group, why_not)), self._syncd)
+            balanced = self._balanced[group]
+            unheard = {
+                peer: segment
+                for peer in (self._config.nodes[name].id for name in balanced.order)
+                if (segment := self._link_meter.unheard(peer, balanced.vips))
+            }
+            self._local.send(encode(Fitness(group, why_not, unheard)), self._syncd)
 
     def _on_signal(self, _signum: int, _frame: object) -> None:
         self._stopping = True

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from hafw.config.balance import balance_notes
 from hafw.config.document import Document, read_document, validate
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
@@ -168,6 +169,7 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
             notes.append(f"group {name} has one candidate: nobody can take over")
         if group.weights and not group.is_balanced:
             notes.append(f"group {name}: weights do nothing without balance: syn-owner")
+        notes += balance_notes(cluster, name)
         notes += _strange_vips(cluster, name, group)
     for name, node in cluster.nodes.items():
         if len(node.links) == 1:

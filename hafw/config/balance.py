@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.human import first_few
 
@@ -33,3 +35,24 @@ def why_ipv4_stays(segments: list[str]) -> str:
         f"IPv4 flows through {first_few(segments)} stay on the director, because a VIP there is "
         "outside the gateways' own networks"
     )
+
+
+def balance_notes(cluster: ClusterConfig, name: str) -> Iterator[str]:
+    """Yield the reasons why some flows of a group will not move, for `hafwctl check`."""
+    group = cluster.groups[name]
+    if not group.is_balanced:
+        return
+    outside = {
+        segment
+        for node in group.order
+        for segment in segments_without_ipv4_handoff(cluster, node, group)
+    }
+    if outside:
+        yield f"group {name}: {why_ipv4_stays(sorted(outside))}"
+    if not cluster.sync.enabled:
+        yield f"group {name}: no flow is handed off, because sync.enabled is false"
+    if group.routes or group.addresses or cluster.may_differ.routes:
+        yield (
+            f"group {name}: flows stay on the director if an owner has another route for them "
+            "(routes, addresses, may_differ.routes)"
+        )

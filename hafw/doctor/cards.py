@@ -1,7 +1,8 @@
 """Queues, interrupts, packet steering and offloads of the cards below a gateway's segments.
 
 By Documentation/networking/scaling.rst. Cards that carry only links are left alone: heartbeats
-should not wait in a CPU's backlog behind forwarded packets.
+should not wait in a CPU's backlog behind forwarded packets. The exception is a candidate of a
+balanced group, whose links carry forwarded packets.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _OFFLOADS = (
 
 
 def _cards(examined: Examined) -> list[Path]:
-    folders = [Path("/sys/class/net", port.device) for port in examined.node.segments.values()]
+    devices = [port.device for port in examined.node.segments.values()]
+    if any(at.is_balanced and examined.name in at.order for at in examined.config.groups.values()):
+        devices += [link.device for link in examined.node.links.values()]
+    folders = [Path("/sys/class/net", device) for device in devices]
     return sorted({card for folder in folders if folder.exists() for card in _lowest(folder)})
 
 

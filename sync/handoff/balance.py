@@ -14,6 +14,7 @@ from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
 from sync.handoff.directing import Directing
 from sync.handoff.director import SILENT
+from sync.handoff.neighbours import Neighbours
 from sync.handoff.owning import Owning
 from sync.handoff.ports import Ports
 from sync.handoff.routing import Routing
@@ -40,9 +41,12 @@ class Balance:
         self._routing = Routing(site)
         self._directing = Directing(site, ports, self.windows, self._routing)
         self._owning = Owning(site, ports, self.windows, self._routing)
+        self._neighbours = Neighbours(site.neighbours)
         self._load = BusiestCpu()
         self._unheard: dict[int, str] = {}
         self._left_out: dict[int, str] = {}
+        self._carrying: set[int] = set()
+        """The owners that have had flows in this second."""
         self._routing_problem = ""
         self._unfit, self._fit_until = "", 0.0
         self._overrun_until = self._wipe_at = 0.0
@@ -114,8 +118,8 @@ class Balance:
     def _why_barred(self, node: int) -> str:
         """Return why this director gives a node no flows, whatever the node says of itself."""
         answer = self._directing.core.peers[node].answer
-        if node in self._unheard:
-            return f"the director does not hear it on {self._unheard[node]}"
+        if segment := self._unheard.get(node) or self._neighbours.unheard(node):
+            return f"the director does not hear it on {segment}"
         if self._directing.checks_ipsec:
             return NEW_IPSEC_POLICY
         if answer is not None and not answer.compares_paths and self._site.routes_may_differ:
@@ -159,7 +163,10 @@ class Balance:
             self._routing_problem = str(error)
         if self._directs:
             directing.probe(now=now)
-            for node in directing.core.peers:
+            self._neighbours.probe(now=now)
+            for node, peer in directing.core.peers.items():
+                if peer.count:
+                    self._carrying.add(node)
                 why = self._why_barred(node)
                 directing.carry_out(directing.core.on_barred(node, why, now=now), now)
 
@@ -173,6 +180,7 @@ class Balance:
                 return
             self._owning.look_at_devices()
             directing.links.look_at_devices()
+            full = directing.links.full(self._carrying) if self._directs else {}
             with Path("/proc/stat").open(encoding="ascii") as file:
                 self._load.sample(file)
         except (KernelError, OSError) as error:
@@ -180,6 +188,9 @@ class Balance:
             directing.carry_out(directing.core.lose_all(), now)
             return
         self._problem, directing.core.load = "", self._load.value
+        for node, peer in directing.core.peers.items():
+            peer.room.sample(full.get(node, ""))
+        self._carrying.clear()
         self._failing = Counter({
             (node, way.link): self._failing[node, way.link] + 1
             for node, ways in directing.links.ways.items()
@@ -199,6 +210,10 @@ class Balance:
         staying = dict(+self._directing.staying) if owners else {}
         if owners and self._site.ipv4_stays:
             staying[self._site.ipv4_stays] = 0
+        for node, peer in self._directing.core.peers.items():
+            if owners and peer.room.part < 1:
+                name = self._site.node_name(node)
+                staying[f"{name} gets less than its share: link {peer.room.link} was full"] = 0
         return BalanceStatus(self._site.group, owners, len(self._owning.core.flows), staying)
 
     def counters(self) -> Counter[str]:

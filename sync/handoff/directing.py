@@ -8,7 +8,7 @@ gets its timeout again while the kernel counts packets. Its mark names the owner
 from __future__ import annotations
 
 import math
-import secrets  # noqa: TID251 (a shell)
+import secrets
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import replace

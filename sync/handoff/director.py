@@ -23,7 +23,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from sync.handoff.shares import quotas, shares
+from sync.handoff.shares import LinkRoom, quotas, shares
 from sync.wire.control import Answer, End, Offer, Order
 
 MOVES_PER_TICK = 20
@@ -89,6 +89,7 @@ class Peer(msgspec.Struct):
     linked: bool = False
     barred: str = ""
     """Why the director itself gives it no flows."""
+    room: LinkRoom = msgspec.field(default_factory=LinkRoom)
     lost: bool = False
     """Nothing is dispatched to it, and its flows are being taken back."""
 
@@ -160,7 +161,13 @@ class Director:
             for peer in self.peers.values()
             if peer.answer is not None and not peer.why_not(now)
         }
-        return shares(self.weights, {self._node: self.load, **loads}) or {self._node: 1.0}
+        parts = shares(self.weights, {self._node: self.load, **loads}) or {self._node: 1.0}
+        for peer in self.peers.values():
+            if peer.room.part < 1 and peer.node in parts:
+                surplus = parts[peer.node] * (1 - peer.room.part)
+                parts[peer.node] -= surplus
+                parts[self._node] = parts.get(self._node, 0.0) + surplus
+        return parts
 
     def on_links(self, node: int, *, linked: bool, now: float) -> list[Effect]:
         """Whether any link brings dispatched packets to it."""

@@ -4,19 +4,27 @@ A probe has the dispatch address and the size of the segments' largest frame, so
 switch that refuses the address show before a flow depends on them. The owner's kernel sends it
 back, so a busy owner is not taken for dead; and probes are counted, not timed, so neither does a
 busy director take it for dead.
+
+A link is *full* while a queue stands on it: in this node's queueing discipline, or further on,
+where it delays even the quickest probe of a second. So is a link that fails again and again while
+it carries flows.
 """
 
 from __future__ import annotations
 
 import errno
+import math
 import secrets
 import socket
-from collections.abc import Mapping, Sequence
+import struct
+import time
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 
-from hafw.kernel.device_list import mtu_of
+from hafw.kernel.device_list import index_of, mtu_of
+from hafw.kernel.netlink import attributes, dump
 from sync.handoff.programs import LANES, PROBE, PROBE_BACK, dispatch_address
 from sync.handoff.site import Site
 from sync.handoff.tables import mac_bytes
@@ -25,7 +33,12 @@ from sync.peers.transport import PRIORITY
 MISSED_MAX = 3
 ANSWERED_MIN = 10
 """Before a link is used, or used again."""
+QUEUE_S = 0.005
+"""A round trip that is so much longer than the shortest one shows a queue (RFC 8289)."""
 _TOKEN_AT, _TOKEN_BYTES = 28, 8
+_SENT = struct.Struct("=d")
+_TIMESPEC = struct.Struct("@ll")
+_SO_TIMESTAMPNS, _GETQDISC, _TCA_STATS, _TC_H_ROOT = 35, 38, 3, 0xFFFFFFFF
 
 
 class Way(msgspec.Struct):
@@ -36,6 +49,11 @@ class Way(msgspec.Struct):
     header: bytes = b""
     missed: int = 0
     answered: int = 0
+    round_trip_s: float = math.inf
+    """The shortest since the last call of `Links.full`."""
+    shortest_s: float = math.inf
+    failed: bool = False
+    """It has stopped working since the last call of `Links.full`."""
 
     @property
     def works(self) -> bool:
@@ -50,6 +68,8 @@ class Links:
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(PROBE_BACK))
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, PRIORITY)
+        self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+        self._drops: dict[int, int] = {}
         self.ways = {
             peer: [Way(n, secrets.token_bytes(_TOKEN_BYTES)) for n in names if n in site.links]
             for peer, names in site.peers.items()
@@ -66,16 +86,58 @@ class Links:
         site = self._site
         with suppress(OSError):
             for _ in range(MISSED_MAX * len(self._by_token)):
-                token = self._socket.recv(_TOKEN_AT + _TOKEN_BYTES)[_TOKEN_AT:]
-                if (answered := self._by_token.get(token)) is not None:
-                    answered.missed = 0
-                    answered.answered += 1
+                self._receive()
         for peer, ways in self.ways.items():
             theirs = dict(zip(site.peers[peer], macs.get(peer, ()), strict=False))
             for way in ways:
                 if not self._send(way, theirs.get(way.link)) or way.missed >= MISSED_MAX:
+                    way.failed |= way.works
                     way.answered = 0
                 way.missed += 1
+
+    def _receive(self) -> None:
+        """Take one answer. The kernel says when it arrived, so a busy process adds no delay."""
+        end = _TOKEN_AT + _TOKEN_BYTES
+        room = socket.CMSG_SPACE(_TIMESPEC.size)
+        frame, ancillary, _, _ = self._socket.recvmsg(end + _SENT.size, room)
+        way = self._by_token.get(frame[_TOKEN_AT:end])
+        if way is None or len(frame) < end + _SENT.size:
+            return
+        way.missed = 0
+        way.answered += 1
+        for _, _, stamp in ancillary:
+            seconds, nanoseconds = _TIMESPEC.unpack(stamp)
+            round_trip_s = seconds + nanoseconds / 1e9 - _SENT.unpack_from(frame, end)[0]
+            if round_trip_s > 0:  # The clock may have been set back.
+                way.round_trip_s = min(way.round_trip_s, round_trip_s)
+
+    def full(self, carrying: Collection[int]) -> dict[int, str]:
+        """Return, by owner, a link that has been full since the last call. Raises KernelError.
+
+        Only the owners in `carrying` have had flows. The others' round trips are the new normal.
+        """
+        queued, found = self._queued_devices(), {}
+        for peer, ways in self.ways.items():
+            for way in ways:
+                before_s = way.shortest_s if peer in carrying else math.inf
+                way.shortest_s = min(before_s, way.round_trip_s)
+                delayed = way.shortest_s + QUEUE_S < way.round_trip_s < math.inf
+                if delayed or way.failed or index_of(self._site.links[way.link]) in queued:
+                    found[peer] = way.link
+                way.round_trip_s, way.failed = math.inf, False
+        return {peer: link for peer, link in found.items() if peer in carrying}
+
+    def _queued_devices(self) -> set[int]:
+        """Return the devices whose root queueing discipline holds packets, or has dropped some."""
+        before, self._drops, found = self._drops, {}, set()
+        for _, body in dump(socket.NETLINK_ROUTE, _GETQDISC, bytes(20), "queueing disciplines"):
+            ifindex, parent = struct.unpack_from("=4xI4xI", body)  # struct tcmsg
+            if parent == _TC_H_ROOT and (stats := attributes(body[20:]).get(_TCA_STATS)):
+                drops, packets = struct.unpack_from("=12xI12xI", stats)  # struct tc_stats
+                self._drops[ifindex] = drops
+                if packets > 1 or drops > before.get(ifindex, drops):
+                    found.add(ifindex)
+        return found
 
     def _send(self, way: Way, mac: bytes | None) -> bool:
         if mac is None:
@@ -84,6 +146,7 @@ class Links:
         place = list(site.links).index(way.link)
         way.header = mac + dispatch_address(site.tag, site.node, link=place)
         data = self._own[way.link] + mac + PROBE_BACK.to_bytes(2) + way.token
+        data += _SENT.pack(time.time())
         frame = way.header + PROBE.to_bytes(2) + data.ljust(self.mtu, b"\0")
         try:
             self._socket.sendto(frame, (site.links[way.link], PROBE))

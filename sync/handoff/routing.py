@@ -8,7 +8,7 @@ includes a group's own routes, those of routing daemons, `ip rule` and rp_filter
 from __future__ import annotations
 
 import errno
-import socket  # noqa: TID251 (a shell)
+import socket
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator

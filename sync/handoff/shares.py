@@ -11,6 +11,11 @@ WEIGHT_LEFT_MIN = 0.5
 """At full load it has this part of it: load never empties a node."""
 LOAD_SAMPLES = 10
 """A load is about the mean of so many, one a second."""
+FULL_SAMPLES, CALM_SAMPLES = 3, 60
+"""A share is halved when a link was full in three seconds, with shorter pauses between them than
+that. It is doubled again after a minute without any."""
+HALVINGS_MAX = 4
+"""The last of them takes all flows back."""
 
 
 def shares(weights: Mapping[int, int], loads: Mapping[int, float]) -> dict[int, float]:
@@ -30,6 +35,30 @@ def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
     for node in by_remainder[: flows - sum(whole.values())]:
         whole[node] += 1
     return whole
+
+
+class LinkRoom:
+    """The part of an owner's share that its links have room for."""
+
+    def __init__(self) -> None:
+        self.link = ""
+        """The link that was full last."""
+        self._halvings = self._full = self._calm = 0
+
+    @property
+    def part(self) -> float:
+        return 0.0 if self._halvings == HALVINGS_MAX else 0.5**self._halvings
+
+    def sample(self, full_link: str) -> None:
+        """Take one second's result: the name of a link that is full, or an empty string."""
+        self._calm = 0 if full_link else self._calm + 1
+        # An overloaded link also loses probes, and then carries nothing for a second or two.
+        self._full = 0 if self._calm >= FULL_SAMPLES else self._full + bool(full_link)
+        if self._full >= FULL_SAMPLES:
+            self._full, self.link = 0, full_link
+            self._halvings = min(self._halvings + 1, HALVINGS_MAX)
+        elif self._calm >= CALM_SAMPLES:
+            self._calm, self._halvings = 0, max(self._halvings - 1, 0)
 
 
 class Load:

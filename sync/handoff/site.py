@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
@@ -22,6 +23,15 @@ class Segment(msgspec.Struct, frozen=True):
     """Its own device forwards nothing without a mark of the gate."""
     ipv4: bool
     """Not where a VIP is outside the own networks: its router may answer the ACTIVE node alone."""
+
+
+class Neighbour(msgspec.Struct, frozen=True):
+    """Another candidate on a segment without heartbeats, and this node's device there."""
+
+    node: int
+    segment: str
+    device: str
+    address: IPv4Address | IPv6Address
 
 
 class Site:
@@ -53,6 +63,13 @@ class Site:
             inside = name not in outside
             segment = Segment(port.device, group.device(name), port.device in judged, inside)
             self.segments.append(segment)
+        self.neighbours = [
+            Neighbour(peer.id, name, node.segments[name].device, address.ip)
+            for peer in (config.nodes[other] for other in group.order if other != node_name)
+            for name in names
+            if node.segments[name].ipv4 is None or peer.segments[name].ipv4 is None
+            for address in [at for at in peer.segments[name].addresses if at.version == 6][:1]
+        ]
         said = " ".join((config.name, str(group.index), *names))
         self.tag = hashlib.sha256(said.encode()).digest()[:3]
         """Nodes that number the segments differently take no packets of each other."""

@@ -58,6 +58,10 @@ def share_lines(rows: list[Row], width: int) -> list[str]:
     for (owner, why), groups in idle.items():
         text = f"{owner} takes no flows of {first_few(groups)}: {why}"
         lines += paragraph(text, width, rest="  ")
+    for row in rows:
+        for why, count in row.get("staying", {}).items():
+            text = f"{row['group']}: {why}" + (f" ({count} now)" if count else "")
+            lines += paragraph(text, width, rest="  ")
     return lines
 
 

@@ -31,7 +31,7 @@ def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, Balanc
                 owners[owner] = OwnerReport(
                     round(at.share, 3), at.flows, at.packets, round(at.load, 3), at.links, why_not
                 )
-            reports[name] = BalanceReport(status.carried, owners)
+            reports[name] = BalanceReport(status.carried, owners, status.staying)
         elif group.is_balanced:
             reports[name] = BalanceReport()
     return reports
@@ -78,4 +78,5 @@ def _row(group: Row, owner: str, weight: int, state: State, heard: dict[str, Hea
         "carried": None if own is None else own.carried,
         "why_not": why_not,
         "age_ms": round(heard[director].age_ms, 1) if seen and director else None,
+        "staying": directed.staying if directed and owner == director else {},
     }

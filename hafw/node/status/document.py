@@ -63,7 +63,7 @@ COLUMNS: dict[str, tuple[str, ...]] = {
     ),
     "balance": (
         "node", "group", "director", "owner", "weight", "share", "flows", "packets", "load",
-        "links", "carried", "why_not", "age_ms",
+        "links", "carried", "why_not", "age_ms", "staying",
     ),
     "policy": (
         "node", "state", "hash", "generation", "rules", "file", "loaded_at", "error",

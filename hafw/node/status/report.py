@@ -83,6 +83,7 @@ class BalanceReport(_Part, frozen=True):
 
     carried: int | None = None
     owners: dict[str, OwnerReport] = {}
+    staying: dict[str, int] = {}
 
 
 class TrafficReport(_Part, frozen=True):
@@ -189,4 +190,4 @@ def _some_or_none(group: BalanceReport) -> BalanceReport:
         )
         for name, at in group.owners.items()
     }
-    return BalanceReport(group.carried and 1, owners)
+    return BalanceReport(group.carried and 1, owners, dict.fromkeys(sorted(group.staying), 0))

@@ -1,12 +1,23 @@
 """Shares, wishes, and what fits a datagram."""
 
+from ipaddress import ip_address
+from pathlib import Path
+
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hafw import flow
+from hafw.config.load import load_cluster
+from hafw.kernel import rules
+from hafw.policy.file import marks
+from sync.handoff import routing
+from sync.handoff.director import Director
+from sync.handoff.ipsec import IpsecPolicies, Selector
 from sync.handoff.programs import pack_tuple, unpack_tuple
-from sync.handoff.shares import Load, quotas, shares
+from sync.handoff.shares import BusiestCpu, Load, quotas, shares
+from sync.handoff.site import Neighbour, Site
 from sync.peers.link_state import SIZES
 from sync.wire import control
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES, MessageType
@@ -25,6 +36,75 @@ def test_load_is_damped():
         values.append(load.value)
     assert values[:2] == pytest.approx([0, 0.08])
     assert values[-1] == pytest.approx(0.8, abs=0.01)
+
+
+def test_load_is_that_of_the_busiest_cpu():
+    load = BusiestCpu()
+    for second in range(60):
+        ticks = 100 * second
+        load.sample([
+            f"cpu 0 0 0 {ticks} 0 0 {ticks} 0", f"cpu0 0 0 0 {ticks} 0 0 0 0",
+            f"cpu1 0 0 0 0 0 0 {ticks} 0", "intr 1 2",
+        ])  # fmt: skip
+    assert load.value == pytest.approx(1, abs=0.01)
+
+
+def test_a_full_link_halves_a_share_until_it_has_been_calm_for_a_minute():
+    director = Director(1, 1, [2], poll_s=0.1, patience_s=1)
+    director.weights, peer = {1: 0, 2: 1}, director.peers[2]
+    peer.answer = control.Answer(1, 1, 1, 1, "", 0.0, [], [], [])
+    peer.linked, peer.trusted_until = True, 1.0
+
+    def after(*seconds):
+        for link in seconds:
+            peer.room.sample(link)
+        return director.shares(0.0)
+
+    assert after(*["sync0", "sync0", "", "", ""] * 5) == {2: 1}
+    assert after(*["sync0"] * 3) == {1: 0.5, 2: 0.5}
+    assert after(*["sync0"] * 90) == after(*[""] * 59) == {1: 1, 2: 0}
+    assert after("") == {1: 0.875, 2: 0.125}
+    assert after(*[""] * 180) == {2: 1}
+
+
+def test_an_ipsec_policy_covers_both_directions_before_and_after_nat():
+    client, server, vip = bytes((10, 0, 0, 1)), bytes((10, 1, 0, 1)), bytes((10, 2, 0, 1))
+    orig = flow.Tuple(flow.AF_INET, 17, client, server, 1, 2)
+    reply = flow.Tuple(flow.AF_INET, 17, server, vip, 2, 1)
+
+    def covers(source, destination, family=flow.AF_INET):
+        selector = Selector(family, 16, 16, 10 << 8 | source, 10 << 8 | destination)
+        return IpsecPolicies([selector]).cover(orig, reply)
+
+    assert all((covers(0, 1), covers(1, 0), covers(2, 1), covers(1, 2)))
+    assert not any((covers(0, 2), covers(0, 3), covers(0, 1, flow.AF_INET6)))
+
+
+def test_uplinks_are_looked_up_as_the_policy_marks_them():
+    assert (marks.UPLINK_ID_MAX, marks.UPLINK_SHIFT) == (routing.UPLINK_IDS, routing.UPLINK_SHIFT)
+    assert (rules.OF_UPLINKS, rules.uplink_mark(1)) == (routing.OF_UPLINKS, 1 << 24)
+
+
+def test_releases_without_paths_understand_orders_and_are_understood():
+    class EarlierOffer(msgspec.Struct, array_like=True):
+        flow: int
+        orig: bytes
+        life: int
+
+    offer = msgspec.msgpack.encode(control.Offer(1, b"", 2, 3))
+    assert msgspec.msgpack.decode(offer, type=EarlierOffer) == EarlierOffer(1, b"", 2)
+    earlier = msgspec.msgpack.encode([2, 1, 1, 1, 1, "", 0.0, [], [], [[5, 0, False]]])
+    answer = control.decode_control(MessageType.HANDOFF, earlier)
+    assert (answer.compares_paths, answer.ends) == (False, [control.End(5)])
+
+
+def test_owners_are_solicited_on_segments_without_ipv4(tmp_path):
+    text = (Path(__file__).resolve().parents[3] / "hafw/lab/balanced-2.yaml").read_text()
+    for address in ("198.51.100.1/24, ", "198.51.100.2/24, ", "198.51.100.254, "):
+        text = text.replace(address, "")
+    (tmp_path / "cluster.yaml").write_text(text)
+    site = Site(load_cluster(tmp_path / "cluster.yaml"), "gw1", "main")
+    assert site.neighbours == [Neighbour(2, "wan", "wan0", ip_address("2001:db8:2::2"))]
 
 
 @given(
@@ -59,12 +139,12 @@ def test_a_tuple_is_read_whole_or_not_at_all(head, rest):
 @pytest.mark.parametrize("size", SIZES)
 def test_the_largest_words_fit(size):
     large, offers = 1 << 62, control.offers_room(size)
-    ends = [control.End(large, 8, True)] * control.ends_room(size)
+    ends = [control.End(large, 8, True, True)] * control.ends_room(size)
     why = "x" * control.WHY_BYTES_MAX
     assert ends
     for word in (
         control.Order(
-            62, 15, large, large, [], [control.Offer(large, bytes(40), 2**64 - 1)] * offers
+            62, 15, large, large, [], [control.Offer(large, bytes(40), 2**64 - 1, large)] * offers
         ),
         control.Order(62, 15, large, large, [large] * 7 * offers, []),
         control.Answer(62, 15, large, large, why, 0.3, [bytes(6)] * 8, [large] * offers, ends),
