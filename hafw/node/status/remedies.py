@@ -68,6 +68,7 @@ _ADVICE_FOR_ITSELF = re.compile(
     rf"|nft 'add chain {_FOREIGN_CHAIN} \{{ policy accept; \}}'"
     rf"|take that rule out: nft -a list chain {_FOREIGN_CHAIN}"
     rf"|ip link set {_DEVICE} up(?:; if it is up: cable, switch port)?"
+    rf"|ip -br link; create {_DEVICE} again, or correct or remove it in cluster\.yaml"
     rf"|ip (?:addr|route) add {_ADDRESS} dev {_DEVICE}"
     rf"|ip (?:-6 )?route add default via (?:{_ADDRESS}"
     r"|ROUTER \(ROUTER: see `ip (?:-6 )?route` on another gateway\))"

@@ -155,6 +155,7 @@ def test_endpoints_come_from_the_holder_alone(config, holder, taken):
     "reason",
     [
         "segment lan: no carrier on lan0.7",
+        "segment guest: there is no interface lan0.9",
         "lan0 lacks 2001:db8::2/64: ip addr add 2001:db8::2/64 dev lan0",
         "IPv6 forwarding is off: sysctl -w net.ipv6.conf.all.forwarding=1",
         "no default route: ip route add default via 192.0.2.9",
