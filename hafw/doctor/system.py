@@ -82,7 +82,7 @@ def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
             key, _, value = (part.strip() for part in line.lstrip("- \t").partition("="))
             path = key if key.startswith("net/") else sysctl.as_typed(key)
             if value and re.fullmatch(r"net/ipv[46]/(ip_forward|conf/all/forwarding)", path):
-                harm = "at a boot this node forwards before it has a policy"
+                harm = "if hafwd is ever disabled, this node boots as an unfiltered router"
                 if value == "0":
                     harm = "each `sysctl --system` stops the traffic for a moment"
             elif value and right.get(path, value) != value:
