@@ -141,7 +141,7 @@ class Routing:
         Which of them nftables gives a flow's packets is known only for uplinks. So the routes are
         compared for each of the other marks.
         """
-        marks, uplinks = {0}, set()
+        marks, uplinks = {0}, set[int]()
         for kind, body in dump(socket.NETLINK_ROUTE, _GETRULE, bytes(12), "rules for routes"):
             found = attributes(body[12:]) if kind == _NEWRULE else {}
             if _FRA_FWMARK in found:
