@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
@@ -106,10 +107,9 @@ class _Command:
 def _in_files(site: Site) -> dict[str, Statement]:
     files = site.policy.nft_text
     commands = list(_commands(NftText((*definitions(site, files), *files.lines))))
+    context = _Context(site, commands)
     return {
-        _fingerprint(_context(site, commands, command)): Statement(
-            kind, f"{command.line.file}:{command.line.number}"
-        )
+        context.fingerprint(command): Statement(kind, f"{command.line.file}:{command.line.number}")
         for command in commands
         for kind, pattern in _STATEMENTS.items()
         if re.search(pattern, command.code)
@@ -143,31 +143,47 @@ def _commands(files: NftText) -> Iterator[_Command]:
                 words.append(token)
 
 
-def _context(site: Site, commands: list[_Command], rule: _Command) -> list[object]:
-    """Collect the rule and all that decides which packets it gets: the hook and earlier verdicts
-    of its chain, the jumps to that chain, and the variables and sets that any of these use."""
-    found, seen = [rule], {id(rule)}
-    values: list[object] = []
-    for one in found:  # The list grows until nothing new is referred to.
-        names = set(re.findall(r"[$@]([\w./-]+)", one.code))
-        values += [
-            [addresses.of(family) for family in (4, 6)]
-            for name, addresses in site.policy.addresses.items()
-            if f"@list_{name}_" in one.code
-        ]
-        is_earlier = not one.code.startswith(("define", "redefine", "elements", "type", "flags"))
-        for other in commands:
-            is_earlier &= other is not one
-            words = other.code.split() or [""]
-            if id(other) not in seen and (
-                other.block in names
-                or (words[0] in ("define", "redefine") and {*words[1:2]} & names)
-                or (is_earlier and other.block == one.block and _ends_chain(words))
-                or ({"jump", "goto"} & {*words} and one.block in (w.strip(",") for w in words))
-            ):
-                seen.add(id(other))
-                found.append(other)
-    return [*(one.text for one in found), *values]
+class _Context:
+    """Fingerprints of rules, over all that decides which packets reach them: the hook and earlier
+    verdicts of their chain, the jumps to that chain, and the variables and sets that any of these
+    use. Each part is hashed once, so the work grows with the length of the files."""
+
+    def __init__(self, site: Site, commands: list[_Command]) -> None:
+        self._lists = site.policy.addresses
+        self._declared: dict[str, list[_Command]] = defaultdict(list)
+        self._callers: dict[str, list[_Command]] = defaultdict(list)
+        self._known: dict[str, str] = {}
+        for command in commands:
+            self._declared[f"@{command.block}"].append(command)
+            if defined := re.match(r"(?:re)?define ([\w./-]+)", command.code):
+                self._declared[f"${defined[1]}"].append(command)
+            for chain in re.findall(r"\b(?:jump|goto) ([\w./-]+)", command.code):
+                self._callers[chain].append(command)
+        self._earlier: dict[int, str] = {}
+        verdicts: dict[str, str] = {}
+        for command in commands:
+            before = self._earlier[id(command)] = verdicts.get(command.block, "")
+            if _ends_chain(command.code.split()):
+                verdicts[command.block] = _fingerprint((before, self._own(command)))
+
+    def fingerprint(self, rule: _Command) -> str:
+        callers = self._once(rule.block, map(self.fingerprint, self._callers[rule.block]))
+        return _fingerprint((self._own(rule), self._earlier[id(rule)], callers))
+
+    def _own(self, command: _Command) -> str:
+        names = re.findall(r"[$@][\w./-]+", command.code)
+        return _fingerprint((command.text, [self._once(n, self._values(n)) for n in names]))
+
+    def _values(self, name: str) -> Iterator[object]:
+        yield from map(self._own, self._declared[name])
+        if (listed := re.fullmatch(r"@list_(.+)_([46])", name)) and listed[1] in self._lists:
+            yield self._lists[listed[1]].of(int(listed[2]))
+
+    def _once(self, key: str, parts: Iterator[object]) -> str:
+        if key not in self._known:
+            self._known[key] = ""  # Names may form a cycle, for tables are not told apart.
+            self._known[key] = _fingerprint(list(parts))
+        return self._known[key]
 
 
 def _ends_chain(words: list[str]) -> bool:

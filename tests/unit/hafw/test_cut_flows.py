@@ -83,3 +83,10 @@ def test_a_change_that_cuts_flows_is_named(tmp_path, old, new, place):
 )
 def test_other_changes_give_no_warning(tmp_path, old, new):
     assert warnings(tmp_path, old, new) == []
+
+
+def test_thousands_of_statements_are_compared_and_few_are_named(tmp_path):
+    rules = [f"tcp dport {port} ip daddr set 10.0.0.3 accept" for port in range(1, 3001)]
+    (warning,) = warnings(tmp_path, "tcp dport 81 ip daddr set 10.0.0.3", "\n".join(rules))
+    assert warning.count("own.nft:") == 3
+    assert "own.nft:14 and 2997 more" in warning
