@@ -17,7 +17,7 @@ What nft shows of it::
 
     table inet hafw_nat {
         flags owner
-        synproxy anchor { mss 0 wscale 0 }
+        synproxy anchor { }
         chain anchor {
             type nat hook prerouting priority dstnat + 1; policy accept;
             ct mark 0x00000000 comment "established flows stay translated if tables are flushed"
