@@ -16,10 +16,10 @@ from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
 from cluster.machine import rtnetlink
 from hafw import local_socket
-from hafw.kernel.device_list import has_carrier
+from hafw.kernel.netlink import dump, message
 from hafw.paths import NodePaths
 
-_RTMGRP_LINK = 1
+_RTMGRP_LINK, _RTM_GETLINK = 1, 18
 _DRAIN_MAX = 64
 """The number of notifications that one call of `CarrierWatch.take` reads at most."""
 
@@ -64,7 +64,10 @@ class CarrierWatch:
         with suppress(OSError):  # The queue is empty, or it has overflowed.
             for _ in range(_DRAIN_MAX):
                 self.socket.recv(1)
-        down = frozenset(name for name, device in self._devices.items() if not has_carrier(device))
+        answers = dump(socket.NETLINK_ROUTE, _RTM_GETLINK, bytes(16), "links")
+        links = [link for kind, body in answers for link in parse_links(message(kind, 0, body))[0]]
+        carrying = {link.name for link in links if link.carries}
+        down = frozenset(name for name, device in self._devices.items() if device not in carrying)
         if down == self._reported:
             return None
         self._reported = down
