@@ -196,8 +196,7 @@ def files(stage: Path, upstream: str, version: str) -> None:
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
     docs = share / "doc/hafw"
-    for folder in ("operating", "reference", "internals", "adr"):
-        shutil.copytree(ROOT / "docs" / folder, docs / folder)
+    shutil.copytree(ROOT / "docs", docs, dirs_exist_ok=True)
     examples = re.findall(
         r"^```yaml\n(.*?)^```",
         (docs / "operating/install.md").read_text(),
