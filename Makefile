@@ -93,7 +93,7 @@ box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPsec in virtual machines (up to an hour)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
-	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py $(wildcard tests/vm/test_ipsec_balance.py)
+	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py tests/vm/test_ipsec_balance.py
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 PROGRAMS := systemd busybox charon-systemd dnsmasq frr libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
