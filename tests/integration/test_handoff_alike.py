@@ -138,6 +138,22 @@ def test_an_owner_that_is_deaf_on_a_segment_has_no_flows(lab, stack):
         until(flows, "gw2", owned_by(2))
 
 
+@pytest.mark.long
+def test_flows_move_that_only_their_uplink_has_a_route_for(lab, stack, tmp_path, monkeypatch):
+    policy = tmp_path / "policy.yaml"
+    policy.write_text(
+        POLICY.replace("$MAC", "!= 02:00:00:00:00:99")
+        + f'uplinks: {{one: {{segment: wan, via: [{SERVER[4]}, "{SERVER[6]}"]}}}}\n'
+        + "marks: [{from: lan, uplink: {one: 1}, mark: 5}]\n"
+    )
+    well("policy", "apply", str(policy))
+    wait_20s("gw1 has the uplink", lambda: "32002" in run(lab, "gw1", "ip -6 rule"))
+    for version, address in {4: "10.99.0.1", 6: "fd00:99::1"}.items():
+        run(lab, "server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
+        monkeypatch.setitem(SERVER, version, address)
+    assert who_forwards(lab, handed(stack, UDP)) == ["gw2"]
+
+
 def test_a_mac_address_in_an_nft_file_keeps_flows_and_one_in_a_rule_does_not(lab, stack, tmp_path):
     mac = run(lab, "client", "ip -brief link show up | grep -o '..:..:..:..:..:..' | tail -1")
     policy = tmp_path / "policy.yaml"
