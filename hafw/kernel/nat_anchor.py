@@ -6,18 +6,10 @@ connection, before anybody can shut the gate. So a process holds one table with 
 does nothing but need both. The table belongs to the socket that made it (NFT_TABLE_F_OWNER,
 net/netfilter/nf_tables_api.c): a flush by others leaves it out, and it goes with the socket.
 
-The same holds for SYNPROXY. Its hook shifts the TCP timestamps of every connection that it began,
-and is registered only while a `synproxy` statement or object exists (nft_synproxy_do_init).
-Without it the server's timestamps jump, and if they jump back the client discards all segments
-(RFC 7323, PAWS). Such connections outlive the rule that began them, and reach gateways that never
-loaded that rule. So the table always has a synproxy object that no rule uses, if the kernel
-supports it.
-
 What nft shows of it::
 
     table inet hafw_nat {
         flags owner
-        synproxy anchor { }
         chain anchor {
             type nat hook prerouting priority dstnat + 1; policy accept;
             ct mark 0x00000000 comment "established flows stay translated if tables are flushed"
@@ -28,15 +20,13 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from contextlib import suppress
 
 from hafw.errors import KernelError
 from hafw.kernel.netlink import NETLINK_NETFILTER, NFTABLES, attribute, message
 
 ANCHOR_TABLE = "hafw_nat"
 _BEGIN, _END = 0x10, 0x11
-_NEWTABLE, _NEWCHAIN, _NEWRULE, _NEWOBJ = 0, 3, 6, 18
-_OBJECT_SYNPROXY = 10
+_NEWTABLE, _NEWCHAIN, _NEWRULE = 0, 3, 6
 _REQUEST, _ACK, _CREATE, _APPEND = 0x1, 0x4, 0x400, 0x800
 _NESTED = 0x8000
 _NFPROTO_INET = 1
@@ -56,30 +46,18 @@ def hold_translations() -> socket.socket:
     try:
         holding.bind((0, 0))
         holding.settimeout(_ANSWER_S_MAX)
-        _commit(holding, _table(), _chain(), _rule())
+        changes = (_table(), _chain(), _rule())
+        holding.send(b"".join((_limit(_BEGIN), *changes, _limit(_END))))
+        for _ in changes:
+            code = -int(struct.unpack_from("=i", holding.recv(65536), 16)[0])
+            if code:
+                raise OSError(code, os.strerror(code))
     except OSError as error:
         holding.close()
         raise KernelError(
             error.errno or 0, "adding a table", f"inet {ANCHOR_TABLE}", "is nf_tables there?"
         ) from None
-    with suppress(OSError):  # A kernel without nft_synproxy has no such connections.
-        _commit(holding, _synproxy())
     return holding
-
-
-def _commit(holding: socket.socket, *changes: bytes) -> None:
-    """Make the changes in one transaction. Raises OSError."""
-    holding.send(b"".join((_limit(_BEGIN), *changes, _limit(_END))))
-    for _ in changes:
-        code = -int(struct.unpack_from("=i", holding.recv(65536), 16)[0])
-        if code:
-            raise OSError(code, os.strerror(code))
-
-
-def _synproxy() -> bytes:
-    no_flags = _nest(4, _number(3, 0))
-    parts = (_text(1, ANCHOR_TABLE), _text(2, "anchor"), _number(3, _OBJECT_SYNPROXY), no_flags)
-    return _change(_NEWOBJ, b"".join(parts))
 
 
 def _table() -> bytes:

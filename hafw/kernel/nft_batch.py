@@ -92,6 +92,15 @@ def only_rule(table: str, chain: str, expression: bytes) -> bytes:
     return _remove(_DELRULE, named) + _make(_NEWRULE, rule)
 
 
+def table_with_object(table: str, name: str, kind: int, data: bytes) -> bytes:
+    """Return the messages that add an inet table and one stateful object in it. Pure."""
+    named = attribute(1, table.encode() + b"\0")
+    made = (
+        attribute(2, name.encode() + b"\0") + attribute(3, kind.to_bytes(4)) + attribute(4, data)
+    )
+    return _make(_NEWTABLE, named) + _make(_NEWOBJ, named + made)
+
+
 def _settable(rule: bytes) -> bytes:
     """Without what the kernel lists of an expression and does not take back."""
     if not any(name in rule for name in (_EXTHDR, *_NEVER_ZERO)):

@@ -23,6 +23,7 @@ from hafw.kernel.nft_event_masks import with_listable_masks
 from hafw.kernel.nft_queue import write_queues
 from hafw.kernel.nft_tables import file_tables
 from hafw.kernel.nftables import Nftables
+from hafw.kernel.synproxy_anchor import keep_synproxy_hook
 from hafw.paths import NodePaths
 from hafw.policy.apply import HASHED, PolicyResult, Ruleset, write_batch, write_ruleset
 from hafw.policy.checks.handoff import why_flows_stay
@@ -30,6 +31,7 @@ from hafw.policy.checks.warned import policy_warnings
 from hafw.policy.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.cut_flows import statements
 from hafw.policy.door.entry import is_used
+from hafw.policy.file.model import Policy
 from hafw.policy.load import read_policy
 from hafw.policy.load_record import Statement
 from hafw.policy.loaded import kernel_contents, loaded_marker, send_ruleset
@@ -57,6 +59,7 @@ class Prepared(msgspec.Struct, frozen=True):
     """Without their elements, which are not read back."""
     statements: dict[str, Statement] = {}
     """Those that established flows depend on."""
+    synproxy: bool = False
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
@@ -107,7 +110,13 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
         tuple(keys),
         emptied(wanted, keys).digest() if keys else "",
         statements(Site(policy, cluster, node)),
+        any(rule.synproxy for rule in policy.rules) or _says_synproxy(policy),
     )
+
+
+def _says_synproxy(policy: Policy) -> bool:
+    in_rules = any("synproxy" in rule.nft for rule in policy.rules if rule.nft)
+    return in_rules or policy.nft_text.says("synproxy")
 
 
 def put(paths: NodePaths, prepared: Prepared, extra: bytes = b"") -> PolicyResult:
@@ -137,6 +146,9 @@ def put(paths: NodePaths, prepared: Prepared, extra: bytes = b"") -> PolicyResul
             raise StateError(
                 f"the kernel has {found.counts} after the load, not {prepared.counts}"
             )
+        if prepared.synproxy:
+            with suppress(KernelError):  # The policy is in force all the same.
+                keep_synproxy_hook()
         _record(paths, result, digest, batch)
     return result
 

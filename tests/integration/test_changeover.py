@@ -46,11 +46,13 @@ def route_back(site):
     site.ip(site.server, f"-6 route add default via {VIP_WAN[6]}")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "before", [SYNPROXY, SYNPROXY + NAT, PLAIN + NAT, HELPER + NAT],
     ids=["synproxy", "synproxy and NAT", "NAT", "helper"],
 )  # fmt: skip
 def test_connections_outlive_the_last_rule_of_their_kind(site, before):
+    site.nft("flush ruleset")
     with entered(site.gateway):
         anchor = hold_translations()
     pairs = []
@@ -61,6 +63,7 @@ def test_connections_outlive_the_last_rule_of_their_kind(site, before):
             exchange(pairs)
             load(site, PLAIN)
             exchange(pairs)
+            assert ("synproxy" in site.nft("list ruleset")) == ("synproxy" in before)
         finally:
             for pair in pairs:
                 for end in pair:  # A reset frees the port at once.

@@ -25,6 +25,7 @@ from hafw.kernel import sysctl
 from hafw.kernel.nft_batch import send_batch, without
 from hafw.kernel.nft_dump import INET
 from hafw.kernel.nft_tables import OWN_TABLES, file_tables, inet_table_exists
+from hafw.kernel.synproxy_anchor import SYNPROXY_TABLE
 from hafw.node.machine.setup import teardown_node
 from hafw.node.machine.uplinks import keep_routes
 from hafw.paths import NodePaths
@@ -53,7 +54,8 @@ def stop_daemons(paths: NodePaths) -> Iterator[str]:
 
 def remove_rules() -> Iterator[str]:
     """Raises HafwError."""
-    tables = [(INET, table) for table in OWN_TABLES if inet_table_exists(table)] + file_tables()
+    own = (*OWN_TABLES, SYNPROXY_TABLE)
+    tables = [(INET, table) for table in own if inet_table_exists(table)] + file_tables()
     if not tables:
         return
     sysctl.disable_forwarding()
