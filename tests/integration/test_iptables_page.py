@@ -268,8 +268,9 @@ def by_import(name, rule, folder):
     texts["sets"] += "create hosts6 hash:ip family inet6\nadd hosts6 2001:db8:1::11\n"
     for family in FAMILIES.get(name, (4, 6)):
         said = of_family(rule, family).replace("hosts", f"hosts{family}")
-        texts[f"rules.v{family}"] = f"*{table}\n-A {hook.upper()} {said}\nCOMMIT\n"
-        texts[f"rules.v{family}"] += "*filter\n:INPUT ACCEPT\nCOMMIT\n" * (table != "filter")
+        whole_filter = "*filter\n:INPUT ACCEPT\n:FORWARD ACCEPT\n:OUTPUT ACCEPT\n"
+        head = whole_filter if table == "filter" else f"{whole_filter}COMMIT\n*{table}\n"
+        texts[f"rules.v{family}"] = f"{head}-A {hook.upper()} {said}\nCOMMIT\n"
     for file, text in texts.items():
         (folder / file).write_text(text)
     made = import_policy([folder / file for file in texts], CLUSTER, devices={}, addresses={})

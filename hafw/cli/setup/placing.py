@@ -158,6 +158,14 @@ def refuse_beside_hafwd(node: str) -> None:
         )
 
 
+def _cluster_mode(text: str) -> int:
+    """Return the file mode of a cluster.yaml: private if it may hold the secrets of commands."""
+    with suppress(ConfigError):
+        if not has_commands(read_cluster(text)):
+            return 0o644
+    return 0o600
+
+
 def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     """Write what is not there yet as it should be; all of it or nothing. Raises StateError."""
     folder, keys = config_folder(), NodePaths(files.node).etc
@@ -166,7 +174,7 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
         wanted += [(path, text.encode(), 0o600) for path, text in _lacking(files.named).items()]
     if files.policy != NO_POLICY:
         wanted.append((folder / POLICY, files.policy.encode(), 0o644))
-    cluster_mode = 0o600 if has_commands(read_cluster(files.cluster)) else 0o644
+    cluster_mode = _cluster_mode(files.cluster)
     wanted.append((folder / CLUSTER, files.cluster.encode(), cluster_mode))
     new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
     written: list[tuple[Path, Path]] = []

@@ -214,7 +214,7 @@ def native_sender(aims):
 def test_a_link_that_fails_is_counted_and_the_others_go_on():
     with links(3) as (theirs, aims):
         # EACCES: no socket of these may broadcast.
-        aims[1] = (aims[1][0], b"\xff\xff\xff\xff", aims[1][2])
+        aims[1] = (aims[1][0], b"\x7f\xff\xff\xff", aims[1][2])
         sender = native_sender(aims)
         for size in (600, 600, 600):
             sender.put(EPOCH, bytes(size), 1)
