@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import click
@@ -17,7 +19,10 @@ FILE = Path(__file__).resolve().parents[3] / "docs/reference/commands.md"
 
 
 def test_the_page_is_up_to_date():
-    assert FILE.read_text() == page(), "run python -m hafw.cli.reference"
+    # In a new process: click caches a command's help option, also when a test invokes it directly.
+    program = "from hafw.cli.reference import page; print(page(), end='')"
+    generated = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert FILE.read_text() == generated, "run python -m hafw.cli.reference"
 
 
 def test_every_command_and_every_option_says_what_it_does():
