@@ -68,8 +68,9 @@ def processes():
 @pytest.fixture
 def before():
     Lab().down()
-    with contextlib.suppress(OSError):
-        Path("/sys/fs/bpf/hafw").rmdir()  # Nodes of other tests leave it, empty.
+    for directory in ("/sys/fs/bpf/hafw", "/etc/hafw", "/var/lib/hafw"):
+        with contextlib.suppress(OSError):
+            Path(directory).rmdir()  # Others may leave it empty, and `lab down` then removes it.
     yield footprint()
     Lab().down()
 

@@ -42,6 +42,7 @@ def started(world):
     return world
 
 
+@pytest.mark.timed
 def test_a_switch_without_multicast_is_named_and_all_goes_by_unicast(unstarted):
     for link in (0, 1):
         unstarted.drop(link, NO_MULTICAST)
