@@ -26,10 +26,10 @@ POLL_S = 0.002
 
 
 class Patience:
-    """Over when `bound_s` have passed, and as much idle time of a CPU."""
+    """Over when `bound_s` have passed, and as much idle time of a CPU, or after `most_s`."""
 
-    def __init__(self, bound_s: float) -> None:
-        self._bound_s = bound_s
+    def __init__(self, bound_s: float, most_s: float = WAIT_S_MAX) -> None:
+        self._bound_s, self._most_s = bound_s, most_s
         self._began = time.monotonic()
         self._idle_s = _idle_s()
 
@@ -42,12 +42,18 @@ class Patience:
         waited_s = self.waited_s
         if waited_s <= self._bound_s:
             return False
-        return waited_s > WAIT_S_MAX or _idle_s() - self._idle_s > self._bound_s
+        return waited_s > self._most_s or _idle_s() - self._idle_s > self._bound_s
 
 
-def wait_until(bound_s: float, claim: Callable[[], bool], *, poll_s: float = POLL_S) -> bool:
+def wait_until(
+    bound_s: float,
+    claim: Callable[[], bool],
+    *,
+    poll_s: float = POLL_S,
+    most_s: float = WAIT_S_MAX,
+) -> bool:
     """Poll a claim until it holds; False when patience is over."""
-    patience = Patience(bound_s)
+    patience = Patience(bound_s, most_s)
     while not claim():
         if patience.is_over:
             return False

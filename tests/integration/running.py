@@ -3,10 +3,7 @@
 import os
 import signal
 import time
-from io import StringIO
 from ipaddress import ip_address
-
-from ruamel.yaml import YAML
 
 from cluster.gate.deadlines import GateReader
 from hafw.errors import StateError
@@ -111,19 +108,14 @@ def in_force(cluster, *voters):
 
 def big_policy(cluster, rules):
     """The lab's policy behind `rules` more rules."""
-    document = YAML().load((cluster.lab.config_file.parent / "policy.yaml").read_text())
-    document["rules"][:0] = [
-        {
-            "from": "lan",
-            "to": "wan",
-            "destination": str(ip_address("198.18.0.0") + number),
-            "action": "drop",
-        }
+    policy = (cluster.lab.config_file.parent / "policy.yaml").read_text()
+    assert "\nrules:\n  - " in policy
+    first = ip_address("198.18.0.0")
+    added = "".join(
+        f"  - {{from: lan, to: wan, destination: {first + number}, action: drop}}\n"
         for number in range(rules)
-    ]
-    text = StringIO()
-    YAML().dump(document, text)
-    return text.getvalue()
+    )
+    return policy.replace("\nrules:\n", f"\nrules:\n{added}")
 
 
 def run(lab, drill, variant):

@@ -44,7 +44,7 @@ from hafw.lab.drills.steps import (
 from hafw.lab.judges.overlap import MoveWindow, open_spans
 from hafw.lab.judges.processes import FrameJudge, GateJudge, GateRecord
 from hafw.lab.lab import Lab
-from hafw.lab.patience import wait_until
+from hafw.lab.patience import WAIT_S_MAX, wait_until
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Probe, ProbeSet, Snapshot, lab_addresses, plan_probes, tuple_of
 from hafw.lab.probes.record import lost_reason
@@ -155,7 +155,12 @@ class Conductor:
         self._strict += self.sight.strict("at the beginning")
         self.probes.start()
         active = self.sight.holder().node
-        if not wait_until(ESTABLISH_BOUND_S, lambda: self._all_established(active), poll_s=POLL_S):
+        # Without the gate both gateways forward, and some flows are never established.
+        state = self.lab.state()
+        most_s = ESTABLISH_BOUND_S if state and "gate" in state.without else WAIT_S_MAX
+        if not wait_until(
+            ESTABLISH_BOUND_S, lambda: self._all_established(active), poll_s=POLL_S, most_s=most_s
+        ):
             missing = ", ".join(
                 f"{probe.name} IPv{probe.spec.family}"
                 for probe in self._plan
