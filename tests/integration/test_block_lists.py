@@ -34,6 +34,15 @@ def test_a_feed_is_loaded_only_without_the_site_s_networks(cluster, tmp_path):
         assert cluster.run("client", "ping", "-c1", "-w10", server)[0] == 0
 
 
+def test_except_local_names_single_hosts_and_never_empties_a_list(cluster):
+    replace = "set replace banned --except-local 192.0.2.77 2001:db8:1::77"
+    assert "192.0.2.77, 2001:db8:1::77" in cluster.type("gw1", f"{replace} 198.19.0.9").replace(
+        " and", ","
+    )
+    assert "leaves out all entries" in cluster.type("gw1", replace, 1)
+    assert cluster.lists("gw1", "198.19.0.9")
+
+
 def test_replace_leaves_the_new_entries_alone_on_every_gateway(cluster, tmp_path):
     feed = tmp_path / "feed"
     feed.write_text("")

@@ -192,11 +192,17 @@ def _change(
 
 def _except_local(scope: Scope, given: AddressList) -> AddressList:
     """Take out what must stay reachable, and the source of hosts that have no address yet."""
-    own = must_stay_reachable(scope)
-    if lost := cut_off(own, given):
-        click.echo(f"left out: {first_few(lost)}", err=True)
+    own = [one.network for one in must_stay_reachable(scope)]
     unspecified = map(ip_network, ("0.0.0.0", "::"))  # DHCP and duplicate address detection.
-    return given.without(list_of([*(one.network for one in own), *unspecified]))
+    kept = given.without(list_of([*own, *unspecified]))
+    if left_out := given.without(kept).texts():
+        if not kept.count:
+            raise RefusedError(
+                f"--except-local leaves out all entries: {first_few(left_out)}. To list local "
+                "hosts, run the command without it (nothing was changed)"
+            )
+        click.echo(f"left out as local: {first_few(left_out)}", err=True)
+    return kept
 
 
 def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | None) -> None:
