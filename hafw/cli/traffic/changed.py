@@ -43,6 +43,6 @@ def flush_changed(scope: Scope, old: Path, new: Path, *, dry_run: bool = False) 
     done = "would be ended" if dry_run else "ended"
     click.echo(f"{flows_in_words(count)} {done}: refused or translated otherwise now", err=True)
     if left := sum(unclear.values()):
-        text = f"{flows_in_words(left)} left alone: both policies treat them alike, but neither explains them"
+        text = f"{flows_in_words(left)} left alone: the change does not affect them"
         click.echo(f"{text}; to end some: hafwctl conntrack delete", err=True)
     return count
