@@ -2,12 +2,12 @@
 
 import os
 import signal
-from contextlib import suppress
 
 import pytest
 
 from cluster.leased.standing_file import read_standing
 from hafw.lab.drills.run import run_judged
+from hafw.lab.namespaces import kill_all_in, namespace_of
 from hafw.paths import NodePaths
 from tests.integration.commands import hafwctl, table, well
 from tests.integration.running import Running
@@ -63,9 +63,7 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
     lab = cluster.lab
     for node in lab.config.nodes:
         lab.hold(node)
-        for pid in lab.all_pids(node):
-            with suppress(ProcessLookupError):  # A root helper dies with its daemon.
-                os.kill(pid, signal.SIGKILL)
+    kill_all_in([namespace_of(node) for node in lab.config.nodes])
     wait_for("all are dead", lambda: not any(map(lab.all_pids, lab.config.nodes)))
     for node in lab.config.nodes:
         lab.release(node)
