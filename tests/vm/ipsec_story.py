@@ -48,7 +48,7 @@ def make_tunnel(lab, client, vip, server, inside):
         for way in ways:
             selector, ends = (f"src {way[at]} dst {way[at + 1]}" for at in (0, 2))
             esp = f"{ends} proto esp mode tunnel"
-            run(lab, host, f"ip xfrm state add {esp} spi 0x100 {KEY}")
+            run(lab, host, f"ip xfrm state add {ends} proto esp spi 0x100 mode tunnel {KEY}")
             for direction in ("out",) if way == sends else ("in", "fwd"):
                 run(lab, host, f"ip xfrm policy add {selector} dir {direction} tmpl {esp}")
 
