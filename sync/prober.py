@@ -1,5 +1,8 @@
-"""Carries out what `sync.peers.link_state` and `sync.peers.detour` find: probes, smaller
-datagrams, unicast, ways over segments, alarms. Shell."""
+"""Sends link probes and applies their results. Shell.
+
+`sync.peers.link_state` and `sync.peers.detour` decide. This module then reduces the datagram size,
+falls back to unicast or to a segment, and raises alarms.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from sync.wire.socket_options import segment_bytes
 
 
 class Prober:
-    """Of one syncd."""
+    """Probes the links and segments to each peer, and adapts the transport to the results."""
 
     def __init__(
         self,
@@ -40,7 +43,7 @@ class Prober:
         self._transport.direct(self._paths.by_unicast)
 
     def work(self, *, now: float) -> None:
-        """Before each beacon."""
+        """Send the probes that are due, and apply new results. Called before each beacon."""
         self.detour(now=now)
         for probe in self._paths.due(now=now):
             self._probe(probe, now)
@@ -55,7 +58,9 @@ class Prober:
             self._server.use_segments(segment_bytes(fits))
 
     def detour(self, *, now: float) -> None:
-        """Whom links do not reach, as of now."""
+        """Move the replication to a segment for peers that no link reaches, or back to the
+        links.
+        """
         self._detour.work(now=now)
         for peer_id in self._detour.doubted:
             for segment in self._transport.segments[peer_id]:
@@ -64,15 +69,18 @@ class Prober:
         self._server.stand_in(self._transport.addresses_on(self._detour.asked_over))
 
     def _probe(self, probe: ProbeOver, now: float) -> None:
-        said = Probe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
-        whole = padded(said, probe.bytes - HEADER_BYTES - TAG_BYTES)
-        self._transport.over(probe.peer_id, probe.link, self._outbox.seal(whole))
+        """Send one probe, padded to the size under test."""
+        message = Probe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
+        payload = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
+        self._transport.over(probe.peer_id, probe.link, self._outbox.seal(payload))
 
     def alarms(self, *, now: float) -> list[str]:
-        """What the network lacks, though replication copes with it."""
+        """Return alarms about network faults that replication works around: a small MTU, missing
+        multicast, cut links.
+        """
         name, device = self._config.node_name, self._transport.device
         small = [
-            f"{_title(link)} ({device(link)}): datagrams of more than {size} bytes do not "
+            f"{_display_name(link)} ({device(link)}): datagrams of more than {size} bytes do not "
             f"reach {name(peer)}; what lies between carries an MTU of less than "
             f"{min(s for s in SIZES if s > size) + HEADERS_BYTES}. All datagrams are made smaller "
             "meanwhile"
@@ -98,5 +106,6 @@ class Prober:
         return small + unheard + cut
 
 
-def _title(way: str) -> str:
+def _display_name(way: str) -> str:
+    """Return the name of a link or segment as alarms show it."""
     return way if is_segment(way) else f"sync link {way}"

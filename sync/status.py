@@ -1,5 +1,4 @@
-"""What syncd says of itself: the beacon to leased, and the status. Reads everything, changes
-nothing."""
+"""Builds what hafw-syncd reports about itself: its beacon to hafw-leased, and its status."""
 
 from __future__ import annotations
 
@@ -25,11 +24,11 @@ from sync.groups.roles import RoleState
 from sync.groups.synced import FollowFacts, judge_follower, judge_holder
 
 HEARD_S = 3.0
-"""A peer without a beacon for so long is not heard, as `hafwctl key show` has it."""
+"""A peer whose last beacon is older than this counts as unreachable, as in `hafwctl key show`."""
 
 
 class Reporter:
-    """Gathers facts for `sync.groups.synced` and for people."""
+    """A read-only view of hafw-syncd's parts that builds the daemon's beacon and status."""
 
     def __init__(self, config: ClusterConfig, node_id: int, parts: Parts) -> None:
         self._config = config
@@ -51,7 +50,10 @@ class Reporter:
         )
 
     def beacon(self, *, now: float) -> SyncBeacon:
-        reasons = {number: self._reason(number, now) for number in self._roles}
+        """Build the beacon for hafw-leased: which groups are synced, and how far each peer's
+        stream has been applied.
+        """
+        reasons = {number: self._unsynced_reason(number, now) for number in self._roles}
         applied = [
             Position(sender_id, view.session, view.applied_seq)
             for sender_id in self._peer_ids
@@ -61,7 +63,7 @@ class Reporter:
             synced={number: not reason for number, reason in reasons.items()},
             reasons={number: reason for number, reason in reasons.items() if reason},
             applied=applied,
-            stale_entries=sum(map(self._stale, self._groups)),
+            stale_entries=sum(map(self._stale_count, self._groups)),
         )
 
     def status(
@@ -74,8 +76,9 @@ class Reporter:
         ring: Keyring,
         now: float,
     ) -> SyncdStatus:
-        groups = [self._group(number, now) for number in sorted(self._roles)]
-        peers = [self._peer(sender_id, now) for sender_id in self._peer_ids]
+        """Build the status of groups, peers and keys, adding their alarms to `alarms`."""
+        groups = [self._group_status(number, now) for number in sorted(self._roles)]
+        peers = [self._peer_status(sender_id, now) for sender_id in self._peer_ids]
         names = {group.index: name for name, group in self._config.groups.items()}
         alarms = alarms + [
             f"group {names[group.group]}: held, but {group.reason}"
@@ -128,6 +131,7 @@ class Reporter:
         )
 
     def _key_alarms(self, now: float) -> list[str]:
+        """Return alarms about peers that encrypt with a key that this node does not have."""
         own = self._config.node_name(self._node_id)
         strangers = self._inbox.peer_keys.strangers(now=now)
         heard = {peer for peer, at in self._inbox.beacon_at.items() if now - at <= HEARD_S}
@@ -140,9 +144,10 @@ class Reporter:
             for peer_id, key_id in strangers.items()
         ]
 
-    def _group(self, number: int, now: float) -> SyncGroupStatus:
+    def _group_status(self, number: int, now: float) -> SyncGroupStatus:
+        """Build the replication status of one group."""
         state, held = self._roles[number], self._holder.held.get(number)
-        reason = self._reason(number, now)
+        reason = self._unsynced_reason(number, now)
         if reason and (left_s := round(self._follower.left_s(number, now=now))):
             reason += f"; for about {left_s} s more a fault would cost flows"
         count = self._registry.count(number)
@@ -159,7 +164,7 @@ class Reporter:
             replicas=0 if state.active else count,
             liberal=(0 if held is None else len(held.liberal))
             + self._registry.count_flag(number, Flag.UNPROVED),
-            stale=self._stale(number),
+            stale=self._stale_count(number),
             own_pass=self._holder.progress(number, now=now),
             digest=None
             if state.active
@@ -173,10 +178,12 @@ class Reporter:
             ),
         )
 
-    def _stale(self, number: int) -> int:
+    def _stale_count(self, number: int) -> int:
+        """Return the number of stale entries of a group."""
         return self._registry.count_flag(number, Flag.STALE)
 
-    def _peer(self, sender_id: int, now: float) -> SyncPeerStatus:
+    def _peer_status(self, sender_id: int, now: float) -> SyncPeerStatus:
+        """Build the status of one peer: stream position, lag, delays and keys."""
         view = self._inbox.stream.view(sender_id)
         heard_at = self._inbox.beacon_at.get(sender_id)
         p50, p99 = self._follower.delays.percentiles(sender_id, now)
@@ -198,17 +205,19 @@ class Reporter:
             confirm_p50_ms=c50,
             confirm_p99_ms=c99,
             name=self._config.node_name(sender_id),
-            over=self._over(sender_id),
+            over=self._path_name(sender_id),
             seals_key=None if keys is None else keys.seals,
             seals_key_s=0.0 if keys is None else now - keys.since,
             opens_keys={} if keys is None else dict(keys.opens),
         )
 
-    def _over(self, peer_id: int) -> str:
+    def _path_name(self, peer_id: int) -> str:
+        """Return "links", or the segment that carries the replication to the peer instead."""
         away = self._detour.away.get(peer_id)
         return "links" if away is None else away
 
-    def _reason(self, number: int, now: float) -> str:
+    def _unsynced_reason(self, number: int, now: float) -> str:
+        """Return why a group is not synced on this node, or an empty string if it is synced."""
         state, replica = self._roles[number], self._groups[number]
         if state.active:
             return judge_holder(self._holder.facts(number))
@@ -235,7 +244,7 @@ class Reporter:
                 and view is not None
                 and source is not None
                 and view.applied_seq >= source.seq,
-                stale=self._stale(number),
+                stale=self._stale_count(number),
                 heard_age_s=0.0 if view is None else now - view.heard_at,
                 gap_age_at_contact_s=gap_age_s,
                 lag=0 if view is None else view.high_water - view.applied_seq,
@@ -250,6 +259,9 @@ class Reporter:
         )
 
     def _unanswered_over(self, holder_id: int) -> str:
+        """Return the names of the links to the holder if snapshot requests have gone unanswered on
+        all of them, else an empty string.
+        """
         asked = self._follower.retries.unanswered[holder_id]
         if not asked:
             return ""

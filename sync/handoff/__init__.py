@@ -1,6 +1,7 @@
-"""Active-active: the ACTIVE node of a balanced group, its *director*, hands flows to other
-gateways, their *owners* (docs/internals/handoff.md).
+"""Active-active: the ACTIVE node of a balanced group hands flows off to other gateways.
 
-`director` and `owner` decide, `directing` and `owning` carry it out, `programs` is what the kernel
-runs for each packet, and `balance` joins them to hafw-syncd.
+The ACTIVE node is the *director*, and the gateway that forwards a flow is its *owner*
+(docs/internals/handoff.md). `director` and `owner` are the pure cores, and `director_shell` and
+`owner_shell` carry out their effects. `programs` loads what the kernel runs for each packet, and
+`balance` connects all of it to hafw-syncd.
 """

@@ -1,4 +1,4 @@
-"""A balanced group in hafw-syncd: director or owner by its role, in bounded ticks. Shell."""
+"""Runs one balanced group in hafw-syncd, as director or as owner, in bounded ticks. Shell."""
 
 from __future__ import annotations
 
@@ -24,15 +24,20 @@ from sync.handoff.windows import Windows
 from sync.wire.control import Answer, Order
 
 TICK_S = 0.01
-"""While there is work; else a heartbeat."""
+"""The interval between ticks while work is pending. Otherwise there is one tick per heartbeat."""
 ALARM_SECONDS = 3
-"""For so long a link has to fail probes while its owner answers."""
+"""How long a link must fail its probes, while the owner still answers, before an alarm is
+raised.
+"""
 NEW_IPSEC_POLICY = "the director is comparing its flows with a new IPsec policy"
 OLD_RELEASE = "its release does not compare routes, and cluster.yaml lets them differ"
 
 
 class Balance:
-    """Raises KernelError and OSError when it is made."""
+    """The hand-off of one balanced group: acts as director or owner according to this node's role.
+
+    The constructor raises KernelError or OSError.
+    """
 
     def __init__(self, site: Site, ports: Ports) -> None:
         self._site, self._ports = site, ports
@@ -46,7 +51,7 @@ class Balance:
         self._unheard: dict[int, str] = {}
         self._left_out: dict[int, str] = {}
         self._carrying: set[int] = set()
-        """The owners that have had flows in this second."""
+        """The owners that have had flows in the current second."""
         self._routing_problem = ""
         self._unfit, self._fit_until = "", 0.0
         self._overrun_until = self._wipe_at = 0.0
@@ -55,9 +60,10 @@ class Balance:
         self._logged: list[tuple[int, str, list[str]]] = []
         self._failing: Counter[tuple[int, str]] = Counter()
 
-    # -- what comes
+    # -- events
 
     def on_local(self, message: Fitness | Weights, *, now: float) -> None:
+        """Store this node's fitness (from hafw-leased) or the group's weights (from hafwd)."""
         if isinstance(message, Fitness):
             self._unfit, self._fit_until = message.why_not, now + LEASED_SILENT_S
             self._unheard = message.unheard
@@ -68,28 +74,32 @@ class Balance:
         self._directing.table.report_from(min(message.least_packets or usual, usual))
 
     def on_role(self, effect: RoleEffect, *, now: float) -> None:
+        """React to a change of this node's role: stop directing, or release the flows it owns."""
         directing = self._directing
         if isinstance(effect, BecomeStale):
-            # Until the gate is shut, packets under way go where their windows are.
+            # Until the gate is closed, packets in flight still go to the node that knows their TCP
+            # windows.
             directing.void, self._wipe_at = True, now + self._site.patience_s / 4
             self.windows.forget_all(effect.group)
             self._ports.registry.clear_all(effect.group, Flag.HANDED)
         elif isinstance(effect, StartHolding):
-            self._owning.let_go()
+            self._owning.release_all()
             self._wipe_at = self.next_at = now
         elif isinstance(effect, Follow) and effect.holder_id != self._owning.core.director:
-            self._owning.let_go()
+            self._owning.release_all()
 
     def on_word(self, sender: int, session: int, word: Order | Answer, *, now: float) -> None:
+        """Handle an order from the director, or an answer from an owner."""
         directing = self._directing
         if isinstance(word, Answer):
-            if self._directs:
+            if self._is_director:
                 directing.carry_out(directing.core.on_answer(sender, word, now=now), now)
         elif sender == self._role.last_holder_id:
-            why_not, load = self._why_not(now), self._load.value
+            why_not, load = self._why_unusable(now), self._load.value
             self._owning.on_order(sender, session, word, why_not=why_not, load=load, now=now)
 
     def on_event(self, event: CtEvent, *, now: float) -> None:
+        """Pass a conntrack event to the owner and director sides, unless hafw-syncd caused it."""
         if event.pid == self._ports.applier.port_id:
             return
         self._owning.on_event(event, now=now)
@@ -97,26 +107,28 @@ class Balance:
             self._directing.on_destroyed(event.entry.key, now=now)
 
     def on_overrun(self, *, now: float) -> None:
+        """Refuse flows for a while, because conntrack events were lost."""
         self._overrun_until = now + self._site.patience_s
 
-    def _why_not(self, now: float) -> str:
+    def _why_unusable(self, now: float) -> str:
+        """Return why this node cannot take flows as an owner, or an empty string if it can."""
         if now >= self._fit_until:
             return "its hafw-leased is silent"
         if now < self._overrun_until:
             return "it has lost conntrack events"
         synced = self._ports.has_replicas(self._site.group)
-        deaf = self._unheard.get(self._role.last_holder_id)
+        silent_segment = self._unheard.get(self._role.last_holder_id)
         return (
             self._unfit
             or self._problem
             or self._routing_problem
             or self._left_out.get(self._site.node)
-            or (f"it does not hear the director on {deaf}" if deaf else "")
+            or (f"it does not hear the director on {silent_segment}" if silent_segment else "")
             or ("" if synced else "it is not synced yet")
         )
 
     def _why_barred(self, node: int) -> str:
-        """Return why this director gives a node no flows, whatever the node says of itself."""
+        """Return why this director gives a node no flows, whatever the node itself reports."""
         answer = self._directing.core.peers[node].answer
         if segment := self._unheard.get(node) or self._neighbours.unheard(node):
             return f"the director does not hear it on {segment}"
@@ -126,21 +138,27 @@ class Balance:
             return OLD_RELEASE
         return self._routing_problem or self._left_out.get(node, "")
 
-    # -- time
+    # -- periodic work
 
     @property
-    def _directs(self) -> bool:
-        """Also between two leases of its own: nobody else has forwarded."""
+    def _is_director(self) -> bool:
+        """Whether this node is the director.
+
+        It remains so between two of its own leases, provided that no other node has forwarded.
+        """
         return self._role.dirty and not self._directing.void
 
     def work(self, *, now: float) -> list[OwnerStatus]:
-        """For the log: owners whose links, or whose reason to take no flows, have changed."""
+        """Do the periodic work that is due, and return the owners whose state has changed.
+
+        An owner's state is its working links and its reason to take no flows. The caller logs it.
+        """
         if now < self.next_at:
             return []
         directing, beat_s = self._directing, self._site.beat_s
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + beat_s, now + beat_s / 2)
-            self._every_beat(now)
+            self._every_heartbeat(now)
         if now >= self._second_at:
             self._every_second(now)
         busy = self._owning.tick(now=now)
@@ -148,20 +166,23 @@ class Balance:
             busy |= directing.wipe(now=now)
         if not self._owning.released:
             busy |= self.windows.tick(now=now)
-            busy |= self._directs and directing.tick(now=now)
+            busy |= self._is_director and directing.tick(now=now)
         self.next_at = min(self._beat_at, now + TICK_S) if busy else self._beat_at
         owners = self.status(now=now).owners[1:]
         before, self._logged = self._logged, [(o.node_id, o.why_not, o.links) for o in owners]
         return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
 
-    def _every_beat(self, now: float) -> None:
+    def _every_heartbeat(self, now: float) -> None:
+        """Poll for routing changes and, on the director, probe the owners and bar unusable
+        ones.
+        """
         directing = self._directing
         try:
             self._routing.poll()
             self._routing_problem = ""
         except KernelError as error:
             self._routing_problem = str(error)
-        if self._directs:
+        if self._is_director:
             directing.probe(now=now)
             self._neighbours.probe(now=now)
             for node, peer in directing.core.peers.items():
@@ -171,6 +192,7 @@ class Balance:
                 directing.carry_out(directing.core.on_barred(node, why, now=now), now)
 
     def _every_second(self, now: float) -> None:
+        """Check devices and BPF attachments, and sample the CPU load and the links' congestion."""
         directing = self._directing
         self._second_at = now + 1.0
         try:
@@ -178,9 +200,9 @@ class Balance:
                 directing.carry_out(directing.core.lose_all(), now)
                 self._second_at = now
                 return
-            self._owning.look_at_devices()
-            directing.links.look_at_devices()
-            full = directing.links.full(self._carrying) if self._directs else {}
+            self._owning.refresh_devices()
+            directing.links.refresh_devices()
+            full = directing.links.full(self._carrying) if self._is_director else {}
             with Path("/proc/stat").open(encoding="ascii") as file:
                 self._load.sample(file)
         except (KernelError, OSError) as error:
@@ -194,18 +216,22 @@ class Balance:
         self._failing = Counter({
             (node, way.link): self._failing[node, way.link] + 1
             for node, ways in directing.links.ways.items()
-            if self._directs and directing.core.peers[node].why_not(now) != SILENT
+            if self._is_director and directing.core.peers[node].why_not(now) != SILENT
             for way in ways
             if not way.works
         })  # fmt: skip
 
     def _leave_to_holder(self, key: FlowKey) -> None:
+        """Pass a flow to the holder's tracker of liberal entries, when `WindowVerifier` is
+        full.
+        """
         if (held := self._ports.holder.held.get(self._site.group)) is not None:
             held.liberal.add(key)
 
-    # -- for people
+    # -- status
 
     def status(self, *, now: float) -> BalanceStatus:
+        """Build the group's balance status: its owners, and why flows stay on the director."""
         owners = self._directing.owners(now=now) if self._role.active else []
         staying = dict(+self._directing.staying) if owners else {}
         if owners and self._site.ipv4_stays:
@@ -220,6 +246,9 @@ class Balance:
         return self._directing.core.counters + self.windows.counters
 
     def alarms(self) -> list[str]:
+        """Return alarms about a failed hand-off and about links that cannot carry dispatched
+        packets.
+        """
         site, mtu = self._site, self._directing.links.mtu
         alarms = [f"flows cannot be handed off: {self._problem}"] if self._problem else []
         small = {name for name, device in site.links.items() if 0 < mtu_of(device) < mtu}
@@ -237,6 +266,7 @@ class Balance:
         return [f"group {site.name}: {alarm}" for alarm in alarms]
 
     def explain(self, key: FlowKey, *, now: float) -> FlowReply:
-        if self._directs and (entry := self._ports.applier.look_up(key)) is not None:
+        """Explain why a flow is or is not handed off."""
+        if self._is_director and (entry := self._ports.applier.look_up(key)) is not None:
             return self._directing.explain(entry, now=now)
         return self._owning.explain(key, now=now)

@@ -1,8 +1,9 @@
-"""The director's side: find long flows, have them dispatched, keep their entries right. Shell.
+"""The director's shell: finds long flows, dispatches them, and maintains their entries.
 
-The director's own entry of a dispatched flow sees no packet. It is kept able to take them back at
-any moment: a TCP entry is made anew, without windows, once the packets have left, and every entry
-gets its timeout again while the kernel counts packets. Its mark names the owner, and is published.
+The director's own conntrack entry of a dispatched flow sees no packets, but must be able to take
+them back at any moment. So a TCP entry is recreated without windows once the packets have left,
+and every entry's timeout is refreshed while the dispatch program counts packets. The entry's mark
+names the owner, and is replicated.
 """
 
 from __future__ import annotations
@@ -58,11 +59,11 @@ REPORTS_PER_TICK = 40
 FORGOTTEN_PER_TICK = 40
 LOOKS_PER_TICK = 400
 LOOK_S = 4.0
-"""Between two looks at a flow's count of packets."""
+"""The interval at which each flow's packet count is checked."""
 LEFT_S = 0.02
-"""So long after the hand-off no packet of the flow is on its way up this stack."""
+"""The time after a hand-off by which the flow's last packets have left this node's stack."""
 SILENT_S_MAX = 240.0
-"""A flow comes back after half of its timeout without a packet, or after this."""
+"""An idle flow is taken back after half of its timeout, or after this time if that is shorter."""
 TIMEOUT_S_MIN = 20
 OPEN = TCP_STATES.index("ESTABLISHED")
 RETRIES_PER_S = 200
@@ -73,41 +74,48 @@ UNUSUAL = "TCP flows with fragments or IP options stay on the director"
 
 
 class LongFlow(msgspec.Struct):
-    """One that the kernel's map knows."""
+    """A flow with enough packets for a hand-off, which has an entry in the dispatch map."""
 
     number: int
     key: FlowKey
     reply: Tuple
     life: int
-    """Its contribution in the registry."""
+    """The flow's contribution in the registry, which tells it from later flows on the same
+    ports.
+    """
     timeout_s: int
     stays: str
-    """Why it is not handed off."""
+    """Why the flow is not handed off; empty if it may be."""
     since: float
-    """It is where it is."""
+    """When the flow last changed its owner."""
     heard_at: float
+    """When the flow's packet count was last seen to grow."""
     refreshed_at: float = 0.0
     packets: int = 0
     owner: int = 0
     routed: RoutedFlow | None = None
-    """None if the flow stays whatever its routes are."""
+    """The facts that decide the flow's routes. None if the flow stays whatever its routes are."""
     path: int | str = 0
-    """What `Routing.path` returned for it."""
+    """The result of `Routing.path` for this flow."""
     retry_at: float = math.inf
-    """When it is judged again, if it stays because of its path."""
+    """When to evaluate the flow again, if it stays because of its path."""
 
     @property
     def slot(self) -> int:
+        """The flow's index in the dispatch program's arrays."""
         return self.number % FLOWS_MAX
 
 
 def is_alive(record: Record | None, life: int) -> bool:
-    """The same flow still, and if it is TCP an open one."""
+    """Return True if the record is still the same flow (`life`) and, for TCP, is ESTABLISHED."""
     return record is not None and record.contribution == life and record.tcp_state in (-1, OPEN)
 
 
 class Directing:
-    """Of one group. Raises KernelError and OSError when it is made."""
+    """The director's side of one group: runs the `Director` core against the kernel and the peers.
+
+    The constructor raises KernelError or OSError.
+    """
 
     def __init__(
         self, site: Site, ports: Ports, windows: Windows, routing: Routing | None = None
@@ -130,15 +138,18 @@ class Directing:
         self.flows: dict[int, LongFlow] = {}
         self._by_tuple: dict[Tuple, LongFlow] = {}
         self._free: deque[int] = deque()
-        """Numbers for slots that were used before."""
-        self._looks: deque[tuple[float, int]] = deque()
+        """Unused flow numbers, whose slots have become free."""
+        self._checks: deque[tuple[float, int]] = deque()
         self._leaving: OrderedDict[int, float] = OrderedDict()
-        """Dispatched flows whose entries are as they were, and until when."""
+        """Flows that were just dispatched, each with the time at which its entry is rewritten."""
         self._packets: Counter[int] = Counter()
         self.void = False
-        """Another node has directed since these flows were found: their entries are replicas."""
+        """True if another node has directed since these flows were found. Their entries are
+        replicas.
+        """
 
     def probe(self, *, now: float) -> None:
+        """Probe the links to each owner, and spread the owner's lanes over the links that work."""
         peers = self.core.peers
         self.links.probe({node: peer.answer.macs for node, peer in peers.items() if peer.answer})
         for node in peers:
@@ -147,18 +158,18 @@ class Directing:
             self.carry_out(self.core.on_links(node, linked=bool(lanes), now=now), now)
 
     def tick(self, *, now: float) -> bool:
-        """Whether more is to be done."""
+        """Do a bounded amount of the director's work. Return True if more is pending."""
         self.core.offers_max = offers_room(self._ports.datagram_bytes())
         self._check_paths(now)
         effects = self.core.tick(now=now)
         self.carry_out(effects, now)
         while self._leaving and next(iter(self._leaving.values())) <= now:
-            self._rewrite(self.flows[next(iter(self._leaving))], now)
+            self._rewrite_entry(self.flows[next(iter(self._leaving))], now)
         moves = any(
             isinstance(one, TakeBack) or (isinstance(one, Send) and one.order.offers)
             for one in effects
         )
-        return self._look(now) | self._take_reports(now) | moves | self._recheck.busy
+        return self._check_due_flows(now) | self._take_reports(now) | moves | self._recheck.busy
 
     @property
     def checks_ipsec(self) -> bool:
@@ -173,14 +184,15 @@ class Directing:
                 continue
             if (path := self._routing.path(flow.routed, as_director=True)) != flow.path:
                 flow.path, flow.retry_at = path, now + REST_S
-                self._keep(flow, path if isinstance(path, str) else REROUTED, now)
+                self._keep_local(flow, path if isinstance(path, str) else REROUTED, now)
 
-    def _keep(self, flow: LongFlow, why: str, now: float) -> None:
-        """Take the flow back if an owner has it, and offer it to none."""
+    def _keep_local(self, flow: LongFlow, why: str, now: float) -> None:
+        """Keep a flow on the director: take it back from its owner and stop offering it."""
         self._set_stays(flow, why)
         self.carry_out(self.core.remove(flow.number), now)
 
     def _set_stays(self, flow: LongFlow, why: str) -> None:
+        """Record why a flow stays on the director, and update the counts by reason."""
         if flow.stays:
             self.staying[flow.stays] -= 1
         if why:
@@ -188,7 +200,7 @@ class Directing:
         flow.stays = why
 
     def wipe(self, *, now: float) -> bool:
-        """A tick while all is `void`."""
+        """Forget a batch of flows after another node has directed. Return True if flows remain."""
         self.carry_out(self.core.lose_all(), now)
         for flow in list(islice(reversed(self.flows.values()), 5 * FORGOTTEN_PER_TICK)):
             self._forget(flow, now)
@@ -196,6 +208,7 @@ class Directing:
         return self.void
 
     def carry_out(self, effects: Sequence[Effect], now: float) -> None:
+        """Carry out the effects of the `Director` core, in order."""
         for effect in effects:
             match effect:
                 case Send(order):
@@ -212,12 +225,17 @@ class Directing:
                     assert_never(effect)
 
     def on_destroyed(self, key: FlowKey, *, now: float) -> None:
+        """Stop tracking a flow whose conntrack entry was destroyed."""
         if not key.zone and (flow := self._by_tuple.get(key.orig)) is not None:
             self._forget(flow, now)
 
-    # -- flows come and go
+    # -- tracking flows
 
     def _take_reports(self, now: float) -> bool:
+        """Consider a batch of the long flows that the dispatch program has reported.
+
+        Return True if more reports may be pending.
+        """
         if self._ports.holder.ready_epoch(self._site.group) is None:
             return False  # Adoption comes first.
         for _ in range(REPORTS_PER_TICK):
@@ -233,18 +251,19 @@ class Directing:
         return True
 
     def _consider(self, entry: FlowEntry, now: float) -> None:
+        """Start tracking a reported flow if it has enough packets, and some in each direction."""
         if entry.key.orig in self._by_tuple or entry.reply in self._by_tuple:
             return
         (sent, first), (answered, second) = map(self.table.seen, (entry.key.orig, entry.reply))
         wanted = wished_packets(mark_wish(entry.mark), self._site.handoff_packets)
-        # One direction that comes another way (a tunnel, another group) would not follow.
+        # A direction that arrives another way (a tunnel, another group) could not be dispatched.
         if sent and answered and sent + answered >= wanted:
             self._track(entry, first << 8 | second, now)
 
     def _retry(self, flow: LongFlow, now: float) -> None:
-        """Judge a flow again, under a new number."""
+        """Evaluate a flow for hand-off again, under a new number."""
         assert flow.routed is not None
-        entry = self._entry(flow)
+        entry = self._look_up_entry(flow)
         self._forget(flow, now)
         if entry is not None:
             self._track(entry, flow.routed.ingress, now)
@@ -278,7 +297,7 @@ class Directing:
             flow.path = self._routing.path(flow.routed, as_director=True)
         self._set_stays(flow, flow.path if isinstance(flow.path, str) else stays)
         self.flows[number] = self._by_tuple[tuples[0]] = self._by_tuple[tuples[1]] = flow
-        self._looks.append((now + LOOK_S, number))
+        self._checks.append((now + LOOK_S, number))
         try:
             self.table.add(flow.slot, tuples)
         except KernelError:
@@ -290,8 +309,11 @@ class Directing:
             self.core.add(offer, wished_owner(wish))
 
     def _forget(self, flow: LongFlow, now: float) -> None:
-        self._count(flow, now)
-        self._keep(flow, "", now)
+        """Stop tracking a flow: take it back from its owner and remove it from the dispatch
+        map.
+        """
+        self._count_packets(flow, now)
+        self._keep_local(flow, "", now)
         tuples = flow.key.orig, flow.reply
         self.table.remove(tuples)
         for one in tuples:
@@ -299,47 +321,52 @@ class Directing:
         del self.flows[flow.number]
         self._free.append(flow.number + FLOWS_MAX)
 
-    def _look(self, now: float) -> bool:
-        """At the flows whose turn it is."""
+    def _check_due_flows(self, now: float) -> bool:
+        """Check a batch of the flows that are due. Return True if more may be due."""
         enough = len(self.flows) - FORGOTTEN_PER_TICK
         for _ in range(LOOKS_PER_TICK):
-            if not self._looks or self._looks[0][0] > now:
+            if not self._checks or self._checks[0][0] > now:
                 return False
-            flow = self.flows.get(self._looks.popleft()[1])
+            flow = self.flows.get(self._checks.popleft()[1])
             if flow is not None:
-                self._look_at(flow, now)
+                self._check_flow(flow, now)
             if len(self.flows) <= enough:
                 break
         return True
 
-    def _look_at(self, flow: LongFlow, now: float) -> None:
-        self._count(flow, now)
+    def _check_flow(self, flow: LongFlow, now: float) -> None:
+        """Check one flow: forget it if it is idle or has ended, else retry its hand-off or refresh
+        its timeout when due.
+        """
+        self._count_packets(flow, now)
         stop = self.table.stopped(flow.slot)
         silent = now - flow.heard_at > min(flow.timeout_s / 2, SILENT_S_MAX)
         record = self._ports.registry.get(flow.key)
         if silent or stop == STOP_SYN or not is_alive(record, flow.life):
             self._forget(flow, now)
             return
-        self._looks.append((now + LOOK_S, flow.number))
+        self._checks.append((now + LOOK_S, flow.number))
         if stop == STOP_UNUSUAL:
             flow.routed = None
-            self._keep(flow, UNUSUAL, now)
+            self._keep_local(flow, UNUSUAL, now)
         elif now >= flow.retry_at:
             self._retry(flow, now)
         elif flow.owner and flow.heard_at - flow.refreshed_at > flow.timeout_s / 4:
-            self._ports.applier.apply([SetTimeout(flow.key, _refreshed(flow, now))])
+            self._ports.applier.apply([SetTimeout(flow.key, _refresh_timeout(flow, now))])
 
-    def _count(self, flow: LongFlow, now: float) -> None:
+    def _count_packets(self, flow: LongFlow, now: float) -> None:
+        """Read a flow's packet count, and credit the new packets to the node that forwards it."""
         packets = self.table.packets(flow.slot)
         if packets != flow.packets:
             self._packets[flow.owner or self._site.node] += (packets - flow.packets) % (1 << 32)
             flow.packets, flow.heard_at = packets, now
 
-    # -- entries
+    # -- conntrack entries
 
     def _move(self, flow: LongFlow, owner: int, now: float) -> None:
+        """Dispatch a flow's packets to `owner`, or take them back if `owner` is 0."""
         registry = self._ports.registry
-        self._count(flow, now)
+        self._count_packets(flow, now)
         flow.owner, flow.since = owner, now
         if self.void:
             self._leaving.pop(flow.number, None)
@@ -350,33 +377,39 @@ class Directing:
             self._leaving[flow.number] = now + LEFT_S
         else:
             self.core.counters["handoff_taken_back"] += 1
-            self._rewrite(flow, now)
+            self._rewrite_entry(flow, now)
             registry.clear(flow.key, Flag.HANDED)
             if flow.key.orig.proto == IPPROTO_TCP:
                 self._windows.watch(flow.key, now=now)
         self.table.set_owner(flow.slot, owner)
 
-    def _entry(self, flow: LongFlow) -> FlowEntry | None:
+    def _look_up_entry(self, flow: LongFlow) -> FlowEntry | None:
+        """Look up a flow's conntrack entry. Return None if it is gone or belongs to another
+        flow.
+        """
         entry = self._ports.applier.look_up(flow.key)
         same = entry and entry.reply == flow.reply and mark_group(entry.mark) == self._site.group
         return entry if same else None
 
-    def _rewrite(self, flow: LongFlow, now: float) -> None:
-        """The entry names who has the flow now."""
+    def _rewrite_entry(self, flow: LongFlow, now: float) -> None:
+        """Write the current owner into a flow's ct mark, and replicate the entry.
+
+        Just after a hand-off, also refresh the timeout and recreate a TCP entry without windows.
+        """
         just_left = self._leaving.pop(flow.number, None) is not None
-        entry = self._entry(flow)
+        entry = self._look_up_entry(flow)
         if entry is None:
             return
         entry = replace(entry, mark=with_owner(entry.mark, flow.owner or self._site.node))
         status = timeout_s = None
         if just_left and (entry.tcp is None or entry.tcp.state == OPEN):
-            timeout_s = _refreshed(flow, now)
+            timeout_s = _refresh_timeout(flow, now)
             if flow.key.orig.proto == IPPROTO_UDP:
-                # The owner's entry will be assured, and no later delta could take that back.
+                # The owner's entry will be assured, and no later delta could clear that flag.
                 status = entry.status | IPS_ASSURED
             entry = replace(entry, timeout_s=timeout_s, status=status or entry.status)
         if just_left and entry.tcp is not None and entry.tcp.state >= OPEN:
-            self._windows.make_anew(entry)
+            self._windows.recreate(entry)
         else:
             mark = entry.mark & MARK_MASK, MARK_MASK
             update = build_update(flow.key, mark=mark, status=status, timeout_s=timeout_s)
@@ -384,37 +417,45 @@ class Directing:
         self._ports.holder.say_again(entry)
 
     def _on_end(self, end: End, now: float) -> None:
-        """What its owner saw of the end holds here, unless a SYN has begun another connection."""
+        """Take back a flow that its owner reports as closed, deleted or routed differently.
+
+        The owner's TCP state is copied to the local entry, unless a SYN has begun a new
+        connection.
+        """
         flow = self.flows.get(end.flow)
         if flow is None:
             return
         if end.other_path:
             self.core.counters["handoff_other_path"] += 1
-            self._keep(flow, OTHER_PATH, now)
+            self._keep_local(flow, OTHER_PATH, now)
             flow.retry_at = now + max(REST_S, self.staying[OTHER_PATH] / RETRIES_PER_S)
             return
         self.core.counters["handoff_closed" if end.tcp_state else "handoff_entries_gone"] += 1
-        entry = self._entry(flow)
+        entry = self._look_up_entry(flow)
         closes = entry and entry.tcp and OPEN <= entry.tcp.state < end.tcp_state
         if entry is None or not closes or self.table.stopped(flow.slot) == STOP_SYN:
             self._forget(flow, now)
-        elif end.doubtful:  # As `sync.groups.closings` does.
+        elif end.doubtful:  # As in `sync.groups.close_verifier`.
             self._forget(flow, now)
             self._ports.applier.apply([SetTimeout(flow.key, UNANSWERED_S)])
             self._ports.ask_hosts(entry)
         else:
             closed = self._set_state(entry, end.tcp_state)
-            if self.table.stopped(flow.slot) == STOP_SYN and self._entry_has(flow, end.tcp_state):
-                self._set_state(entry, OPEN)  # The SYN came between the look and the write.
+            if self.table.stopped(flow.slot) == STOP_SYN and self._entry_has_state(
+                flow, end.tcp_state
+            ):
+                self._set_state(entry, OPEN)  # The SYN arrived between the check and the write.
             elif not flow.owner:
                 self._ports.holder.say_again(closed)
             self._forget(flow, now)
 
-    def _entry_has(self, flow: LongFlow, tcp_state: int) -> bool:
-        entry = self._entry(flow)
+    def _entry_has_state(self, flow: LongFlow, tcp_state: int) -> bool:
+        """Return True if the flow's conntrack entry is in this TCP state."""
+        entry = self._look_up_entry(flow)
         return entry is not None and entry.tcp is not None and entry.tcp.state == tcp_state
 
     def _set_state(self, entry: FlowEntry, state: int) -> FlowEntry:
+        """Write a TCP state and its usual timeout to the kernel, and return the updated entry."""
         assert entry.tcp is not None
         entry = replace(entry, tcp=replace(entry.tcp, state=state))
         timeout_s = normal_timeout_s(entry, self._ports.timeouts_s)
@@ -424,9 +465,10 @@ class Directing:
         self._ports.applier.ask([update])
         return replace(entry, timeout_s=timeout_s)
 
-    # -- for people
+    # -- status
 
     def owners(self, *, now: float) -> list[OwnerStatus]:
+        """Return the share, flows and load of each gateway, starting with the director itself."""
         core, node, shares = self.core, self._site.node, self.core.shares(now)
         others = [
             OwnerStatus(
@@ -445,6 +487,7 @@ class Directing:
         return [own, *others]
 
     def explain(self, entry: FlowEntry, *, now: float) -> FlowReply:
+        """Explain why a flow is on the director or on its owner."""
         flow, wish = self._by_tuple.get(entry.key.orig), mark_wish(entry.mark)
         if flow is not None:
             why = flow.stays or "by the weights"
@@ -475,7 +518,9 @@ class Directing:
         return "; ".join(f"{name(node)} takes no flows: {why}" for node, why in reasons.items())
 
 
-def _refreshed(flow: LongFlow, now: float) -> int:
-    """A timeout with which the entry ends no sooner than if it saw each packet."""
+def _refresh_timeout(flow: LongFlow, now: float) -> int:
+    """Record a refresh, and return a timeout that lasts as long as if the entry saw every
+    packet.
+    """
     flow.refreshed_at = now
     return flow.timeout_s + flow.timeout_s // 4

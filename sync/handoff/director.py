@@ -1,19 +1,20 @@
-"""Which flow goes to which owner, and when its packets may follow. Pure.
+"""Decides which flow goes to which owner, and when its packets may follow. Pure.
 
-Make before break::
+A hand-off is make-before-break::
 
-    here --offered--> (the owner readies its entry) --confirmed--> dispatched
-      ^                                  | refused, too late            | weights, its end,
-      +------------- rests --------------+------------------------------+ the owner is lost
+    local --offered--> (the owner prepares its entry) --confirmed--> dispatched
+      ^                              | refused, too late                 | rebalanced, ended,
+      +----------- cooldown ---------+-----------------------------------+ or owner lost
 
-One order at a time is under way to each owner, and is repeated until it is answered; so orders are
-carried out in turn, whatever the network loses or reorders. An order names the owner's *run*,
-which is another one whenever the owner has let go of all its flows.
+Each owner has at most one order outstanding, which is retransmitted until it is answered. So
+orders are carried out in sequence, whatever the network loses or reorders. An order names the
+owner's *run*, a number that changes whenever the owner has released all its flows.
 
-Invariant: packets go to an owner only for flows that it has confirmed in its present run, and that
-were not released since. The kernel dispatches until two times `patience_s` after an answered order
-was first sent; the owner keeps its flows for three. Once packets may have passed here instead, the
-owner's TCP windows are out of date: all its flows come back before it gets any again.
+Invariant: packets go to an owner only for flows that the owner has confirmed in its current run,
+and that were not released since. The kernel dispatches until twice `patience_s` after an answered
+order was first sent; the owner keeps its flows for three times `patience_s`. Once packets may have
+passed through the director instead, the owner's TCP windows are out of date, so all its flows are
+taken back before it gets new ones.
 """
 
 from __future__ import annotations
@@ -27,37 +28,47 @@ from sync.handoff.shares import LinkRoom, quotas, shares
 from sync.wire.control import Answer, End, Offer, Order
 
 MOVES_PER_TICK = 20
-"""Flows that are offered, and flows that are called back for the weights' sake."""
+"""The limit per tick on flows that are offered, and on flows that are taken back to rebalance."""
 LOST_PER_TICK = 40
-"""Flows of a lost owner. Their packets are here already: this is the book-keeping."""
+"""The limit per tick on a lost owner's flows. This is only bookkeeping: the packets are back."""
 RELEASES_PER_OFFER = 7
-"""They take the same room in a datagram."""
+"""The number of releases that take as much room in a datagram as one offer."""
 REST_S = 1.0
-"""Before a flow that came back is offered again: no packet of it is under way by then."""
+"""The wait before a flow that came back is offered again, so that none of its packets is in
+flight.
+"""
 SLACK = 0.005
-"""Of all flows: so many more than its share an owner keeps."""
+"""The fraction of all flows that an owner may keep beyond its share."""
 IDLE_POLLS = 10
-"""An owner without flows is asked so many times more rarely."""
+"""An owner without flows is polled less often, by this factor."""
 SILENT, NO_LINK = "its hafw-syncd does not answer", "no link carries dispatched packets to it"
 
 
 class Send(msgspec.Struct, frozen=True):
+    """Effect: send an order to an owner."""
+
     order: Order
 
 
 class Open(msgspec.Struct, frozen=True):
-    """The kernel dispatches to this owner until then; 0: no more."""
+    """Effect: let the kernel dispatch to an owner until a deadline. 0 stops dispatching at
+    once.
+    """
 
     owner: int
     until: float
 
 
 class Dispatch(msgspec.Struct, frozen=True):
+    """Effect: start sending a flow's packets to an owner."""
+
     flow: int
     owner: int
 
 
 class TakeBack(msgspec.Struct, frozen=True):
+    """Effect: stop dispatching a flow, so that the director forwards it again."""
+
     flow: int
 
 
@@ -65,46 +76,51 @@ Effect = Send | Open | Dispatch | TakeBack | End
 
 
 class Flow(msgspec.Struct):
+    """A flow that the director may hand off, and its current owner."""
+
     offer: Offer
     pinned: int
-    """To this node; 0: to none."""
+    """The node to which a rule pins the flow, or 0."""
     owner: int = 0
-    """Who has it, or is asked to take it; 0: it is here."""
+    """The node that has the flow or has been offered it, or 0 for the director."""
 
 
 class Peer(msgspec.Struct):
-    """A gateway that may be an owner."""
+    """The director's state for one gateway that can own flows."""
 
     node: int
     flows: dict[int, None] = {}
+    """The unpinned flows that are dispatched to this gateway, as an ordered set."""
     pinned: dict[int, None] = {}
-    """Both: what is dispatched to it."""
+    """The pinned flows that are dispatched to this gateway, as an ordered set."""
     releases: list[int] = []
     order: Order | None = None
-    """Not answered yet."""
+    """The order that has not been answered yet."""
     first_sent_at: float = 0.0
     sent_at: float = float("-inf")
     answer: Answer | None = None
     trusted_until: float = 0.0
     linked: bool = False
     barred: str = ""
-    """Why the director itself gives it no flows."""
+    """Why the director gives this gateway no flows, whatever the gateway reports."""
     room: LinkRoom = msgspec.field(default_factory=LinkRoom)
     lost: bool = False
-    """Nothing is dispatched to it, and its flows are being taken back."""
+    """True while nothing is dispatched to this gateway and its flows are being taken back."""
 
     @property
     def count(self) -> int:
+        """The number of flows that are dispatched to this gateway."""
         return len(self.flows) + len(self.pinned)
 
     def why_not(self, now: float) -> str:
+        """Return why this gateway cannot take flows, or an empty string if it can."""
         if self.answer is None or now >= self.trusted_until:
             return SILENT
         return self.answer.why_not or self.barred or ("" if self.linked else NO_LINK)
 
 
 class Director:
-    """Of one group."""
+    """The state machine that distributes one group's long flows among the gateways by weight."""
 
     def __init__(
         self,
@@ -116,8 +132,9 @@ class Director:
         patience_s: float,
         first_number: int = 0,
     ) -> None:
-        """`first_number` is drawn at each start, so that a late answer to an earlier process does
-        not confirm an order of this one."""
+        """`first_number` must be random for each start, so that a late answer to an earlier
+        process cannot confirm an order of this one.
+        """
         self._group, self._node = group, node
         self._poll_s, self._patience_s = poll_s, patience_s
         self.peers = {peer: Peer(peer) for peer in peers}
@@ -125,21 +142,22 @@ class Director:
         self.weights: Mapping[int, int] = {}
         self.load = 0.0
         self.offers_max = MOVES_PER_TICK
-        """That a datagram has room for."""
+        """The number of offers that fit into a datagram."""
         self._here: defaultdict[int, dict[int, None]] = defaultdict(dict)
-        """What may be offered, by whom it is pinned to."""
-        self._resting: deque[tuple[float, int]] = deque()
+        """The flows that may be offered, by the node they are pinned to (0 for none)."""
+        self._cooling_down: deque[tuple[float, int]] = deque()
         self._unpinned = 0
         self._number = first_number
         self.counters: Counter[str] = Counter()
 
     def add(self, offer: Offer, pinned: int = 0) -> None:
-        """A flow is long enough. Its number is never used again."""
+        """Add a flow as a candidate for hand-off. Its number must never be reused."""
         self.flows[offer.flow] = Flow(offer, pinned)
         self._here[pinned][offer.flow] = None
         self._unpinned += not pinned
 
     def remove(self, number: int) -> list[Effect]:
+        """Remove a flow, and take it back if it is dispatched."""
         flow = self.flows.pop(number, None)
         if flow is None:
             return []
@@ -156,6 +174,9 @@ class Director:
         return [TakeBack(number)]
 
     def shares(self, now: float) -> dict[int, float]:
+        """Return each usable node's fraction of the flows, by weight, CPU load and link
+        congestion.
+        """
         loads = {
             peer.node: peer.answer.load
             for peer in self.peers.values()
@@ -170,20 +191,25 @@ class Director:
         return parts
 
     def on_links(self, node: int, *, linked: bool, now: float) -> list[Effect]:
-        """Whether any link brings dispatched packets to it."""
+        """Record whether any link carries dispatched packets to a node. If none does, take its
+        flows back.
+        """
         self.peers[node].linked = linked
-        return self._judge(self.peers[node], now)
+        return self._lose_if_unusable(self.peers[node], now)
 
     def on_barred(self, node: int, why: str, *, now: float) -> list[Effect]:
         """Take all flows back from a node and give it none, until `why` is empty again."""
         self.peers[node].barred = why
-        return self._judge(self.peers[node], now)
+        return self._lose_if_unusable(self.peers[node], now)
 
     def lose_all(self) -> list[Effect]:
-        """Packets of any flow may have passed here."""
+        """Stop dispatching to all owners, because packets of any flow may have passed locally."""
         return [effect for peer in self.peers.values() for effect in self._lose(peer)]
 
     def on_answer(self, node: int, answer: Answer, *, now: float) -> list[Effect]:
+        """Process an owner's answer: dispatch the accepted flows and pass on the ends it
+        reports.
+        """
         peer = self.peers.get(node)
         if peer is None or peer.order is None or answer.number != peer.order.number:
             return []
@@ -192,7 +218,7 @@ class Director:
         carried_out = answer.run == order.run
         if not carried_out:
             peer.releases[:0] = order.releases
-        effects = self._judge(peer, now) if carried_out else self._lose(peer)
+        effects = self._lose_if_unusable(peer, now) if carried_out else self._lose(peer)
         takes = carried_out and not peer.lost and not peer.why_not(now)
         if takes:
             effects.append(Open(node, peer.first_sent_at + 2 * self._patience_s))
@@ -203,21 +229,21 @@ class Director:
                 effects.append(Dispatch(number, node))
             else:
                 self.counters["handoff_refused"] += 1
-                self._rest(peer, number, now)
+                self._start_cooldown(peer, number, now)
         return [*effects, *(end for end in answer.ends if end.flow in self.flows)]
 
     def tick(self, *, now: float) -> list[Effect]:
-        """The rate of ticks bounds that of moves."""
-        while self._resting and self._resting[0][0] <= now:
-            number = self._resting.popleft()[1]
+        """Rebalance a bounded number of flows, and send or retransmit the orders that are due."""
+        while self._cooling_down and self._cooling_down[0][0] <= now:
+            number = self._cooling_down.popleft()[1]
             if number in self.flows:
                 self._here[self.flows[number].pinned][number] = None
         effects: list[Effect] = []
         wanted = quotas(self.shares(now), self._unpinned)
         moves = MOVES_PER_TICK
         for peer in sorted(self.peers.values(), key=lambda peer: peer.sent_at):
-            effects += self._judge(peer, now)
-            effects += self._call_back(peer, wanted.get(peer.node), now)
+            effects += self._lose_if_unusable(peer, now)
+            effects += self._take_back_surplus(peer, wanted.get(peer.node), now)
             if peer.order is None:
                 moves -= self._next_order(peer, wanted.get(peer.node, 0), moves, now)
             if peer.order is not None and (peer.first_sent_at == now or self._is_due(peer, now)):
@@ -226,19 +252,25 @@ class Director:
         return effects
 
     def _is_due(self, peer: Peer, now: float) -> bool:
+        """Return True if it is time to poll the peer or to retransmit its order."""
         return now - peer.sent_at >= self._poll_s * (1 if peer.count else IDLE_POLLS)
 
-    def _judge(self, peer: Peer, now: float) -> list[Effect]:
+    def _lose_if_unusable(self, peer: Peer, now: float) -> list[Effect]:
+        """Stop dispatching to the peer if it cannot take flows."""
         return self._lose(peer) if peer.why_not(now) else []
 
     def _lose(self, peer: Peer) -> list[Effect]:
+        """Mark an owner as lost and stop dispatching to it. Later ticks take its flows back."""
         if peer.lost or not peer.count:
             return []
         peer.lost = True
         self.counters["handoff_owners_lost"] += 1
         return [Open(peer.node, 0.0)]
 
-    def _call_back(self, peer: Peer, quota: int | None, now: float) -> list[Effect]:
+    def _take_back_surplus(self, peer: Peer, quota: int | None, now: float) -> list[Effect]:
+        """Take back a batch of the flows that a peer has beyond its quota, or all if it is
+        lost.
+        """
         if peer.lost or peer.node not in self.weights:
             surplus = peer.count
         elif quota is None:
@@ -248,18 +280,22 @@ class Director:
         effects: list[Effect] = []
         for _ in range(min(surplus, LOST_PER_TICK if peer.lost else MOVES_PER_TICK)):
             number, _ = (peer.flows or peer.pinned).popitem()
-            self._rest(peer, number, now)
+            self._start_cooldown(peer, number, now)
             effects.append(TakeBack(number))
         peer.lost = peer.lost and peer.count > 0
         return effects
 
-    def _rest(self, peer: Peer, number: int, now: float) -> None:
+    def _start_cooldown(self, peer: Peer, number: int, now: float) -> None:
+        """Queue a flow's release by the peer, and keep the flow local until its cooldown ends."""
         self.flows[number].owner = 0
         peer.releases.append(number)
-        self._resting.append((now + REST_S, number))
+        self._cooling_down.append((now + REST_S, number))
 
     def _next_order(self, peer: Peer, quota: int, moves: int, now: float) -> int:
-        """Releases first: an offer must not overtake one. How many flows are offered."""
+        """Build the peer's next order if one is needed, and return the number of flows offered.
+
+        Releases are placed first, because an offer must not overtake a release.
+        """
         releases = peer.releases[: self.offers_max * RELEASES_PER_OFFER]
         del peer.releases[: len(releases)]
         room = min(moves, self.offers_max + -len(releases) // RELEASES_PER_OFFER)

@@ -38,6 +38,7 @@ class Selector(NamedTuple):
 
 
 def _prefix(address: bytes, bits: int) -> int:
+    """Return the first `bits` bits of an address as an integer."""
     return int.from_bytes(address) >> max(0, 8 * len(address) - bits)
 
 

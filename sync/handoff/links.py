@@ -1,13 +1,13 @@
-"""Which links bring dispatched packets to which owner: found by probes that go their way. Shell.
+"""Probes which links carry dispatched packets to which owner. Shell.
 
-A probe has the dispatch address and the size of the segments' largest frame, so a small MTU and a
-switch that refuses the address show before a flow depends on them. The owner's kernel sends it
-back, so a busy owner is not taken for dead; and probes are counted, not timed, so neither does a
-busy director take it for dead.
+A probe has the dispatch MAC address and the size of the segments' largest frame, so a small MTU or
+a switch that rejects the address is found before a flow depends on the link. The owner's kernel
+returns the probe, so a busy owner does not appear dead. Missed probes are counted, not timed, so a
+busy director does not make the owner appear dead either.
 
-A link is *full* while a queue stands on it: in this node's queueing discipline, or further on,
-where it delays even the quickest probe of a second. So is a link that fails again and again while
-it carries flows.
+A link is *full* while it has a standing queue: in this node's queueing discipline, or further on,
+where the queue delays even the fastest probe of a second. A link that fails repeatedly while it
+carries flows also counts as full.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from sync.peers.transport import PRIORITY
 
 MISSED_MAX = 3
 ANSWERED_MIN = 10
-"""Before a link is used, or used again."""
+"""The number of probes that must be answered before a link is used, or used again."""
 QUEUE_S = 0.005
 """A round trip that is so much longer than the shortest one shows a queue (RFC 8289)."""
 _TOKEN_AT, _TOKEN_BYTES = 28, 8
@@ -42,7 +42,7 @@ _SO_TIMESTAMPNS, _GETQDISC, _TCA_STATS, _TC_H_ROOT = 35, 38, 3, 0xFFFFFFFF
 
 
 class Way(msgspec.Struct):
-    """One link to one owner."""
+    """The probe state of one link to one owner."""
 
     link: str
     token: bytes
@@ -50,18 +50,22 @@ class Way(msgspec.Struct):
     missed: int = 0
     answered: int = 0
     round_trip_s: float = math.inf
-    """The shortest since the last call of `Links.full`."""
+    """The shortest round trip since the last call of `LinkProber.full`."""
     shortest_s: float = math.inf
     failed: bool = False
-    """It has stopped working since the last call of `Links.full`."""
+    """True if the link has stopped working since the last call of `LinkProber.full`."""
 
     @property
     def works(self) -> bool:
+        """Whether enough probes have been answered for the link to be used."""
         return self.answered >= ANSWERED_MIN
 
 
 class Links:
-    """Of a director. Raises OSError without the right to send frames."""
+    """The director's prober, which finds the working and the congested links to each owner.
+
+    The constructor raises OSError without permission to open a packet socket.
+    """
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -75,14 +79,18 @@ class Links:
             for peer, names in site.peers.items()
         }
         self._by_token = {way.token: way for ways in self.ways.values() for way in ways}
-        self.look_at_devices()
+        self.refresh_devices()
 
-    def look_at_devices(self) -> None:
+    def refresh_devices(self) -> None:
+        """Read the segments' largest MTU and the MAC addresses of this node's links."""
         self.mtu = max(mtu_of(segment.device) for segment in self._site.segments)
         self._own = {name: mac_bytes(device) for name, device in self._site.links.items()}
 
     def probe(self, macs: Mapping[int, Sequence[bytes]]) -> None:
-        """Each heartbeat. `macs`: of each owner's links, as it said them."""
+        """Read the returned probes and send a new one over each link. Called once per heartbeat.
+
+        `macs` has the MAC addresses of each owner's links, as the owner reported them.
+        """
         site = self._site
         with suppress(OSError):
             for _ in range(MISSED_MAX * len(self._by_token)):
@@ -96,7 +104,7 @@ class Links:
                 way.missed += 1
 
     def _receive(self) -> None:
-        """Take one answer. The kernel says when it arrived, so a busy process adds no delay."""
+        """Read one returned probe. The kernel timestamps it, so a busy process adds no delay."""
         end = _TOKEN_AT + _TOKEN_BYTES
         room = socket.CMSG_SPACE(_TIMESPEC.size)
         frame, ancillary, _, _ = self._socket.recvmsg(end + _SENT.size, room)
@@ -112,9 +120,10 @@ class Links:
                 way.round_trip_s = min(way.round_trip_s, round_trip_s)
 
     def full(self, carrying: Collection[int]) -> dict[int, str]:
-        """Return, by owner, a link that has been full since the last call. Raises KernelError.
+        """Return, for each owner, a link that was congested since the last call.
 
-        Only the owners in `carrying` have had flows. The others' round trips are the new normal.
+        Only the owners in `carrying` have had flows. For the others, the measured round trips
+        become the new baseline. Raises KernelError.
         """
         queued, found = self._queued_devices(), {}
         for peer, ways in self.ways.items():
@@ -140,6 +149,9 @@ class Links:
         return found
 
     def _send(self, way: Way, mac: bytes | None) -> bool:
+        """Send one probe to `mac`. Return False if the address is unknown or the link is
+        unusable.
+        """
         if mac is None:
             return False
         site = self._site
@@ -155,7 +167,10 @@ class Links:
         return True
 
     def lanes(self, peer: int) -> list[bytes]:
-        """Empty if no link works. Flows whose link works stay on it."""
+        """Return the Ethernet addresses to use for each lane to a peer; empty if no link works.
+
+        A lane stays on its own link as long as that link works.
+        """
         ways = self.ways[peer]
         working = [way for way in ways if way.works]
         own = [ways[lane % len(ways)] for lane in range(LANES if working else 0)]

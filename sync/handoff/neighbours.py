@@ -1,4 +1,4 @@
-"""Whether the owners answer on the segments that have no IPv4. Shell.
+"""Checks that the owners are reachable on the segments that have no IPv4. Shell.
 
 Heartbeats use IPv4, so hafw-leased cannot tell for these segments. The director sends a neighbour
 solicitation to each owner's own address (RFC 4861, section 7.3), and the owner's kernel answers.
@@ -22,7 +22,10 @@ _RECEIVED_MAX = 256
 
 
 class Neighbours:
-    """The solicitations of one director. Raises OSError without the right to open a raw socket."""
+    """Sends IPv6 neighbour solicitations to the owners, and counts the unanswered ones.
+
+    The constructor raises OSError without permission to open a raw socket.
+    """
 
     def __init__(self, neighbours: Sequence[Neighbour]) -> None:
         self._missed = dict.fromkeys(neighbours, MISSED_MAX)
@@ -54,6 +57,7 @@ class Neighbours:
 
 
 def _open() -> socket.socket:
+    """Open a raw ICMPv6 socket that receives only neighbour advertisements."""
     opened = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
     opened.setblocking(False)
     opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 255)

@@ -1,7 +1,7 @@
-"""The flows that this node forwards for a director, and its answers to orders. Pure.
+"""Tracks the flows that this node forwards for a director, and answers its orders. Pure.
 
-`sync.handoff.director` has the protocol. An owner publishes nothing: it tells the director of a
-flow that closes, or whose entry is gone, and the director takes the flow back.
+`sync.handoff.director` describes the protocol. An owner replicates nothing. It reports a flow that
+closes or whose entry is gone, and the director takes the flow back.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ import msgspec
 from sync.wire.control import Answer, End, Offer, Order
 
 CLOSING_S = 0.3
-"""From the first FIN or RST until it is told: most connections are over by then."""
+"""The delay between the first FIN or RST and its report. Most connections have closed by then."""
 
 
 class Admit(msgspec.Struct, frozen=True):
-    """The kernel takes this director's packets until then."""
+    """Effect: let the kernel accept this director's dispatched packets until a deadline."""
 
     director: int
     until: float
 
 
 class Release(msgspec.Struct, frozen=True):
-    """Its packets take another way now."""
+    """Effect: give up a flow, because its packets no longer come to this node."""
 
     flow: int
 
 
 class Prepare(msgspec.Struct, frozen=True):
-    """Ready the entries of these, then call `Owner.answer`."""
+    """Effect: prepare the conntrack entries of the offered flows, then call `Owner.answer`."""
 
     offers: list[Offer]
 
@@ -39,10 +39,10 @@ Effect = Admit | Release | Prepare | Answer
 
 
 class Owner:
-    """Of one group."""
+    """The state machine that accepts and releases one group's flows on the director's orders."""
 
     def __init__(self, *, run: int, patience_s: float) -> None:
-        """`run`: drawn at each start."""
+        """`run` must be random for each start."""
         self._run = run
         self._patience_s = patience_s
         self.director = 0
@@ -51,13 +51,13 @@ class Owner:
         self._last: Answer | None = None
         self.flows: set[int] = set()
         self._ends: dict[int, tuple[float, End]] = {}
-        """With when they are told; oldest first."""
+        """Ended flows, each with the time from which it is reported. The oldest is first."""
 
     def on_order(self, director: int, session: int, order: Order, *, now: float) -> list[Effect]:
-        """Of the node that holds the group."""
+        """Process an order from the group's holder. A duplicate gets the previous answer again."""
         effects = self.tick(now=now)
         if (director, session) != (self.director, self._session):
-            effects += self.let_go()
+            effects += self.release_all()
             self.director, self._session = director, session
         if self._last is not None and order.number <= self._last.number:
             return [self._last] if order.number == self._last.number else []
@@ -80,6 +80,9 @@ class Owner:
         ends_max: int,
         now: float,
     ) -> Answer:
+        """Accept the flows in `ready`, refuse the other offers, and build the answer to an
+        order.
+        """
         self.flows |= ready
         refused = [offer.flow for offer in order.offers if offer.flow not in ready]
         ends = [end for at, end in islice(self._ends.values(), ends_max) if at <= now]
@@ -92,14 +95,16 @@ class Owner:
         return self._last
 
     def on_end(self, end: End, *, now: float) -> None:
+        """Queue the end of a flow, to be reported to the director in a later answer."""
         at = now + CLOSING_S if end.tcp_state else now
         self._ends[end.flow] = self._ends.get(end.flow, (at,))[0], end
 
     def tick(self, *, now: float) -> list[Effect]:
-        return self.let_go() if self.director and now >= self._until else []
+        """Release all flows if the director has sent no order for too long."""
+        return self.release_all() if self.director and now >= self._until else []
 
-    def let_go(self) -> list[Effect]:
-        """Of all flows: their director is none any more. What is under way is still let in."""
+    def release_all(self) -> list[Effect]:
+        """Release all flows and start a new run. Packets in flight are still admitted."""
         flows, self.flows = self.flows, set()
         self._run += 1
         self.director, self._last, self._ends = 0, None, {}

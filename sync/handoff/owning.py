@@ -1,9 +1,9 @@
-"""The owner's side: ready replicas for packets, tell of ends, make them replicas again. Shell.
+"""The owner's shell: prepares replicas for packets, reports ends, and restores replicas.
 
-A TCP entry that has carried packets has windows, which are wrong once the packets take another
-way. So a flow that is released is made liberal at once, in case this node takes the group over,
-and made anew when no packet can be under way. If this node is the next director, its packets go on
-coming: the entry stays, and proves its windows (`sync.handoff.windows`).
+A TCP entry that has carried packets has windows, which become wrong once the packets take another
+path. So a released flow is made liberal at once, in case this node takes the group over, and is
+recreated when no packet can be in flight. If this node becomes the director, the packets keep
+coming: the entry stays, and its windows are verified (`sync.handoff.windows`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ ROUTES_CHANGED = "its routes have just changed"
 
 
 class Owning:
-    """Of one group. Raises KernelError when it is made."""
+    """The owner's side of one group: runs the `Owner` core against the kernel and the director.
+
+    The constructor raises KernelError.
+    """
 
     def __init__(
         self, site: Site, ports: Ports, windows: Windows, routing: Routing | None = None
@@ -54,20 +57,24 @@ class Owning:
         self.core = Owner(run=1 + secrets.randbits(62), patience_s=site.patience_s)
         self._keys: dict[int, FlowKey] = {}
         self._flows: dict[FlowKey, tuple[int, float]] = {}
-        """The director's number, and since when."""
+        """For each owned flow, the director's number for it and the time when it was accepted."""
         self.released: dict[FlowKey, None] = {}
+        """Released flows whose entries have yet to be made liberal, as an ordered set."""
         self._loose: OrderedDict[FlowKey, float] = OrderedDict()
-        """And when they become replicas again."""
-        self.look_at_devices()
+        """Released flows, each with the time at which its entry becomes a replica again."""
+        self.refresh_devices()
 
-    def look_at_devices(self) -> None:
-        """Raises KernelError."""
+    def refresh_devices(self) -> None:
+        """Read the links' MAC addresses and keep the admit program attached. Raises
+        KernelError.
+        """
         self._macs = [mac_bytes(device) for device in self._site.links.values()]
         self._table.keep()
 
     def on_order(
         self, director: int, session: int, order: Order, *, why_not: str, load: float, now: float
     ) -> None:
+        """Carry out a director's order and send the answer. A `why_not` refuses all its offers."""
         why_not = why_not or (ROUTES_CHANGED if now < self._rerouted_until else "")
         why_not = why_not.encode()[:WHY_BYTES_MAX].decode(errors="ignore")
         offers = self._carry_out(self.core.on_order(director, session, order, now=now))
@@ -82,6 +89,9 @@ class Owning:
             )  # fmt: skip
 
     def on_event(self, event: CtEvent, *, now: float) -> None:
+        """Queue a report to the director if a conntrack event shows that an owned flow has
+        ended.
+        """
         entry, flow = event.entry, self._flows.get(event.entry.key)
         if flow is None:
             return
@@ -90,14 +100,17 @@ class Owning:
         elif entry.tcp is not None and OPEN < entry.tcp.state <= max(TCP_OVER):
             self.core.on_end(End(flow[0], entry.tcp.state, is_doubtful(entry)), now=now)
 
-    def let_go(self) -> None:
-        """The group has another director, perhaps this node."""
-        self.released |= dict.fromkeys(self._loose)  # Late packets may have taught them.
+    def release_all(self) -> None:
+        """Release all flows, because the group has another director, possibly this node."""
+        self.released |= dict.fromkeys(self._loose)  # Late packets may have set their windows.
         self._loose.clear()
-        self._carry_out(self.core.let_go())
+        self._carry_out(self.core.release_all())
 
     def tick(self, *, now: float) -> bool:
-        """Whether more is to be done."""
+        """Check paths, and turn a batch of released flows back into replicas.
+
+        Return True if more work is pending.
+        """
         self._carry_out(self.core.tick(now=now))
         self._check_paths(now)
         count = min(len(self.released), LOOSENED_PER_TICK)
@@ -131,13 +144,16 @@ class Owning:
             self._rerouted = 0
 
     def explain(self, key: FlowKey, *, now: float) -> FlowReply:
+        """Explain who handed a flow off to this node and when, if this node owns the flow."""
         if key not in self._flows:
             return FlowReply(True)
         why = f"{self._site.node_name(self.core.director)} handed it off"
         return FlowReply(True, why, now - self._flows[key][1])
 
     def _carry_out(self, effects: Sequence[Effect]) -> list[Offer] | None:
-        """What is to be prepared, if an answer is owed."""
+        """Carry out the `Owner` core's effects. Return the offers to prepare if an answer is
+        due.
+        """
         for effect in effects:
             match effect:
                 case Admit(director, until):
@@ -156,7 +172,10 @@ class Owning:
         return None
 
     def _prepare(self, offer: Offer, now: float) -> bool:
-        """Whether the kernel has this very flow, in an entry that takes its packets."""
+        """Prepare an offered flow's entry for packets, and return True if the offer is accepted.
+
+        The kernel must have exactly this flow, and must route it as the director does.
+        """
         registry, orig = self._ports.registry, unpack_tuple(offer.orig)
         if orig is None or (key := FlowKey(0, orig)) in self._flows or offer.flow in self._keys:
             return False
@@ -170,9 +189,11 @@ class Owning:
             self.core.on_end(End(offer.flow, other_path=True), now=now)
             return False
         if entry.tcp is not None:
-            taught = (entry.tcp.flags_orig | entry.tcp.flags_reply) & TCP_FLAG_MAXACK_SET
-            used = taught or not is_liberal(entry) or key in self._loose or key in self.released
-            if used and not self._make_anew(entry, OPEN):
+            has_windows = (entry.tcp.flags_orig | entry.tcp.flags_reply) & TCP_FLAG_MAXACK_SET
+            used = (
+                has_windows or not is_liberal(entry) or key in self._loose or key in self.released
+            )
+            if used and not self._recreate(entry, OPEN):
                 return False
             self._windows.watch(key, now=now)
         self.released.pop(key, None)
@@ -184,7 +205,7 @@ class Owning:
         return True
 
     def _restore(self, key: FlowKey) -> None:
-        """As the director has said it, with a replica's timeout."""
+        """Turn a released flow's entry back into a replica, in the last replicated state."""
         record = self._ports.registry.get(key)
         if record is None:
             return
@@ -192,10 +213,11 @@ class Owning:
         if key.orig.proto != IPPROTO_TCP:
             self._ports.applier.apply([SetTimeout(key, self._site.hold_s)])
         elif (entry := self._ports.applier.look_up(key)) is not None:
-            self._make_anew(entry, record.tcp_state)
+            self._recreate(entry, record.tcp_state)
 
-    def _make_anew(self, entry: FlowEntry, state: int) -> bool:
+    def _recreate(self, entry: FlowEntry, state: int) -> bool:
+        """Recreate a TCP entry in `state`, without windows. Return False if the kernel refuses."""
         assert entry.tcp is not None
         timeout_s = max(entry.timeout_s or 0, self._site.hold_s)
         tcp = replace(entry.tcp, state=state)
-        return self._windows.make_anew(replace(entry, tcp=tcp, timeout_s=timeout_s))
+        return self._windows.recreate(replace(entry, tcp=tcp, timeout_s=timeout_s))

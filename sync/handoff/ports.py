@@ -1,4 +1,4 @@
-"""What the hand-off needs of the hafw-syncd around it."""
+"""The parts of hafw-syncd that the hand-off uses."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from sync.wire.control import Answer, Order
 
 
 class Ports(msgspec.Struct, frozen=True):
+    """The objects and callbacks that hafw-syncd provides to the hand-off."""
+
     registry: FlowRegistry
     applier: Applier
     holder: Holder
@@ -23,5 +25,6 @@ class Ports(msgspec.Struct, frozen=True):
     send: Callable[[Order | Answer], None]
     datagram_bytes: Callable[[], int]
     has_replicas: Callable[[int], bool]
-    """Of this group, none of which is stale."""
+    """Returns True if this node has a group's replicas and none of them is stale."""
     ask_hosts: Callable[[FlowEntry], None]
+    """Sends TCP probes to a flow's two hosts, to learn whether the connection is still open."""

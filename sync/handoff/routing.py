@@ -1,4 +1,4 @@
-"""Where this node's kernel would send a flow's packets, in a form that nodes can compare. Shell.
+"""Computes how this node would route a flow, in a form that nodes can compare. Shell.
 
 The kernel is asked for each direction, as by `ip route get TO from FROM iif DEVICE`. Its answer
 includes a group's own routes, those of routing daemons, `ip rule` and rp_filter. A flow's
@@ -33,9 +33,9 @@ NO_SEGMENT = "flows that are not routed to a segment of the group stay on the di
 MANY_MARKS = "flows stay on the director because `ip rule` tests too many marks"
 MARKS_MAX = 16
 LOOKUPS_PER_TICK = 160
-"""Of flows that are checked again after a change. A lookup takes some 15 microseconds."""
+"""The limit on route lookups when flows are rechecked. A lookup takes about 15 microseconds."""
 RECHECK_PAUSE_S = 0.1
-"""Between two passes over all flows, however often routes change."""
+"""The pause between two passes over all flows, however often routes change."""
 UPLINK_IDS, UPLINK_SHIFT = 0x7F, 8
 """The place of an uplink's id in the ct mark, as in `hafw.policy.file.marks`."""
 OF_UPLINKS = 141
@@ -69,10 +69,12 @@ class RoutedFlow(msgspec.Struct, frozen=True):
 
 
 def ingress_of(path: int) -> int:
+    """Extract the two ingress segments, one byte each, from a flow's path number."""
     return path >> 32 & 0xFFFF
 
 
 def _netlink(protocol: int, groups: int = 0) -> socket.socket:
+    """Open a non-blocking netlink socket that is subscribed to `groups`."""
     opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
     opened.bind((0, groups))
     return opened
@@ -92,7 +94,10 @@ def _event_kinds(events: socket.socket) -> set[int]:
 
 
 class Routing:
-    """This node's routes and IPsec policies. Raises OSError and KernelError when it is made."""
+    """A view of this node's routes and IPsec policies that computes the path of a flow.
+
+    The constructor raises OSError or KernelError.
+    """
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -105,7 +110,7 @@ class Routing:
             if error.errno != errno.EPROTONOSUPPORT:
                 raise
         self.version = 0
-        """Grows whenever the path of a flow may have changed."""
+        """A counter that grows whenever the path of a flow may have changed."""
         self.ipsec_version = 0
         """The `version` at which an IPsec policy was added last."""
         self._ipsec = IpsecPolicies()
@@ -113,7 +118,10 @@ class Routing:
         self._read({0}, ipsec=True)
 
     def poll(self) -> None:
-        """Take note of the kernel's events. Raises KernelError; the next call then tries again."""
+        """Read the kernel's routing and IPsec events, and raise `version` if there were any.
+
+        Raises KernelError; the next call then tries again.
+        """
         kinds = _event_kinds(self._route_events)
         ipsec = self._ipsec_events is not None and bool(_event_kinds(self._ipsec_events))
         failed, self._failed = self._failed, True
@@ -121,6 +129,9 @@ class Routing:
         self._failed = False
 
     def _read(self, kinds: set[int], *, ipsec: bool) -> None:
+        """Reload the devices, marks and IPsec policies that events of these types may have
+        changed.
+        """
         self.version += bool(kinds)
         if not kinds.isdisjoint((0, *_LINK_MESSAGES)):
             segments = self._site.segments
@@ -151,6 +162,7 @@ class Routing:
 
     @property
     def flows_per_tick(self) -> int:
+        """The number of flows whose paths can be checked in one tick."""
         return LOOKUPS_PER_TICK // (2 * min(len(self._marks), MARKS_MAX))
 
     def path(self, flow: RoutedFlow, *, as_director: bool) -> int | str:
@@ -199,7 +211,10 @@ class Routing:
 
 
 def _request(sent: Tuple, answered: Tuple, ifindex: int) -> bytes:
-    """A packet is routed after its destination has been translated, and before its source is."""
+    """Build the RTM_GETROUTE request for one direction of a flow.
+
+    A packet is routed after its destination has been translated, and before its source is.
+    """
     bits = 8 * len(sent.src)
     request = struct.pack("=8BI", sent.family, bits, bits, *bytes(5), 0)
     request += attribute(_SRC, sent.src) + attribute(_DST, answered.src)
@@ -212,21 +227,22 @@ def _request(sent: Tuple, answered: Tuple, ifindex: int) -> bytes:
 
 
 class Recheck:
-    """A pass over all flows after a change of the routing, in bounded steps."""
+    """A pass over all flows after a routing change, made in bounded steps."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._left: deque[int] = deque()
         self._begun = self.done = routing.version
-        """Every flow has been checked against this `Routing.version`."""
+        """The `Routing.version` against which every flow has been checked."""
         self._next_at = 0.0
 
     @property
     def busy(self) -> bool:
+        """Whether a pass is in progress."""
         return bool(self._left)
 
     def step(self, flows: Iterable[int], *, now: float) -> Iterator[int]:
-        """Yield the numbers of the flows whose turn it is. Some of them may be gone."""
+        """Yield the numbers of the next flows to check. Some of these flows may be gone."""
         if not self._left:
             if self._begun == self._routing.version or now < self._next_at:
                 return

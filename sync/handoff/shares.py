@@ -1,4 +1,4 @@
-"""How many flows each gateway should have: by weights and by load. Pure."""
+"""Computes how many flows each gateway should have, from weights and load. Pure."""
 
 from __future__ import annotations
 
@@ -6,20 +6,24 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 LOAD_EASY = 0.6
-"""Up to this load a node has its whole weight."""
+"""The CPU load up to which a node keeps its full weight."""
 WEIGHT_LEFT_MIN = 0.5
-"""At full load it has this part of it: load never empties a node."""
+"""The fraction of its weight that a node keeps at full load. Load never empties a node."""
 LOAD_SAMPLES = 10
-"""A load is about the mean of so many, one a second."""
+"""The number of samples, one a second, over which the load is smoothed."""
 FULL_SAMPLES, CALM_SAMPLES = 3, 60
-"""A share is halved when a link was full in three seconds, with shorter pauses between them than
-that. It is doubled again after a minute without any."""
+"""A share is halved after a link was full in three seconds that are less than three seconds apart.
+It is doubled again after a minute without congestion.
+"""
 HALVINGS_MAX = 4
-"""The last of them takes all flows back."""
+"""The number of halvings at which all flows are taken back."""
 
 
 def shares(weights: Mapping[int, int], loads: Mapping[int, float]) -> dict[int, float]:
-    """Of the nodes that `loads` names. Empty if none of them has a weight."""
+    """Return the fraction of flows for each node in `loads`: its weight, reduced under high load.
+
+    The result is empty if none of the nodes has a weight.
+    """
     eased = {}
     for node, load in loads.items():
         strain = max(0.0, load - LOAD_EASY) / (1 - LOAD_EASY)
@@ -29,7 +33,7 @@ def shares(weights: Mapping[int, int], loads: Mapping[int, float]) -> dict[int, 
 
 
 def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
-    """Whole numbers whose sum is `flows`: the largest remainders get what is left."""
+    """Divide `flows` among the nodes in proportion to `parts`, by the largest remainder method."""
     whole = {node: int(part * flows) for node, part in parts.items()}
     by_remainder = sorted(parts, key=lambda node: (whole[node] - parts[node] * flows, node))
     for node in by_remainder[: flows - sum(whole.values())]:
@@ -38,7 +42,7 @@ def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
 
 
 class LinkRoom:
-    """The part of an owner's share that its links have room for."""
+    """A back-off that reduces an owner's share of flows while its links are congested."""
 
     def __init__(self) -> None:
         self.link = ""
@@ -47,6 +51,7 @@ class LinkRoom:
 
     @property
     def part(self) -> float:
+        """The fraction of its share that the owner gets, from 0 to 1."""
         return 0.0 if self._halvings == HALVINGS_MAX else 0.5**self._halvings
 
     def sample(self, full_link: str) -> None:
@@ -62,14 +67,17 @@ class LinkRoom:
 
 
 class Load:
-    """The part of a CPU's time that goes into interrupts, where packets are forwarded."""
+    """The smoothed fraction of one CPU's time spent in interrupts, where packets are forwarded."""
 
     def __init__(self) -> None:
         self.value = 0.0
         self._last: tuple[int, int] | None = None
 
     def sample(self, line: str) -> None:
-        """Take a line of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal."""
+        """Update the load from the CPU's line of /proc/stat.
+
+        The columns are user, nice, system, idle, iowait, irq, softirq and steal.
+        """
         ticks = [int(word) for word in line.split()[1:9]]
         busy, total = ticks[5] + ticks[6], sum(ticks)
         if self._last is not None and total > self._last[1]:
@@ -79,14 +87,16 @@ class Load:
 
 
 class BusiestCpu:
-    """The highest `Load` of the machine's CPUs: one saturated CPU already drops packets."""
+    """The highest interrupt load among the CPUs. One saturated CPU is enough to drop packets."""
 
     def __init__(self) -> None:
         self.value = 0.0
         self._loads: defaultdict[str, Load] = defaultdict(Load)
 
     def sample(self, lines: Iterable[str]) -> None:
-        """Take the lines of /proc/stat. A CPU that is offline has no line and does not count."""
+        """Update the load from the lines of /proc/stat. An offline CPU has no line and is
+        ignored.
+        """
         values = []
         for line in lines:
             name = line.partition(" ")[0]

@@ -1,4 +1,4 @@
-"""A balanced group as one of its candidates sees it in cluster.yaml. Pure."""
+"""The settings of a balanced group on one node, derived from cluster.yaml. Pure."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ PATIENCE_BEATS = 50
 
 
 class Segment(msgspec.Struct, frozen=True):
+    """A segment of a balanced group, with this node's real and virtual MAC devices on it."""
+
     device: str
     virtual: str
     judged: bool
-    """Its own device forwards nothing without a mark of the gate."""
+    """True if the node's own device forwards only packets that the gate has marked."""
     ipv4: bool
-    """Not where a VIP is outside the own networks: its router may answer the ACTIVE node alone."""
+    """Whether IPv4 flows may be handed off. False if a VIP is outside the node's own networks,
+    because the router may then answer only the ACTIVE node.
+    """
 
 
 class Neighbour(msgspec.Struct, frozen=True):
@@ -35,6 +39,8 @@ class Neighbour(msgspec.Struct, frozen=True):
 
 
 class Site:
+    """The hand-off settings of one group on this node: peers, links, segments and timers."""
+
     def __init__(self, config: ClusterConfig, node_name: str, group_name: str) -> None:
         node, group = config.nodes[node_name], config.groups[group_name]
         self.name, self.group, self.node = group_name, group.index, node.id
@@ -43,13 +49,14 @@ class Site:
         self.hold_s = config.sync.hold_s
         self.beat_s = config.lease.heartbeat_ms / 1e3
         self.patience_s = max(PATIENCE_S_MIN, PATIENCE_BEATS * self.beat_s)
+        """How long the director trusts an owner after sending an order that was answered."""
         self.links = {name: link.device for name, link in sorted(node.links.items())}
         self.peers = {
             config.nodes[name].id: sorted(config.nodes[name].links)
             for name in group.order
             if name != node_name
         }
-        """The other candidates, and their links."""
+        """The names of the links of each other candidate, by node id."""
         names = sorted(group.vips)[:SEGMENTS_MAX]
         judged = judged_devices(config, node_name)
         outside = segments_without_ipv4_handoff(config, node_name, group)
@@ -70,6 +77,6 @@ class Site:
             if node.segments[name].ipv4 is None or peer.segments[name].ipv4 is None
             for address in [at for at in peer.segments[name].addresses if at.version == 6][:1]
         ]
-        said = " ".join((config.name, str(group.index), *names))
-        self.tag = hashlib.sha256(said.encode()).digest()[:3]
-        """Nodes that number the segments differently take no packets of each other."""
+        identity = " ".join((config.name, str(group.index), *names))
+        self.tag = hashlib.sha256(identity.encode()).digest()[:3]
+        """A hash of the segment numbering. Nodes whose tags differ reject each other's packets."""

@@ -1,12 +1,12 @@
-"""TCP flows whose packets have begun to pass here: strict again once their windows are proved.
+"""Makes TCP entries strict again after their packets have moved to this node.
 
-A liberal entry lets every packet pass, but learns only from those inside its windows, and notes
-that by MAXACK_SET on the sender's side (`tcp_in_window`). Its first guess comes from one packet of
-a running stream and may be wrong, and a strict entry with wrong windows blocks its flow for good.
-So the two flags are cleared when they are there, and have to come a second time::
+A liberal entry lets every packet pass, but learns only from packets inside its windows, and
+records that by setting MAXACK_SET on the sender's side (`tcp_in_window`). Its first guess comes
+from one packet of a running stream and may be wrong, and a strict entry with wrong windows blocks
+its flow permanently. So once both flags are set they are cleared, and must be set a second time::
 
     liberal --both flags--> flags cleared --both flags--> strict
-       ^-- made anew --- packets pass for seconds, and the flags do not come
+       ^-- recreated --- packets pass for seconds, and the flags are not set
 """
 
 from __future__ import annotations
@@ -27,30 +27,34 @@ from sync.groups.own_pass import is_liberal
 from sync.handoff.programs import FLOWS_MAX
 
 LOOK_S, LOOK_S_MAX = 0.5, 32.0
-"""Between two looks at a flow: doubled while nothing is learnt."""
+"""The interval between two checks of a flow. It doubles while the kernel learns nothing."""
 LOOKS_PER_TICK = 40
 IN_VAIN_MAX = 2
-"""Looks in a row between which packets passed and taught nothing."""
+"""An entry is recreated after this many consecutive checks that saw packets but no windows."""
 _ROUNDING_S = 1.5
-"""The kernel says timeouts in whole seconds."""
+"""The kernel reports timeouts in whole seconds."""
 
 
 class Watch(msgspec.Struct):
+    """The progress of verifying one flow's TCP windows."""
+
     key: FlowKey
     wait_s: float = LOOK_S
     learnt_once: bool = False
     expires_at: float | None = None
-    """Of the entry. It changes if packets pass."""
+    """When the conntrack entry expires. A change shows that packets have passed."""
     in_vain: int = 0
 
 
 class Windows:
-    """Of one group, on its director or an owner."""
+    """Polls one group's liberal TCP entries, and makes each strict once its windows are
+    verified.
+    """
 
     def __init__(
         self, registry: FlowRegistry, applier: Applier, too_many: Callable[[FlowKey], None]
     ) -> None:
-        """`too_many` takes a flow for which there is no room."""
+        """`too_many` is called with each flow that exceeds the limit on watched flows."""
         self._registry = registry
         self._applier = applier
         self._too_many = too_many
@@ -63,37 +67,44 @@ class Windows:
         return len(self._watches)
 
     def watch(self, key: FlowKey, *, now: float) -> None:
+        """Start verifying the TCP windows of a flow."""
         if len(self._watches) >= FLOWS_MAX:
             self._too_many(key)
         elif self._registry.set(key, Flag.UNPROVED):
             self._watches[key] = Watch(key)
-            self._later(self._watches[key], now)
+            self._schedule(self._watches[key], now)
 
     def forget(self, key: FlowKey) -> None:
+        """Stop verifying the TCP windows of a flow."""
         if self._watches.pop(key, None) is not None:
             self._registry.clear(key, Flag.UNPROVED)
 
     def forget_all(self, group: int) -> None:
+        """Stop verifying all flows of the group."""
         self._watches, self._due = {}, []
         self._registry.clear_all(group, Flag.UNPROVED)
 
-    def make_anew(self, entry: FlowEntry) -> bool:
-        """A packet that comes in the microseconds without an entry is lost."""
+    def recreate(self, entry: FlowEntry) -> bool:
+        """Delete and recreate a TCP entry without windows. Return False if the kernel refuses.
+
+        A packet that arrives in the microseconds without an entry is lost.
+        """
         self._applier.apply([Pristine(entry)])
-        self._registry.clear(entry.key, Flag.UNPASSED)  # A dump that runs may miss it.
+        self._registry.clear(entry.key, Flag.UNPASSED)  # A running dump may miss the entry.
         return self._applier.refused.pop(entry.key, None) is None
 
     def tick(self, *, now: float) -> bool:
-        """Whether more is to be done."""
+        """Check a batch of the flows that are due. Return True if more may be due."""
         for _ in range(LOOKS_PER_TICK):
             if not self._due or self._due[0][0] > now:
                 return False
             watch = heapq.heappop(self._due)[2]
             if self._watches.get(watch.key) is watch:
-                self._look(watch, now)
+                self._check(watch, now)
         return True
 
-    def _look(self, watch: Watch, now: float) -> None:
+    def _check(self, watch: Watch, now: float) -> None:
+        """Check one entry's window flags, then clear them, make it strict, recreate it or wait."""
         key, entry = watch.key, self._applier.look_up(watch.key)
         if not (entry and entry.tcp and is_liberal(entry)) or entry.tcp.state in TCP_OVER:
             self.forget(key)
@@ -105,7 +116,7 @@ class Windows:
             watch.wait_s = min(2 * watch.wait_s, LOOK_S_MAX)
             if watch.in_vain >= IN_VAIN_MAX:
                 self.counters["handoff_windows_wrong"] += 1
-                self.make_anew(entry)
+                self.recreate(entry)
                 watch = self._watches[key] = Watch(key)
         elif watch.learnt_once:
             self._applier.apply([MakeStrict(key)])
@@ -114,7 +125,8 @@ class Windows:
         else:
             self._applier.apply([Loosen(key)])
             watch.learnt_once, watch.in_vain = True, 0
-        self._later(watch, now)
+        self._schedule(watch, now)
 
-    def _later(self, watch: Watch, now: float) -> None:
+    def _schedule(self, watch: Watch, now: float) -> None:
+        """Schedule the next check of a flow."""
         heapq.heappush(self._due, (now + watch.wait_s, next(self._turns), watch))

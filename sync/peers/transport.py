@@ -1,13 +1,18 @@
-"""syncd's UDP sockets: multicast and unicast over every link of the node, unicast over segments.
+"""The UDP sockets of hafw-syncd: multicast and unicast on every link, unicast on segments.
 
-Two sockets a link, both tied to its device: one bound to the link's own address, which sends
-everything and hears unicast; one bound to the multicast group (none where `sync.peers.transport`
-is unicast). Both hear the addresses of the link's peers alone. A link whose device or address is
-missing, or comes back with another interface index, is opened again once a second; the others go
-on. What is for all goes to the multicast group of each link, and to those peers one by one that
-`sync.peers.link_state` has found deaf to it. A segment has one socket, for unicast; but for probes
-nothing goes over it, until `sync.peers.detour` says that no link reaches a peer: then all that is
-for that peer goes over its segment as well. Nothing here is parsed.
+Each link has two sockets, both bound to its device. One is bound to the link's own address; it
+sends everything and receives unicast. The other is bound to the multicast group, and is absent if
+`sync.transport` is `unicast`. Both accept datagrams only from the addresses of the link's peers.
+If a link's device or address is missing, or returns with another interface index, the link is
+reopened once a second while the others keep working.
+
+A datagram for all peers goes to the multicast group of each link, and by unicast to each peer that
+multicast does not reach (`sync.peers.link_state`).
+
+A segment has one unicast socket, which normally carries only probes. When no link reaches a peer
+(`sync.peers.detour`), everything for that peer also goes over a segment.
+
+This module does not parse datagrams.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ RCVBUF_BYTES = 16 << 20
 SNDBUF_BYTES = 4 << 20
 REOPEN_S = 1.0
 PRIORITY = 6
-"""TC_PRIO_INTERACTIVE: before bulk on the same link (sch_prio, pfifo_fast)."""
+"""TC_PRIO_INTERACTIVE, which sch_prio and pfifo_fast send before bulk traffic."""
 _SO_RCVBUFFORCE = 33
 _SO_SNDBUFFORCE = 32
 _SO_BINDTODEVICE = 25
@@ -43,6 +48,8 @@ _IFREQ = struct.Struct("=16si20x")
 
 
 class _Link(msgspec.Struct):
+    """The sockets and addresses of one link or segment."""
+
     name: str
     device: str
     address: str
@@ -51,7 +58,7 @@ class _Link(msgspec.Struct):
     group: socket.socket | None = None
     problem: str = ""
     peers: tuple[str, ...] = ()
-    """Their addresses on this link."""
+    """The peers' addresses on this link."""
     segment: bool = False
 
     @property
@@ -66,7 +73,7 @@ class _Link(msgspec.Struct):
 
 
 class Transport:
-    """All links of one node."""
+    """Sends and receives replication datagrams over all links and segments of this node."""
 
     def __init__(self, config: ClusterConfig, node_name: str) -> None:
         node = config.nodes[node_name]
@@ -99,9 +106,9 @@ class Transport:
         self._next_reopen = 0.0
         self.counters: Counter[str] = Counter()
         self.generation = 0
-        """Changes whenever the set of sockets does."""
-        self._aim: Callable[[list[tuple[int, bytes, int]]], None] | None = None
-        self._aimed: list[tuple[_Link, str]] = []
+        """A counter that changes whenever a socket is opened or closed."""
+        self._destination_callback: Callable[[list[tuple[int, bytes, int]]], None] | None = None
+        self._destinations: list[tuple[_Link, str]] = []
 
     @property
     def peer_ids(self) -> list[int]:
@@ -109,26 +116,31 @@ class Transport:
 
     @property
     def shared(self) -> dict[int, list[str]]:
-        """The links shared with each peer."""
+        """The names of the links shared with each peer."""
         names = {link.name for link in self._links if not link.segment}
         return {peer: sorted(names & of.keys()) for peer, of in sorted(self._peers.items())}
 
     @property
     def segments(self) -> dict[int, list[str]]:
-        """The segments shared with each peer, as ways, the best first."""
+        """The path names of the segments shared with each peer, in order of preference."""
         names = [link.name for link in self._links if link.segment]
         return {peer: [n for n in names if n in of] for peer, of in sorted(self._peers.items())}
 
     def detour(self, away: Mapping[int, str]) -> None:
-        """These peers no link reaches; all that is for them goes over this segment as well, and
-        questions over all segments."""
+        """Set the peers that no link reaches, each with the segment to use instead.
+
+        Datagrams for such a peer also go over that segment. `unicast_everywhere` uses all
+        segments.
+        """
         if away != self._away:
             self._away = dict(away)
-            self._tell_aim()
+            self._update_destinations()
 
     def addresses_to(self, peer_id: int) -> list[tuple[str, str, str]]:
-        """Name, own and peer's address of each way that may bring an answer: the links, or the
-        segment that stands in for them."""
+        """Return the name, local address and peer address of each path to a peer.
+
+        The paths are the links, or the segment that replaces them.
+        """
         over = self._away.get(peer_id)
         of = self._peers[peer_id]
         return [
@@ -138,43 +150,48 @@ class Transport:
         ]
 
     def addresses_on(self, segments: Collection[str]) -> set[str]:
-        """The node's own, on these ways."""
+        """Return this node's addresses on the named paths."""
         return {link.address for link in self._links if link.name in segments}
 
     def device(self, link_name: str) -> str:
+        """Return the network device of a link or segment."""
         return next(link.device for link in self._links if link.name == link_name)
 
     def way(self, sock: socket.socket) -> Way | None:
-        """How what this socket hears has come."""
+        """Return the link that a socket receives on, and whether it receives multicast."""
         return self._ways.get(sock)
 
     def direct(self, by_unicast: frozenset[tuple[int, str]]) -> None:
-        """What is for all goes by unicast too, or alone, to these peers over these links."""
+        """Set the (peer, link) pairs to which `to_all` sends a unicast copy."""
         if by_unicast != self._by_unicast:
             self._by_unicast = by_unicast
-            self._tell_aim()
+            self._update_destinations()
 
     @property
     def link_count(self) -> int:
         return sum(not link.segment for link in self._links)
 
     def aim(self, aim: Callable[[list[tuple[int, bytes, int]]], None]) -> None:
-        """Tell this one now and whenever it changes where `to_all` sends: descriptor,
-        address and port of each."""
-        self._aim = aim
-        self._tell_aim()
+        """Register a callback that receives the destinations of `to_all`, now and after each
+        change.
 
-    def _tell_aim(self) -> None:
-        self._aimed = self._targets()
-        if self._aim is None:
+        Each destination is a file descriptor, a packed address and a port.
+        """
+        self._destination_callback = aim
+        self._update_destinations()
+
+    def _update_destinations(self) -> None:
+        """Recompute the destinations of `to_all` and pass them to the registered callback."""
+        self._destinations = self._list_destinations()
+        if self._destination_callback is None:
             return
-        self._aim([
+        self._destination_callback([
             (link.own.fileno(), ip_address(address).packed, self._port)
-            for link, address in self._aimed if link.own is not None
+            for link, address in self._destinations if link.own is not None
         ])  # fmt: skip
 
-    def _targets(self) -> list[tuple[_Link, str]]:
-        """Where what is for all goes, over links that are open."""
+    def _list_destinations(self) -> list[tuple[_Link, str]]:
+        """Return the (link, address) pairs that `to_all` sends to, for open links only."""
         return [
             (link, address)
             for link in self._links
@@ -190,47 +207,52 @@ class Transport:
         ]
 
     def on_failed(self, failures: Sequence[tuple[int, int, int]]) -> None:
-        """Of what somebody else sent there: its place, errno, datagrams."""
+        """Count the native codec's send errors. Each is (destination index, errno, datagrams)."""
         for place, code, count in failures:
             name = errno.errorcode.get(code, "E?")
-            self.counters[f"send_{self._aimed[place][0].name.replace(' ', '_')}_{name}"] += count
+            self.counters[
+                f"send_{self._destinations[place][0].name.replace(' ', '_')}_{name}"
+            ] += count
 
     def sockets(self) -> list[socket.socket]:
+        """Return all open sockets."""
         return [s for link in self._links for s in (link.own, link.group) if s is not None]
 
     def problems(self) -> list[str]:
-        """What keeps links from working, for the status."""
+        """Return a status message for each link that cannot be used."""
         return [
             f"sync link {link.name} ({link.device}, {link.address}): {link.problem}"
             for link in self._links
-            if link.problem and not link.segment  # Of segments leased and hafwd tell.
+            # hafw-leased and hafwd report the faults of segments.
+            if link.problem and not link.segment
         ]
 
     def refresh(self, *, now: float) -> None:
-        """Open what is not open, once a second."""
+        """Open links that are closed or whose device has changed, at most once a second."""
         if now < self._next_reopen:
             return
         self._next_reopen = now + REOPEN_S
         before = self.generation
         self._reopen()
         if self.generation != before:
-            self._tell_aim()
+            self._update_destinations()
 
     def _reopen(self) -> None:
+        """Check the device and address of each link, and reopen its sockets if necessary."""
         for link in self._links:
             try:
                 index = _device_index(link)
             except OSError as error:
-                # Not known (no descriptor to ask with): what is open goes on.
-                self._count("device_index", error)
+                # The device cannot be queried, as when descriptors run out. Keep open sockets.
+                self._count_error("device_index", error)
                 if link.own is None:
                     link.problem = f"{error.strerror or error}"
                 continue
             if link.own is not None and link.index == index:
-                link.problem = "" if _is_there(link) else "the device has no such address"
+                link.problem = "" if _has_address(link) else "the device has no such address"
                 continue
             if link.own is not None:
-                self._shut(link)
+                self._close_link(link)
                 self.generation += 1
             link.index = index
             if index == 0:
@@ -239,23 +261,23 @@ class Transport:
             try:
                 self._open(link)
             except OSError as error:
-                self._shut(link)
+                self._close_link(link)
                 link.problem = f"{error.strerror or error}"
             else:
                 link.problem = ""
                 self.generation += 1
 
-    def _shut(self, link: _Link) -> None:
+    def _close_link(self, link: _Link) -> None:
         link.close()
         self._ways = {sock: way for sock, way in self._ways.items() if way[0] != link.name}
 
     def close(self) -> None:
         for link in self._links:
-            self._shut(link)
-        self._tell_aim()
+            self._close_link(link)
+        self._update_destinations()
 
     def receive(self, sock: socket.socket, limit: int) -> list[bytes]:
-        """Up to `limit` waiting datagrams."""
+        """Read up to `limit` pending datagrams from a socket, without blocking."""
         datagrams: list[bytes] = []
         for _ in range(limit):
             try:
@@ -268,23 +290,25 @@ class Transport:
         return datagrams
 
     def receive_failed(self, error: OSError) -> None:
-        """A socket that waits again, or for ever: its link is opened anew if it is gone."""
-        self._count("receive", error)
+        """Count a receive error. If the link is gone, `refresh` reopens it later."""
+        self._count_error("receive", error)
 
     def to_all(self, datagram: bytes) -> None:
-        """Over every link, and to whom they do not reach: a receiver drops the copies by seq."""
-        for link, address in self._aimed:
+        """Send a datagram to all peers over every link and detour. Receivers drop duplicates."""
+        for link, address in self._destinations:
             self._send(link, datagram, address)
 
     def over(self, peer_id: int, link_name: str, datagram: bytes) -> None:
-        """By unicast over this link or segment."""
+        """Send a datagram to one peer by unicast, over the named link or segment."""
         for link in self._links:
             if link.name == link_name:
                 self._send(link, datagram, self._peers[peer_id][link_name])
 
     def unicast(self, peer_id: int, datagram: bytes, *, attempt: int) -> None:
-        """Over one link; another `attempt` takes the next one. Where links do not reach, over the
-        segment too."""
+        """Send a datagram to one peer over one link, which `attempt` selects in rotation.
+
+        If no link reaches the peer, the datagram also goes over the detour segment.
+        """
         addresses, over = self._peers[peer_id], self._away.get(peer_id)
         ways = [k for k in self._links if k.own is not None and k.name in addresses]
         usable = [link for link in ways if not link.segment]
@@ -296,26 +320,33 @@ class Transport:
             self._send(link, datagram, addresses[link.name])
 
     def unicast_everywhere(self, peer_id: int, datagram: bytes) -> None:
-        """Over every link: for the few questions and answers that all else waits for. Where links
-        do not reach, over every segment too: none is heard before it has brought an answer."""
+        """Send a datagram to one peer over every link, for the few messages that all else waits
+        for.
+
+        If no link reaches the peer, the datagram also goes over every segment, because a segment
+        counts as working only after it has carried an answer.
+        """
         for link in self._links:
             address = self._peers[peer_id].get(link.name)
             if address is not None and (not link.segment or peer_id in self._away):
                 self._send(link, datagram, address)
 
     def _send(self, link: _Link, datagram: bytes, address: str) -> None:
+        """Send a datagram over a link if the link is open. Errors are counted, not raised."""
         if link.own is None:
             return
         try:
             link.own.sendto(datagram, (address, self._port))
         except OSError as error:
-            # A full buffer, a link without carrier: loss, repaired like loss.
-            self._count(f"send_{link.name.replace(' ', '_')}", error)
+            # A full buffer or a link without carrier is ordinary loss, and is repaired as such.
+            self._count_error(f"send_{link.name.replace(' ', '_')}", error)
 
-    def _count(self, what: str, error: OSError) -> None:
+    def _count_error(self, what: str, error: OSError) -> None:
+        """Increment the counter for this operation and errno."""
         self.counters[f"{what}_{errno.errorcode.get(error.errno or 0, 'E?')}"] += 1
 
     def _open(self, link: _Link) -> None:
+        """Open the sockets of a link or segment, and on a link join the multicast group."""
         link.own = self._socket(link, link.address)
         self._ways[link.own] = link.name, False
         if link.segment:
@@ -336,6 +367,9 @@ class Transport:
         link.group.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
 
     def _socket(self, link: _Link, address: str) -> socket.socket:
+        """Create a non-blocking UDP socket on the link's device that accepts only the link's
+        peers.
+        """
         sock = socket.socket(link.family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
         try:
             sock.setblocking(False)
@@ -353,15 +387,18 @@ class Transport:
 
 
 def _keep_on_segment(sock: socket.socket) -> None:
-    """A router that is given one of these drops it."""
+    """Set the TTL or hop limit to 1, so that no router forwards the socket's datagrams."""
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 1)
     else:
         sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 1)
 
 
-def _is_there(link: _Link) -> bool:
-    """Does this node have the address? A socket bound to one that was taken away stays bound."""
+def _has_address(link: _Link) -> bool:
+    """Return True if this node still has the link's address.
+
+    An existing socket cannot tell: it stays bound after its address is removed.
+    """
     try:
         with socket.socket(link.family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
             sock.bind((link.address, 0))
@@ -371,8 +408,11 @@ def _is_there(link: _Link) -> bool:
 
 
 def _device_index(link: _Link) -> int:
-    """0 if there is no such device. Raises OSError if that cannot be told. `if_nametoindex`
-    makes a socket each time and does not say whether it was that which failed."""
+    """Return the interface index of the link's device, or 0 if the device does not exist.
+
+    Raises OSError if the query itself fails. `if_nametoindex` is not used because it creates a
+    socket on each call, and does not distinguish that failure from a missing device.
+    """
     request = _IFREQ.pack(link.device.encode(), 0)
     try:
         if link.own is not None:

@@ -35,13 +35,13 @@ class Ways:
         self.went: list[str] = []
         for link in self.transport._links:
             link.own = cast(socket.socket, Wire(link.name, self.went))
-        self.transport._tell_aim()
+        self.transport._update_destinations()
 
     def shut(self, name):
         for link in self.transport._links:
             if link.name == name:
                 link.own = None
-        self.transport._tell_aim()
+        self.transport._update_destinations()
 
     def unicast(self, attempt=0):
         self.went.clear()
