@@ -1,7 +1,8 @@
-"""Who carries a group, and what the kernel lets through: hafw-leased and hafw-raftd.
+"""Elect each group's holder and enforce the result: hafw-leased and hafw-raftd.
 
-`lease` decides and `gate` carries out; `machine` tells whether this node could forward at all;
-`leased` is the process around the three. `raft` has what people decide: members and orders.
+`lease` elects the holder, `gate` enforces its lease in the kernel, and `health` checks whether
+this node can forward at all. `leased` is the daemon that runs the three. `raft` replicates what
+operators decide: members and group orders.
 """
 
-import hafw  # noqa: F401  (old names of modules)
+import hafw  # noqa: F401  # Registers old module names.

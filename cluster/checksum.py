@@ -4,10 +4,10 @@ from __future__ import annotations
 
 
 def checksum(octets: bytes) -> int:
-    """RFC 1071: the complement of the one's complement sum of 16-bit words; an odd last byte is
-    followed by a zero."""
+    """Return the Internet checksum (RFC 1071). An odd last byte is padded with a zero."""
     if len(octets) % 2:
         octets += b"\0"
-    # Such a sum is what is left of a division by 0xFFFF, as 0x10000 is one more than that.
+    # The one's complement sum of 16-bit words is the remainder modulo 0xFFFF, because 0x10000 is
+    # congruent to 1.
     number = int.from_bytes(octets)
     return 0xFFFF - (number % 0xFFFF or 0xFFFF) if number else 0xFFFF

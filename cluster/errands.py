@@ -1,8 +1,9 @@
-"""What may wait in the kernel, done in order by a thread beside the lease loop. Shell.
+"""Run system calls that may block in a thread beside the lease loop. Shell.
 
-Whoever changes a device holds one lock of the whole kernel (RTNL), a driver that resets its card
-for seconds. To read a device's programs, to list devices, and to join or leave a multicast group
-wait for that lock. An errand must let go of Python's lock meanwhile, as ctypes does.
+Any change to a device holds the kernel's global RTNL lock, and a driver that resets its card holds
+it for seconds. Reading a device's BPF programs, listing devices, and joining or leaving a
+multicast group all wait for that lock. A submitted call must release the GIL while it waits, as
+ctypes does.
 """
 
 from __future__ import annotations
@@ -15,16 +16,22 @@ _Result = TypeVar("_Result")
 
 
 class Errands:
-    """Until `start` each is done at once: no lease is held yet. Nobody is woken for a result."""
+    """An executor that runs blocking calls in order, in one thread beside the lease loop.
+
+    Before `start`, when no lease is held yet, calls run synchronously. A finished call does not
+    wake the loop, so callers poll the future.
+    """
 
     def __init__(self) -> None:
         self._thread: ThreadPoolExecutor | None = None
 
     def start(self, first: Callable[[], object]) -> None:
+        """Start the worker thread and run `first` in it."""
         self._thread = ThreadPoolExecutor(1)
         self._thread.submit(first)
 
     def send(self, work: Callable[..., _Result], *arguments: object) -> Future[_Result]:
+        """Queue a call for the worker thread, or run it now if the thread has not started."""
         if self._thread is not None:
             return self._thread.submit(work, *arguments)
         done: Future[_Result] = Future()

@@ -1,8 +1,8 @@
-"""What was refused and has not been said yet: a line for the first, a count for the rest. Pure.
+"""Decide which rejected datagrams are logged. Pure.
 
-Whoever sends what must be refused can send a lot of it, so a refusal is counted and costs nothing
-more; the log has the first of each kind, and another once nothing of the kind came for `QUIET_NS`.
-So a forger cannot fill the disk, and an attack that begins anew is seen again.
+An attacker can send any number of invalid datagrams, so a rejection only increments a counter. The
+first rejection of each kind is logged, and another only after `QUIET_NS` without that kind. An
+attacker therefore cannot fill the disk, and an attack that resumes is logged again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LEASED = (
     "wrong_voters",
     "not_a_candidate",
 )
-"""Counters of hafw-leased that only a stranger, a forger or a wrong configuration raises."""
+"""Counters of hafw-leased that only foreign or forged datagrams, or a misconfiguration, raise."""
 RAFTD = (
     "wrong_size",
     "wrong_version",
@@ -39,11 +39,11 @@ RAFTD = (
     "own_id_heard",
     "retired_session",
 )
-"""The same of hafw-raftd."""
+"""The corresponding counters of hafw-raftd."""
 
 
 class Refusals:
-    """Watches counters by name."""
+    """A rate limiter that watches rejection counters and picks the increases to log."""
 
     def __init__(self, names: tuple[str, ...]) -> None:
         self._names = names
@@ -51,7 +51,7 @@ class Refusals:
         self._last_ns: dict[str, int] = {}
 
     def to_say(self, counters: Mapping[str, int], now_ns: int) -> list[tuple[str, int]]:
-        """(name, count) of what has grown since the last call and is to be logged now."""
+        """Return (name, count) of each counter that grew, for the first time or after a pause."""
         seen = tuple(map(counters.get, self._names))
         if seen == self._seen:
             return []

@@ -1,14 +1,14 @@
-"""What the daemons of one node say to each other, and the status they give. Pure types.
+"""Messages that the daemons of one node exchange, including their status replies. Pure types.
 
-Transport: one Unix datagram socket each (`hafw.paths.NodePaths`), msgpack of one tagged struct a
-datagram, at most `DATAGRAM_BYTES_MAX`. A request is answered to the sender's bound address; a
-sender without an address gets no answer. Times are CLOCK_BOOTTIME nanoseconds (`*_ns`), which all
-network namespaces of a machine share, unless a name says `_s` (seconds) or `_ms`.
+hafw-leased and hafw-syncd each have one Unix datagram socket (`hafw.paths.NodePaths`). A datagram
+holds one tagged struct in msgpack, of at most `DATAGRAM_BYTES_MAX`. Replies go to the sender's
+bound address, so a sender without an address gets none. Times named `*_ns` are CLOCK_BOOTTIME
+nanoseconds, which all network namespaces of a machine share.
 
-hafw-raftd is asked by one Unix sequential-packet connection a question
-(`hafw.paths.NodePaths.raftd_socket`), msgpack of one tagged struct each way: raftd is unprivileged
-and could not send to an asker's address in a folder of root's. Commands and the state are those of
-`cluster.raft.state_machine`, encoded.
+hafw-raftd takes one SOCK_SEQPACKET connection per request (`hafw.paths.NodePaths.raftd_socket`),
+with one tagged struct in each direction. It is unprivileged, and could not send a datagram to a
+client's socket in a directory that belongs to root. Commands and the replicated state travel in
+the encoding of `cluster.raft.state_machine`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import msgspec
 from hafw.flow import FlowKey
 
 HEARS_NOBODY = "hears no other node"
-"""So begins hafwd's alarm if this node's own packet filter drops what the others send."""
+"""The start of hafwd's alarm when this node's own packet filter drops the peers' traffic."""
 
 
 class Spread(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Durations of the last minute, in milliseconds."""
+    """The minimum, percentiles and maximum of the durations measured in the last minute."""
 
     min_ms: float
     p50_ms: float
@@ -35,9 +35,12 @@ class Spread(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LoopDelay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How late the daemon's own loop woke: over the last minute, and since its start. Bucket n of
-    `buckets` counts what was later than 2^(n-1) and at most 2^n microseconds; `worst_age_s` is how
-    long ago the worst was."""
+    """Statistics of how late a daemon's loop woke up.
+
+    The percentiles and `max_ms` cover the last minute, and the other fields the time since the
+    daemon started. Bucket n counts delays above 2^(n-1) and up to 2^n microseconds. `worst_age_s`
+    is the time since the worst delay.
+    """
 
     p50_ms: float
     p99_ms: float
@@ -48,8 +51,11 @@ class LoopDelay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One path to one peer. `alive`: an authenticated heartbeat came within one lease.
-    `round_trip`: out over the fastest path, back over this one; None: not measured yet."""
+    """The status of one heartbeat path to one peer.
+
+    The path is `alive` if an authenticated heartbeat arrived within one lease. `round_trip` is
+    measured out over the fastest path and back over this one; it is None until the first sample.
+    """
 
     name: str
     alive: bool
@@ -57,13 +63,16 @@ class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     received: int
     round_trip: Spread | None = None
     returns: int = 0
-    """How often it was gone and came back in the last five minutes, while other paths worked."""
+    """How often the path failed and recovered in the last five minutes, while others worked."""
 
 
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A peer as heard over authenticated heartbeats. `synced` by group index, as it reports, and
-    `upstream`: false if a check of the group fails there. `votes` (in the set in force here) and
-    `able` (to carry groups) as its last heartbeat says; `round_trip` over the fastest path."""
+    """The status of a peer, taken from its authenticated heartbeats.
+
+    `synced`, `reasons` and `upstream` are keyed by group index; `upstream` is False if an upstream
+    check of the group fails on the peer. `votes` is True if the peer votes in this node's current
+    voter set, and `able` if it may hold groups. `round_trip` is that of the fastest path.
+    """
 
     node_id: int
     alive: bool
@@ -78,13 +87,16 @@ class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     votes: bool = False
     able: bool = False
     voters_id: int = 0
-    """The number of the voter set that it acts in."""
+    """The id of the voter set that the peer uses."""
     upstream: dict[int, bool] = {}
 
 
 class GroupLeaseStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One group as leased sees it. Deadlines are read back from the kernel map (0 = shut).
-    `synced`: this node could carry it now without losing flows; else `reason`."""
+    """The lease and gate status of one group, as hafw-leased sees it.
+
+    The deadlines are read back from the kernel map; 0 means closed. `synced` is True if this node
+    could take the group now without losing flows. Otherwise `reason` says why not.
+    """
 
     group: int
     active: bool
@@ -102,9 +114,12 @@ class GroupLeaseStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class VoterSetStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A voter set as leased knows it. `stored_by`: the nodes that are known to have it on disk,
-    this one included. `settles_ms`: how long until it can be in force; None: a majority of the
-    old or of the new set has not stored it yet, or it is in force."""
+    """The status of a current or pending voter set.
+
+    `stored_by` lists the nodes known to have the set on disk, including this one. `settles_ms` is
+    the time until a pending set can take effect. It is None for the current set, and until
+    majorities of both the old and the new set have stored the pending one.
+    """
 
     id: int
     members: list[int]
@@ -113,9 +128,12 @@ class VoterSetStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DampedStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A node that flapped is not preferred for a group. `losses`, the last one's reason and the
-    quiet that is missing (None: the fault lasts) as the node that answers has counted; `told_by`
-    are the other nodes that say so, and it alone may be one that does not (`losses` 0)."""
+    """The flap damping of one node for one group: the node is not preferred as holder.
+
+    `losses`, `why` (the cause of the last loss) and `left_s` (the stable time still required; None
+    while the fault lasts) are the reporting node's own count. `told_by` lists the other nodes that
+    damp it. If only they do, `losses` is 0.
+    """
 
     group: int
     node_id: int
@@ -126,9 +144,12 @@ class DampedStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The holder's pass over its own entries. `kind`: ``take`` (a takeover: adoption), ``repair``
-    (after lost events) or ``refresh``. `total` as far as is known; `adopted`: entries that were
-    replicas and have our mark and a normal timeout now; `per_s` since it began."""
+    """The progress of the holder's pass over its own conntrack entries.
+
+    `kind` is ``take`` (adoption after a takeover), ``repair`` (after lost events) or ``refresh``.
+    `total` is the number of entries known so far. `adopted` counts former replicas that now have
+    this node's mark and a normal timeout. `per_s` is the rate since the pass began.
+    """
 
     kind: str
     running: bool
@@ -139,9 +160,12 @@ class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SyncDigestStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A follower's comparison with the holder's digests. `clean_age_s`: since all buckets were
-    equal last; None if they never were. `differing`: buckets that differ or are being repaired.
-    `repairs` and the `repaired` flows are since the start of this syncd."""
+    """The result of a follower's comparison of its flows with the holder's digests.
+
+    `clean_age_s` is the time since all buckets were last equal, or None if they never were.
+    `differing` counts buckets that differ or are being repaired. `repairs` and `repaired` (flows)
+    count from the start of hafw-syncd.
+    """
 
     clean_age_s: float | None
     differing: int
@@ -152,28 +176,31 @@ class SyncDigestStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 PACKET_BYTES_MAX = 1 << 17
-"""A full history is about half of it."""
+"""The largest packet on hafw-raftd's local socket. A full history takes about half of it."""
 REPORT_BYTES_MAX = 16384
-"""Of one node's report. A later release may say more than this one does."""
+"""The largest encoded report of one node, with room for fields that later releases add."""
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """Base: tagged by class name."""
+    """The base of messages to and from hafw-raftd, tagged by class name."""
 
 
 class RaftStatusRequest(_Message, frozen=True):
-    """Answered with `RaftStatus`."""
+    """A request for hafw-raftd's `RaftStatus`."""
 
 
 class ProposeRequest(_Message, frozen=True):
-    """Have the cluster agree on a command. Answered with `ProposeReply`."""
+    """A request to commit a command through Raft, answered with `ProposeReply`."""
 
     command: bytes
 
 
 class ProposeReply(_Message, frozen=True):
-    """`known` false: it may or may not be carried out. `again`: the reason passes by itself, as an
-    election does."""
+    """The outcome of a `ProposeRequest`.
+
+    If `known` is False, the command may or may not be committed. If `again` is True, the failure
+    is temporary, such as an election, and the client may retry.
+    """
 
     ok: bool
     reason: str = ""
@@ -182,7 +209,7 @@ class ProposeReply(_Message, frozen=True):
 
 
 class RaftPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Another member as heard over the links."""
+    """The connection status of another Raft member."""
 
     node_id: int
     connected: bool
@@ -190,9 +217,12 @@ class RaftPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RaftStatus(_Message, frozen=True):
-    """`role`: follower, candidate or leader, as this node believes. `leader_id` 0: none is known,
-    and everything is `read_only`. `state` as `cluster.raft.state_machine` encodes it, and its
-    `digest`. `recovering`: why it does not vote for now; empty if it does."""
+    """hafw-raftd's reply to `RaftStatusRequest`.
+
+    `role` is follower, candidate or leader. `leader_id` is 0 if no leader is known, and the state
+    is then `read_only`. `state` is in the encoding of `cluster.raft.state_machine`, and `digest`
+    is its hash. `recovering` says why this node does not vote yet, and is empty if it votes.
+    """
 
     node_id: int
     pid: int
@@ -214,9 +244,12 @@ class RaftStatus(_Message, frozen=True):
 
 
 class ReportsRequest(_Message, frozen=True):
-    """What hafwd has the other nodes told of this one (`hafw.node.status.report`), empty if it
-    only asks; and which reports of theirs it `have`s already, by node id. Answered with
-    `ReportsReply`. `change` is another number whenever they should know at once."""
+    """hafwd's request to publish its own status report and fetch those of the other nodes.
+
+    `report` (`hafw.node.status.report`) is empty if the client only fetches. A new value of
+    `change` makes hafw-raftd send the report at once. `have` maps node ids to the numbers of the
+    reports that the client already has. The reply is `ReportsReply`.
+    """
 
     report: Annotated[bytes, msgspec.Meta(max_length=REPORT_BYTES_MAX)] = b""
     change: int = 0
@@ -224,8 +257,11 @@ class ReportsRequest(_Message, frozen=True):
 
 
 class HeardReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The last report of a node, and how long ago it came. Empty if the asker has the `number`;
-    with another number, because the node's raftd is a new one that has not reported yet."""
+    """The latest status report received from another node, with its age.
+
+    `report` is empty if the client already has this `number`. If it is empty under a new number,
+    the node's hafw-raftd has restarted and has not reported yet.
+    """
 
     node_id: int
     number: int
@@ -234,7 +270,7 @@ class HeardReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReportsReply(_Message, frozen=True):
-    """As many as fit: whoever misses one asks again."""
+    """The other nodes' reports, as many as fit in a packet. The client asks again for the rest."""
 
     reports: list[HeardReport]
 
@@ -247,28 +283,31 @@ _decoder = msgspec.msgpack.Decoder(RaftMessage)
 
 
 def encode_raft(message: RaftMessage) -> bytes:
-    """One packet."""
+    """Encode a message to or from hafw-raftd as one packet."""
     return _encoder.encode(message)
 
 
 def decode_raft(packet: bytes) -> RaftMessage:
-    """Raises msgspec.DecodeError (and what that leaves out: UnicodeDecodeError; RecursionError for
-    what is nested too deep)."""
+    """Decode a packet to or from hafw-raftd.
+
+    Invalid input raises msgspec.DecodeError, UnicodeDecodeError or, if it is nested too deeply,
+    RecursionError.
+    """
     message: RaftMessage = _decoder.decode(packet)
     return message
 
 
 DATAGRAM_BYTES_MAX = 65536
 HEAVY_S_MAX = 5.0
-"""Longest that one word about heavy work holds."""
+"""The longest period that one `HeavyWork` message may announce."""
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """Base: tagged by class name."""
+    """The base of messages to and from hafw-leased and hafw-syncd, tagged by class name."""
 
 
 class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A place in one sender's replication stream: everything up to `seq` of `session`."""
+    """A position in one sender's replication stream: everything up to `seq` of `session`."""
 
     sender_id: int
     session: int
@@ -279,11 +318,12 @@ class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SyncBeacon(Message, frozen=True):
-    """Every `sync.beacon_ms`, and at once on a change. Stale after 3 beacons = unsynced.
+    """hafw-syncd's periodic report to hafw-leased of which groups are synced on this node.
 
-    `synced` is syncd's answer to "could this node carry this group without losing flows?", per
-    group index; `reasons` says why not. `applied` is the position applied of each peer's stream.
-    `stale_entries` counts entries that still await their pristine replacement.
+    It is sent every `sync.beacon_ms` and at once on a change. After three missed beacons the node
+    counts as unsynced. `synced` says, by group index, whether this node could take the group
+    without losing flows, and `reasons` says why not. `applied` has the applied position of each
+    peer's stream. `stale_entries` counts entries that are still to be recreated.
     """
 
     synced: dict[int, bool]
@@ -293,7 +333,7 @@ class SyncBeacon(Message, frozen=True):
 
 
 class PositionReply(Message, frozen=True):
-    """Answer to `PositionRequest`: every event of the group read so far is at or before it."""
+    """The reply to `PositionRequest`: a stream position that covers all events read so far."""
 
     group: int
     epoch: int
@@ -301,8 +341,11 @@ class PositionReply(Message, frozen=True):
 
 
 class NewEpochRequest(Message, frozen=True):
-    """A restarted syncd on the ACTIVE node has no registry: leased claims a higher epoch for the
-    group this node already holds (ADR 0012)."""
+    """A request that hafw-leased claim a higher epoch for a group that this node holds.
+
+    hafw-syncd sends it after a restart on the ACTIVE node, because it has lost its registry (ADR
+    0012).
+    """
 
     group: int
     held_epoch: int
@@ -313,12 +356,11 @@ class NewEpochRequest(Message, frozen=True):
 
 
 class RoleChange(Message, frozen=True):
-    """The role of this node in a group. Sent at each change and repeated every 100 ms.
+    """This node's role in a group, sent to hafw-syncd at each change and every 100 ms.
 
-    `epoch` is the newest epoch known for the group and `holder_id` its node (0 = nobody).
-    `contiguous`: this node held the immediately preceding epoch too, so nobody else can have
-    carried the group's packets since (its windows are not stale). For role ACTIVE `holder_id` is
-    this node.
+    `epoch` is the newest known epoch of the group, and `holder_id` its holder (0 for nobody; this
+    node if `active`). `contiguous` is True if this node also held the preceding epoch. No other
+    node can then have forwarded the group's packets, so the TCP windows are not stale.
     """
 
     group: int
@@ -329,9 +371,12 @@ class RoleChange(Message, frozen=True):
 
 
 class Fitness(Message, frozen=True, omit_defaults=True):
-    """Why this node cannot forward flows of a balanced group; empty: it can. Sent with each
-    `RoleChange`, and when it changes. `unheard` names, by node id, a segment of the group on which
-    that peer's heartbeats do not arrive."""
+    """A report to hafw-syncd of whether this node can forward the flows of a balanced group.
+
+    It is sent with each `RoleChange` and when it changes. `why_not` is empty if the node can
+    forward. `unheard` maps a peer's id to a segment of the group on which that peer's heartbeats
+    do not arrive.
+    """
 
     group: int
     why_not: str
@@ -339,7 +384,10 @@ class Fitness(Message, frozen=True, omit_defaults=True):
 
 
 class PositionRequest(Message, frozen=True):
-    """In a planned hand-over: drain the event socket, publish, and say the stream position."""
+    """A request that hafw-syncd publish all pending events and reply with its stream position.
+
+    hafw-leased sends it during a planned move.
+    """
 
     group: int
     epoch: int
@@ -349,14 +397,17 @@ class PositionRequest(Message, frozen=True):
 
 
 class StatusRequest(Message, frozen=True):
-    """Answered with `LeasedStatus` or `SyncdStatus`."""
+    """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`."""
 
 
-class Standing(Message, frozen=True):
-    """What Raft has agreed on that ranks candidates; to each leased. `orders`: best first, by
-    group index. `last`: drained nodes, behind all others that are synced. `out`: nodes in
-    maintenance, or that left: they claim nothing. `cleared`: how often each node was cleared of
-    its losses (`cluster.lease.damping`)."""
+class Standing(Message, frozen=True, tag="Standing"):
+    """The part of the Raft state that ranks candidates, sent by hafwd to hafw-leased.
+
+    `orders` has each group's candidates, best first, by group index. Nodes in `last` are drained
+    and rank behind all other synced nodes. Nodes in `out` are in maintenance or have left, and
+    claim nothing. `cleared` counts how often each node's flap history was reset
+    (`cluster.lease.damping`).
+    """
 
     orders: dict[int, list[int]]
     last: list[int]
@@ -365,10 +416,13 @@ class Standing(Message, frozen=True):
 
 
 class Weights(Message, frozen=True, omit_defaults=True):
-    """To syncd, of a balanced group; hafwd repeats it. Until the first one nothing is handed off.
-    `weights` by node id; a node that is not named gets no flow, not even one that is pinned to
-    it. `least_packets`: the fewest after which a rule of the policy has a flow handed off.
-    `why_not` names, by id, the nodes that would not treat flows as the director does."""
+    """The gateways' weights in a balanced group, which hafwd sends to hafw-syncd periodically.
+
+    No flow is handed off before the first message. A node that is missing from `weights` gets no
+    flows, not even those pinned to it. `least_packets` is the lowest packet count at which any
+    policy rule hands a flow off. `why_not` gives a reason, by node id, for each node that would
+    not treat flows as the director does.
+    """
 
     group: int
     weights: dict[int, int]
@@ -377,26 +431,35 @@ class Weights(Message, frozen=True, omit_defaults=True):
 
 
 class Blocked(Message, frozen=True):
-    """To leased: somebody else's rules let no new flow of these groups through here, by group
-    index, and why. It holds until the next one."""
+    """A report to hafw-leased of the groups whose new flows a third party's ruleset drops here.
+
+    `reasons` is keyed by group index, and is valid until the next message.
+    """
 
     reasons: dict[int, str]
 
 
 class HeavyWork(Message, frozen=True):
-    """To leased: for `for_s` seconds from now the machine does what may hold up its loop; repeated
-    while it lasts, 0 when it is done (`cluster.lease.view.NodeView.lease_asked_ns`)."""
+    """A notice to hafw-leased that its loop may be delayed during the next `for_s` seconds.
+
+    The sender repeats it while the work lasts, and sends 0 at the end. Meanwhile holders ask for
+    long leases (`cluster.lease.view.NodeView.lease_asked_ns`).
+    """
 
     for_s: Annotated[float, msgspec.Meta(ge=0, le=HEAVY_S_MAX)]
 
 
 class MoveRequest(Message, frozen=True, omit_defaults=True):
-    """Ask leased to hand a group over. Any node may be asked; it forwards to the holder. `wait_s`
-    bounds how long an unsynced target is waited for; 0 refuses at once. `force`
-    (`cluster.lease.move_requests`): asked of the target itself; the votes of a majority it needs
-    all the same. `dry_run`: nothing moves, and the reply's `reason` is why nothing would, or
-    empty. A leased that does not know `dry_run` drops the request, as it refuses unknown fields;
-    that is why a flag that is not set is not sent."""
+    """A request that hafw-leased move a group to another node.
+
+    Any node accepts the request and forwards it to the holder. `wait_s` limits the wait for an
+    unsynced target; 0 refuses at once. A request with `force` goes to the target itself, which
+    still needs a majority of votes (`cluster.lease.move_requests`). With `dry_run` nothing moves,
+    and the reply's `reason` says why the move would be refused, or is empty.
+
+    Flags that are not set are not sent, because an older hafw-leased drops a request with unknown
+    fields.
+    """
 
     group: int
     target_id: int
@@ -406,9 +469,12 @@ class MoveRequest(Message, frozen=True, omit_defaults=True):
 
 
 class MoveReply(Message, frozen=True):
-    """The outcome: `moved` once the target holds a newer epoch, else why not. Nothing changed if
-    `moved` is false and `released` is false; `released` without `moved` means the lease was given
-    up and the target did not take it in time (somebody claims it by rank then)."""
+    """The outcome of a `MoveRequest`.
+
+    `moved` is True once the target holds a newer epoch. Otherwise `reason` says why not, and
+    nothing has changed unless `released` is True. In that case the holder gave up the lease and
+    the target did not take it in time, so the candidates claim it by rank.
+    """
 
     moved: bool
     released: bool
@@ -417,8 +483,10 @@ class MoveReply(Message, frozen=True):
 
 
 class VotersRequest(Message, frozen=True):
-    """To leased: let this voter set follow the one in force (`cluster.lease.voters`). Asking any
-    node is enough, and asking again does no harm."""
+    """A request that hafw-leased make this the next voter set (`cluster.lease.voters`).
+
+    It is enough to ask one node, and the request is idempotent.
+    """
 
     id: Annotated[int, msgspec.Meta(ge=1)]
     members: Annotated[
@@ -427,7 +495,7 @@ class VotersRequest(Message, frozen=True):
 
 
 class VotersReply(Message, frozen=True):
-    """`reason`: why not; empty if the set is stored here, or about to be."""
+    """The reply to `VotersRequest`: why it was refused, or empty if the set is being stored."""
 
     reason: str
 
@@ -436,7 +504,7 @@ class VotersReply(Message, frozen=True):
 
 
 class LeasedStatus(Message, frozen=True):
-    """hafw-leased's answer to `StatusRequest`. `counters` are refusals and events by name."""
+    """hafw-leased's reply to `StatusRequest`. `counters` counts refusals and events by name."""
 
     node_id: int
     pid: int
@@ -454,24 +522,27 @@ class LeasedStatus(Message, frozen=True):
     counters: dict[str, int]
     alarms: list[str]
     voters: VoterSetStatus | None = None
-    """The set in force here; whether this node is in it says whether it is a voter at all."""
+    """The current voter set on this node. The node is a voter only if it is a member."""
     voters_next: VoterSetStatus | None = None
     voters_lost: bool = False
-    """This node has lost its voters file, and does not vote until it is added anew."""
+    """True if this node has lost its voters file. It does not vote until it is added again."""
     damped: list[DampedStatus] = []
     lease_ms: float = 0.0
-    """What its holders ask for now; `heavy_left_s`: for how long that is a long lease."""
+    """The lease duration that this node currently asks for as a holder."""
     heavy_left_s: float = 0.0
     two_node: bool = False
-    """It runs as one of two nodes of which one may decide alone."""
+    """True in two-node mode, where one node may decide alone."""
     unfit: list[str] = []
-    """Why this node cannot forward now, each with what to do about it; empty: it can."""
+    """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One group as syncd sees it. `liberal` counts adopted TCP entries whose windows are still
-    to be learnt; `stale` those that await a pristine replacement; `own_pass` is the pass of the
-    holder that runs, or its last one; `digest` is of a follower."""
+    """The replication status of one group, as hafw-syncd sees it.
+
+    `liberal` counts adopted TCP entries whose windows are still unknown, and `stale` counts
+    entries that are still to be recreated. `own_pass` is the holder's current or latest pass.
+    `digest` is set on a follower.
+    """
 
     group: int
     active: bool
@@ -488,8 +559,11 @@ class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SyncPeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A peer's stream as received. `lag_deltas`: its high-water mark minus what is applied, in
-    datagrams; `delay_*_ms`: send to applied, over the last minute."""
+    """The status of replication to and from one peer.
+
+    `lag_deltas` is the peer's high-water mark minus the applied position, in datagrams.
+    `delay_*_ms` is the time from sending there to applying here, over the last minute.
+    """
 
     node_id: int
     session: int
@@ -501,43 +575,49 @@ class SyncPeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     delay_p50_ms: float | None
     delay_p99_ms: float | None
     flows_at_risk: int | None = None
-    """Flows first published here that this peer has not confirmed; None if it is not heard."""
+    """New local flows that the peer has not confirmed yet, or None if it is unreachable."""
     confirm_p50_ms: float | None = None
     confirm_p99_ms: float | None = None
-    """Sealed here until applied there, by this node's clock, the peer's answer included."""
+    """The time from sending a delta until the peer's confirmation arrives, by this node's
+    clock.
+    """
     seals_key: int | None = None
     seals_key_s: float = 0.0
-    """The key under which its last beacon came, and for how long all of them did."""
+    """How long all of the peer's beacons have been encrypted with the key `seals_key`."""
     opens_keys: dict[int, int] = {}
-    """The keys it opens with, by id: fingerprints."""
+    """The fingerprints of the keys that the peer can decrypt with, by key id."""
     name: str = ""
     over: str = "links"
-    """What deltas for it go over: ``links``, or the segment that stands in (``segment lan``);
-    empty if neither brings anything of it."""
+    """The path of deltas to the peer: ``links``, or a segment that replaces them (``segment
+    lan``). Empty if the peer is unreachable over both.
+    """
 
 
 class OwnerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A candidate of a balanced group as its director sees it; the director is among them."""
+    """The director's view of one gateway of a balanced group. The director is listed too."""
 
     node_id: int
     share: float
-    """What it should have of the flows, 0 to 1: by weight, health and load."""
+    """The gateway's target share of the flows, from 0 to 1, by weight, health and load."""
     flows: int
-    """What it has of those that are long enough to be handed off."""
+    """The number of its flows that are long enough to be handed off."""
     packets: int
-    """Of such flows, since this syncd started; some seconds behind."""
+    """The packets of those flows since hafw-syncd started. The count lags by a few seconds."""
     load: float
-    """The part of its busiest CPU's time that goes into packets, damped: 0 to 1."""
+    """The smoothed fraction of time that its busiest CPU spends on packets, from 0 to 1."""
     links: list[str]
-    """Over which packets can be dispatched to it."""
+    """The links over which packets can be dispatched to it."""
     why_not: str = ""
-    """It takes no flows, whatever its weight."""
+    """Why it gets no flows regardless of its weight, or empty."""
 
 
 class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A balanced group on one node. `owners` is empty unless it is the director; `carried` counts
-    the flows that it forwards for another director. `staying` counts, by reason, the long flows
-    that a director does not hand off; the count is 0 where such flows are not counted."""
+    """The hand-off status of a balanced group on one node.
+
+    `owners` is empty unless the node is the director. `carried` counts the flows that it forwards
+    for another director. `staying` counts, by reason, the long flows that a director does not hand
+    off; the count is 0 where such flows are not counted.
+    """
 
     group: int
     owners: list[OwnerStatus]
@@ -546,14 +626,18 @@ class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
 
 
 class FlowRequest(Message, frozen=True):
-    """To syncd: what do you know of this flow? Answered with `FlowReply`."""
+    """A request for what hafw-syncd knows about one flow, answered with `FlowReply`."""
 
     key: FlowKey
 
 
 class FlowReply(Message, frozen=True):
-    """`replicated`: the registry has it. `why` it is where it is, and for `since_s` now: only its
-    director and its owner know, and only in a balanced group."""
+    """hafw-syncd's information about one flow.
+
+    `replicated` is True if the flow is in the registry. `why` explains the choice of its owner,
+    and `since_s` is the time since that choice. Only the director and the owner of a flow in a
+    balanced group know these two.
+    """
 
     replicated: bool
     why: str = ""
@@ -561,35 +645,41 @@ class FlowReply(Message, frozen=True):
 
 
 class SyncdStatus(Message, frozen=True, omit_defaults=True):
-    """hafw-syncd's answer to `StatusRequest`."""
+    """hafw-syncd's reply to `StatusRequest`."""
 
     node_id: int
     pid: int
     session: int
     seq: int
     codec: str
-    """``native``, or ``reference`` and why in brackets."""
+    """``native``, or ``reference`` followed by the reason in parentheses."""
     groups: list[SyncGroupStatus]
     peers: list[SyncPeerStatus]
     counters: dict[str, int]
     alarms: list[str]
     seals_key: int = 0
     opens_keys: dict[int, int] = {}
-    """This node's own keys, as in `SyncPeerStatus`."""
+    """The fingerprints of the keys that this node can decrypt with, by key id."""
     balance: list[BalanceStatus] = []
 
 
 class VerifyRequest(Message, frozen=True):
-    """To syncd: compare your kernel with your registry now, and the registry with the holder's
-    next digest. Answered with `VerifyReply` when done."""
+    """A request that hafw-syncd verify its replicated state, answered with `VerifyReply`.
+
+    It compares the kernel's table with its registry, and the registry with the holder's next
+    digest.
+    """
 
 
 class SyncVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a verification found of one group. `flows` are in the registry, `entries` in the
-    kernel; `missing` only in the registry, `left_over` only in the kernel; `stale` in both, but
-    another life of the tuple or with windows that may be out of date. `differing`: digest buckets
-    that differ from the holder's at its position `seq`; None on the holder, and if no digest came
-    (then `error` says so). `error`: why there is no verdict; empty if there is."""
+    """The result of verifying one group's replicated state.
+
+    `flows` counts the registry and `entries` the kernel's table. `missing` flows are only in the
+    registry, and `left_over` entries only in the kernel. `stale` entries are in both, but belong
+    to another connection with the same tuple or may have outdated windows. `differing` counts the
+    digest buckets that differ from the holder's at its position `seq`; it is None on the holder,
+    and if no digest arrived. `error` says why there is no result, or is empty.
+    """
 
     group: int
     active: bool
@@ -605,18 +695,18 @@ class SyncVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class VerifyReply(Message, frozen=True):
-    """Answer to `VerifyRequest`."""
+    """The reply to `VerifyRequest`, with one result per group."""
 
     node_id: int
     groups: list[SyncVerdict]
 
 
 class ResyncRequest(Message, frozen=True):
-    """To syncd: fetch full snapshots of all groups that others hold."""
+    """A request that hafw-syncd fetch full snapshots of all groups that other nodes hold."""
 
 
 class ResyncReply(Message, frozen=True):
-    """Answer to `ResyncRequest`: the groups that are fetched again, and of the others why not."""
+    """The reply to `ResyncRequest`: the groups being fetched, and why the others are not."""
 
     groups: list[int]
     refused: dict[int, str]
@@ -656,28 +746,30 @@ _syncd_decoder = msgspec.msgpack.Decoder(SyncdMessage)
 
 
 def encode(message: LeasedMessage | SyncdMessage) -> bytes:
-    """One datagram."""
+    """Encode a message to or from hafw-leased or hafw-syncd as one datagram."""
     return _encoder.encode(message)
 
 
 def decode_leased(datagram: bytes) -> LeasedMessage:
-    """What comes to leased, or its answers. Raises msgspec.DecodeError on anything else
-    (and what that leaves out: UnicodeDecodeError; RecursionError for what is nested too deep)."""
+    """Decode a datagram to or from hafw-leased. Invalid input raises as in `decode_raft`."""
     message: LeasedMessage = _leased_decoder.decode(datagram)
     return message
 
 
 def decode_syncd(datagram: bytes) -> SyncdMessage:
-    """What comes to syncd, or its answers. Raises msgspec.DecodeError on anything else
-    (and what that leaves out: UnicodeDecodeError; RecursionError for what is nested too deep)."""
+    """Decode a datagram to or from hafw-syncd. Invalid input raises as in `decode_raft`."""
     message: SyncdMessage = _syncd_decoder.decode(datagram)
     return message
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyFacts:
-    """`in force`; `kept` (a newer one failed, an older one is loaded); `failed` (none is
-    loaded); `gone` (somebody removed the tables); `recorded` (hafwd is down: what it loaded)."""
+    """The status of the policy on one node.
+
+    `state` is ``in force``, ``kept`` (a newer policy failed and an older one is loaded),
+    ``failed`` (none is loaded), ``gone`` (somebody removed the tables), ``recorded`` (hafwd is
+    down, and this is what it last loaded) or ``loading``.
+    """
 
     state: Literal["in force", "kept", "failed", "gone", "recorded", "loading"]
     hash: str | None = None
@@ -687,7 +779,7 @@ class PolicyFacts:
     loaded_at: str | None = None
     error: str = ""
     source: str = ""
-    """Hash of the bytes of the policy and cluster files."""
+    """The hash of the contents of the policy and cluster files."""
     cluster_generation: int | None = None
     confirm_left_s: float | None = None
     live_entries: int | None = None

@@ -1,4 +1,4 @@
-"""Events into the lease core, effects out of it, and the parameters it runs with."""
+"""The lease core's parameters, its input events and its output effects."""
 
 from __future__ import annotations
 
@@ -29,33 +29,37 @@ NS_PER_MS = 1_000_000
 PPM = 1_000_000
 UPSTREAM_BEATS = 3
 NEWCOMER = 0
-"""The number of the set that no node votes in: what a new node's cluster.yaml says."""
+"""The id of a new node's provisional voter set, taken from cluster.yaml. Nobody votes in it."""
 FIRST_SET = 1
 VOTER_ID_MAX = 62
 SET_ID_MAX = (1 << 63) - 1
 
 
 class Rng(Protocol):
-    """The injected random source (`random.Random` has it)."""
+    """The injected source of random numbers, such as `random.Random`."""
 
     def randrange(self, stop: int, /) -> int: ...
 
 
 class GroupParams(msgspec.Struct, frozen=True):
-    """A group and its candidates by id, best first; its segments here, as (name, device)."""
+    """A group's settings in the lease core.
+
+    `order` has the candidates' ids, best first. `segments` has this node's (name, device) pairs.
+    """
 
     index: int
     order: tuple[int, ...]
     segments: tuple[tuple[str, str], ...] = ()
     upstream_ns: int = 0
-    """For how long a peer's upstream check must be better than the own one to be worth a move:
-    the checks of one far side that comes or goes differ by an interval, as heard."""
+    """How long a peer's upstream checks must be better than ours before the group moves. Two nodes
+    notice the same upstream change up to one check interval apart.
+    """
     families: tuple[int, ...] = ()
-    """Of its VIPs: 4, 6 or both."""
+    """The address families of the group's VIPs: 4, 6 or both."""
 
 
 def is_sound(voters: VoterSet | Voters) -> bool:
-    """Whether the set can be one: ascending ids, each once."""
+    """Return True if a voter set is valid: ids in range, members ascending and distinct."""
     members = voters.members
     if not members or members != tuple(sorted(set(members))):
         return False
@@ -63,9 +67,11 @@ def is_sound(voters: VoterSet | Voters) -> bool:
 
 
 class VoterRecord(msgspec.Struct, frozen=True):
-    """What a node keeps of voter sets over restarts: the one in force, the one stored to follow
-    it, and whether it once lost what it had stored: then it does not vote
-    (`cluster.lease.voters`)."""
+    """The voter state that a node stores on disk: the current set and the pending one.
+
+    `lost` is True if the node once lost this state. It then does not vote
+    (`cluster.lease.voters`).
+    """
 
     current: VoterSet
     next: VoterSet | None = None
@@ -73,13 +79,12 @@ class VoterRecord(msgspec.Struct, frozen=True):
 
     @classmethod
     def newcomer(cls, founders: VoterSet) -> VoterRecord:
-        """Of a node that knows its cluster.yaml alone (`cluster.lease.voters`)."""
+        """Return the record of a new node, which knows the voters only from cluster.yaml."""
         return cls(VoterSet(id=NEWCOMER, members=founders.members))
 
 
 class DampingParams(msgspec.Struct, frozen=True):
-    """Losses until a node is damped, and how long it must then be quiet
-    (`cluster.lease.damping`)."""
+    """Flap damping settings: the losses that damp a node, and the stable time that clears it."""
 
     losses: int
     quiet_ns: int
@@ -87,9 +92,11 @@ class DampingParams(msgspec.Struct, frozen=True):
 
 
 class LeaseParams(msgspec.Struct, frozen=True):
-    """Everything the core is configured with. Times in nanoseconds of the node's own clock.
-    `voters` is the set that the cluster was founded with, `nodes` are all nodes, voters or not
-    (none named: the founders)."""
+    """The configuration of the lease core, with times in nanoseconds of the node's own clock.
+
+    `voters` is the set with which the cluster was founded. `nodes` lists all nodes, voters or not,
+    and defaults to the founders.
+    """
 
     node_id: int
     gateway: bool
@@ -103,7 +110,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     announce_interval_ns: int = 10_000 * NS_PER_MS
     drift_ppm: int = int(DRIFT * PPM)
     two_node: bool = False
-    """Two voters, of which one may decide alone (`cluster.lease.two_node`)."""
+    """True for two voters, of which one may decide alone (`cluster.lease.two_node`)."""
     nodes: tuple[int, ...] = ()
     damping: DampingParams | None = None
 
@@ -145,11 +152,11 @@ class LeaseParams(msgspec.Struct, frozen=True):
         )
 
     def shorter(self, duration_ns: int) -> int:
-        """T(1-ε), rounded down: what the holder may use of its own clock."""
+        """Shorten a duration by the clock drift, to T(1-ε): the time that a holder may use."""
         return duration_ns - -(-duration_ns * self.drift_ppm // PPM)
 
     def longer(self, duration_ns: int) -> int:
-        """T(1+ε), rounded up: what a voter waits by its own clock."""
+        """Lengthen a duration by the clock drift, to T(1+ε): the time that a voter must wait."""
         return duration_ns + -(-duration_ns * self.drift_ppm // PPM)
 
 
@@ -157,64 +164,78 @@ class LeaseParams(msgspec.Struct, frozen=True):
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """An authenticated envelope. `now_ns` must be read after it was received: a grant counts from
-    then, and a grant dated before the request was sent would end too early."""
+    """The event that an authenticated envelope has arrived from a peer.
+
+    `now_ns` must be read after the envelope was received. A grant counts from that time, and would
+    end too early if it were dated before the request was sent.
+    """
 
     sender: int
     envelope: Envelope
 
 
 class SyncdSaid(msgspec.Struct, frozen=True):
+    """The event that a message has arrived from the local hafw-syncd."""
+
     message: SyncBeacon | PositionReply | NewEpochRequest
 
 
 class EraPersisted(msgspec.Struct, frozen=True):
-    """The era file holds `era` and both it and its folder are fsynced."""
+    """The event that `era` is on disk, with both the file and its directory fsynced."""
 
     era: int
 
 
 class EraFailed(msgspec.Struct, frozen=True):
+    """The event that the era file could not be written."""
+
     era: int
     error: str
 
 
 class VotersPersisted(msgspec.Struct, frozen=True):
-    """The voters file holds `record`, fsynced like the era file."""
+    """The event that `record` is in the voters file, and fsynced."""
 
     record: VoterRecord
 
 
 class VotersFailed(msgspec.Struct, frozen=True):
+    """The event that the voters file could not be written."""
+
     error: str
 
 
 class VotersAsked(msgspec.Struct, frozen=True):
-    """Somebody on this node wants `voters` to follow the set in force. Asked again until done;
-    `token` comes back in `ReplyVoters`."""
+    """A local request to make `voters` the next voter set. `ReplyVoters` returns `token`.
+
+    The client repeats the request until the change is complete.
+    """
 
     token: str
     voters: VoterSet
 
 
 class MoveAsked(msgspec.Struct, frozen=True):
-    """A local request; `token` comes back in `ReplyMove`."""
+    """A local request to move a group. `ReplyMove` returns `token`."""
 
     token: str
     request: MoveRequest
 
 
 class StopAsked(msgspec.Struct, frozen=True):
-    """A clean stop: shut the gates, release, claim no more."""
+    """A request to stop cleanly: close the gates, release the leases and claim no more."""
 
 
 class OwnFaults(msgspec.Struct, frozen=True):
-    """What stands in the way of forwarding on this node now, all of it.
+    """The complete set of local faults that currently affect forwarding on this node.
 
-    `dead`: segments without carrier. `unanswered`: upstream checks, (group, segment). `unfit`:
-    (group, why) of whatever else is missing. `unfiltered`: no policy is in the kernel, so nothing
-    may pass. `routeless`: families without a default route, which peers may lack as well.
-    `absent`: the dead segments whose interface does not exist."""
+    - `dead`: segments without carrier.
+    - `absent`: those of the dead segments whose interface does not exist.
+    - `unanswered`: failing upstream checks, as (group, segment).
+    - `unfit`: any other fault, as (group, reason).
+    - `unfiltered`: True if no policy is loaded, so that nothing may pass.
+    - `routeless`: address families without a default route, which the peers may lack too.
+    """
 
     dead: frozenset[str] = frozenset()
     unanswered: frozenset[tuple[int, str]] = frozenset()
@@ -225,28 +246,32 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
 
 class BlockedSaid(msgspec.Struct, frozen=True):
-    """Why somebody else's rules let no new flow through here, by group, as hafwd has found."""
+    """hafwd's report of the groups whose new flows a third party's ruleset drops, with reasons."""
 
     reasons: Mapping[int, str]
 
 
 class HeavyUntil(msgspec.Struct, frozen=True):
-    """The machine is busy until then, as somebody on this node says: leases may be renewed late,
-    so holders ask for long ones. 0: it is done."""
+    """The event that the machine is busy until `until_ns` (0 when the work is done).
+
+    Renewals may be late meanwhile, so holders ask for long leases.
+    """
 
     until_ns: int
 
 
 class StandingSaid(msgspec.Struct, frozen=True):
-    """What Raft has agreed on, as hafwd says it, or as it was when it was written last."""
+    """The event that hafwd has passed on the candidate ranking that Raft agreed on."""
 
     standing: Standing
 
 
 class Unreadable(msgspec.Struct, frozen=True):
-    """A lease datagram of this cluster that cannot be read, and that in all likelihood only the
-    peer can have sent: it came over a link, or is sealed with our key. Another key, another
-    release: somebody lives there."""
+    """The event that an undecodable datagram has arrived which almost certainly is a peer's.
+
+    It came over a link or was signed with our key. The peer has another key or release, but it is
+    alive.
+    """
 
 
 Event = (
@@ -271,9 +296,12 @@ Event = (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Seal and send to node `to` (0: all), over every link. Must leave after the core was called:
-    a holder's deadline counts from the `now_ns` of the call that made the envelope. `everywhere`:
-    over every segment too, and not those alone whose turn it is."""
+    """The effect of signing an envelope and sending it to node `to` (0 for all).
+
+    It goes over every link, and over every segment too if `everywhere` is set; otherwise the
+    segments take turns. It must leave after the core was called, because a holder's deadline
+    counts from the `now_ns` of that call.
+    """
 
     to: int
     envelope: Envelope
@@ -281,7 +309,10 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class SetGate(msgspec.Struct, frozen=True):
-    """Store absolute deadlines (opening: accept first; closing: announce first). 0 = shut."""
+    """The effect of storing a group's absolute gate deadlines, where 0 means closed.
+
+    When opening, accept is stored first. When closing, announce is stored first.
+    """
 
     group: int
     announce_ns: int
@@ -289,46 +320,57 @@ class SetGate(msgspec.Struct, frozen=True):
 
 
 class Announce(msgspec.Struct, frozen=True):
-    """Gratuitous ARP and unsolicited NA for the group's VIPs."""
+    """The effect of sending gratuitous ARP and unsolicited NA for the group's VIPs."""
 
     group: int
 
 
 class PersistEra(msgspec.Struct, frozen=True):
-    """Write the era file off the loop; answered by `EraPersisted` or `EraFailed`."""
+    """The effect of writing the era file in the background, up to `EraPersisted` or
+    `EraFailed`.
+    """
 
     era: int
 
 
 class PersistVoters(msgspec.Struct, frozen=True):
-    """Write the voters file off the loop; answered by `VotersPersisted` or `VotersFailed`."""
+    """The effect of writing the voters file in the background.
+
+    The result is `VotersPersisted` or `VotersFailed`.
+    """
 
     record: VoterRecord
 
 
 class ReplyVoters(msgspec.Struct, frozen=True):
-    """`reason`: why the set is not stored to follow; empty if it is or will be."""
+    """The effect of answering a voter set request. `reason` is empty unless it was refused."""
 
     token: str
     reason: str
 
 
 class TellSyncd(msgspec.Struct, frozen=True):
+    """The effect of sending this node's role in a group to the local hafw-syncd."""
+
     message: RoleChange
 
 
 class AskPosition(msgspec.Struct, frozen=True):
+    """The effect of asking the local hafw-syncd for its stream position, during a planned move."""
+
     group: int
     epoch: int
 
 
 class ReplyMove(msgspec.Struct, frozen=True):
+    """The effect of sending the outcome of a move to the local client that `token` identifies."""
+
     token: str
     reply: MoveReply
 
 
 class Note(msgspec.Struct, frozen=True):
-    """A transition worth a log line: a stable name and facts."""
+    """The effect of logging an event, with a stable name and fields."""
 
     event: str
     facts: tuple[tuple[str, int | str | bool], ...] = ()

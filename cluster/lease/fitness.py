@@ -1,9 +1,9 @@
-"""Why this node cannot forward a group, if it cannot: what its kernel says, put beside its peers.
+"""Decide whether this node can forward for each group, and if not, why. Pure.
 
-Pure. Most faults are a node's own: a dead segment, forwarding that is off, an address that is
-gone. A missing default route is one only while another candidate of the group has one, for many
-gateways need none; heartbeats tell who has. As one router that comes or goes is seen a little
-earlier here than there, that must last for `OUTDONE_BEATS` heartbeats.
+Most faults are local: a segment without carrier, forwarding switched off, a missing address. A
+missing default route is a fault only while another candidate of the group has one, because many
+gateways need none. Heartbeats carry that information. Nodes notice a router's arrival at slightly
+different times, so the difference must last for `OUTDONE_BEATS` heartbeats.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def upstream_fails(segment: str) -> str:
 
 
 class Fitness:
-    """Of one node, for each of its groups."""
+    """The reasons why this node cannot forward, tracked for each group."""
 
     def __init__(self, params: LeaseParams) -> None:
         self._groups = {group.index: group for group in params.groups}
@@ -36,31 +36,35 @@ class Fitness:
         self.faults = OwnFaults()
         self._blocked: Mapping[int, str] = {}
         self._outdone: dict[tuple[int, int], int] = {}
-        """By group and family: for how many heartbeats a peer has had a default route."""
+        """For how many heartbeats only a peer has had a default route, by group and family."""
         self._reasons: dict[int, list[str]] = {}
         self._noted = "", ""
-        self._judged = False
-        """Whether anything may have changed since `news` was asked last."""
+        self._recomputed = False
+        """True if the reasons were recomputed since the last call of `news`."""
 
     def take(self, faults: OwnFaults | BlockedSaid) -> None:
+        """Replace the known local faults or blocked groups, and recompute the reasons."""
         if isinstance(faults, BlockedSaid):
             self._blocked = faults.reasons
         else:
             self.faults = faults
-        self._judge()
+        self._recompute()
 
     @property
     def routes(self) -> frozenset[int]:
-        """The families in which this node has a default route."""
+        """The address families in which this node has a default route."""
         return frozenset(FAMILIES) - self.faults.routeless
 
     @property
     def compares_routes(self) -> bool:
-        """Whether it matters which routes the peers have."""
+        """True if the peers' default routes can affect this node's fitness."""
         return bool(self.faults.routeless or self._outdone)
 
     def compare(self, routes: Mapping[int, frozenset[int]]) -> None:
-        """At each heartbeat: in which families the peers that are heard have a default route."""
+        """Count, once per heartbeat, the default routes that a peer has and this node lacks.
+
+        `routes` maps each reachable peer to the families in which it has a default route.
+        """
         self._outdone = {
             (index, family): self._outdone.get((index, family), 0) + 1
             for index, group in self._groups.items()
@@ -69,11 +73,12 @@ class Fitness:
             if family in self.faults.routeless
             and any(family in routes.get(node, ()) for node in group.order)
         }
-        self._judge()
+        self._recompute()
 
-    def _judge(self) -> None:
+    def _recompute(self) -> None:
+        """Recompute each group's reasons for being unfit, the most serious first."""
         self._reasons = {}
-        self._judged = True
+        self._recomputed = True
         for index in self._groups:
             carrier = self.carrier(index)
             reasons = [carrier] if carrier else []
@@ -82,7 +87,7 @@ class Fitness:
             reasons += [
                 why
                 for group, why in self.faults.unfit
-                # Without a policy hafwd keeps forwarding off: no fault of its own.
+                # Without a policy hafwd keeps forwarding off, which is no separate fault.
                 if group == index and not (self.faults.unfiltered and FORWARDING_OFF in why)
             ]
             if index in self._blocked:
@@ -99,14 +104,14 @@ class Fitness:
     # ---- reasons ------------------------------------------------------------------------------
 
     def all_reasons(self) -> list[str]:
-        """Of all groups, each once, with what to do about it."""
+        """Return the distinct reasons for being unfit over all groups, each with its remedy."""
         return list(dict.fromkeys(why for whys in self._reasons.values() for why in whys))
 
     def news(self) -> list[Note]:
-        """What has changed since the last heartbeat, for the log."""
-        if not self._judged:
+        """Return a log event if fitness or upstream checks have changed since the last call."""
+        if not self._recomputed:
             return []
-        self._judged = False
+        self._recomputed = False
         silent = ", ".join(sorted({segment for _, segment in self.faults.unanswered}))
         state = "; ".join(self.all_reasons()), silent
         if state == self._noted:
@@ -115,17 +120,20 @@ class Fitness:
         return [Note("fitness_changed", (("cannot_forward", state[0]), ("unanswered", silent)))]
 
     def why_not(self, group: int) -> str:
-        """The worst reason, short enough for a heartbeat; empty: this node can forward."""
+        """Return the main reason why this node cannot forward the group, or "" if it can.
+
+        The reason is shortened to fit in a heartbeat.
+        """
         reasons = self._reasons.get(group)
         if not reasons:
             return ""
         worst = reasons[0]
         if len(worst) > REASON_CHARS_MAX and not self.carrier(group):
-            worst = worst.partition(": ")[0]  # Without what to type: half a command is none.
+            worst = worst.partition(": ")[0]  # Drop the remedy rather than cut a command.
         return worst[:REASON_CHARS_MAX]
 
     def carrier(self, group: int) -> str:
-        """Which segments of the group are dead here; empty: none."""
+        """Describe the group's segments that have no carrier here. Return "" if all have one."""
         if not self.faults.dead or group not in self._groups:
             return ""
         absent = self.faults.absent
@@ -136,7 +144,7 @@ class Fitness:
         )[:REASON_CHARS_MAX]
 
     def upstream(self, group: int) -> str:
-        """Which segment's far side does not answer this node; empty: none that is checked."""
+        """Describe the group's first failing upstream check. Return "" if none fails."""
         if not self.faults.unanswered:
             return ""
         silent = sorted(segment for index, segment in self.faults.unanswered if index == group)

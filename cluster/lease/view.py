@@ -1,4 +1,4 @@
-"""What one node knows: its peers as heard, its own syncd, its era, and whether it may vote."""
+"""The state that all groups of a node share: peers, voter set, era and sync status."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ from hafw.messages import Position, Standing, SyncBeacon
 
 
 class PeerView(msgspec.Struct):
-    """A peer, as its proven session says. `hold_seq`: beats sent before it are ignored."""
+    """What this node knows about one peer, from the peer's verified session.
+
+    Heartbeats with a sequence number below `beat_seq` are ignored.
+    """
 
     node_id: int
     session: int = 0
@@ -47,9 +50,9 @@ class PeerView(msgspec.Struct):
     rtt_ns: int | None = None
     rtt_at_ns: int = 0
     echoed_ns: int | None = None
-    """When the newest of our beats was sent that this session of the peer has heard."""
+    """When we sent the newest heartbeat that this session of the peer has acknowledged."""
     routes: frozenset[int] = frozenset()
-    """The families in which it has a default route, as it says."""
+    """The address families in which the peer reports a default route."""
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
@@ -57,7 +60,7 @@ class PeerView(msgspec.Struct):
         self.rtt_at_ns = now_ns
 
     def forget(self, session: int) -> None:
-        """A new process of the peer: nothing its last one said holds."""
+        """Switch to the peer's new session, and discard what its old one reported."""
         self.session = session
         self.beat = None
         self.beat_seq = -1
@@ -65,7 +68,9 @@ class PeerView(msgspec.Struct):
         self.groups = {}
 
     def take(self, beat: Beat, seq: int, now_ns: int) -> bool:
-        """A heartbeat; False if a later envelope was here already."""
+        """Store the peer's heartbeat. Return False, storing nothing, if a later one has
+        arrived.
+        """
         if seq < self.beat_seq:
             return False
         self.beat = beat
@@ -77,22 +82,22 @@ class PeerView(msgspec.Struct):
 
 
 HEARD_BEATS = 3
-"""A peer not heard for this many heartbeats does not count as a candidate or a voter."""
+"""A peer that is silent for this many heartbeats counts as neither a candidate nor a voter."""
 DOUBT_BEATS = 3
-"""A peer that has heard nothing for so long, over the few paths whose turn it was, is looked for
-over all of them, before it counts as gone."""
+"""After this many unacknowledged heartbeats, all paths are used before the peer counts as lost."""
 SEARCH_LEASES = 10
-"""For how long a search goes on, found or not: what hides a peer once may do so again."""
+"""For how many leases all paths stay in use, even after contact returns: the fault may recur."""
 BEACONS_STALE = 3
-"""A syncd whose beacon is older than this many intervals is silent: this node is unsynced."""
+"""After this many missed beacons of hafw-syncd, this node counts as unsynced."""
 COUNTER_MAX = (1 << 32) - 1
 ERA_LEAP_MAX = 1000
-"""An era further than this above ours is ignored, unless a majority of voters is there: one
-damaged era file must not take the eras of the whole cluster to the end of their range."""
+"""An era further than this above ours is ignored unless a majority of voters has reached it. One
+damaged era file must not push the whole cluster's eras to the end of their range.
+"""
 
 
 class NodeView:
-    """Shared by the groups of one node. Only `LeaseCore` writes to it."""
+    """A node's view of itself and its peers, shared by all groups. Only `LeaseCore` writes it."""
 
     def __init__(
         self,
@@ -116,10 +121,10 @@ class NodeView:
         self.votes_from_ns = now_ns + params.longer(params.restart_wait_ns)
         nodes = params.nodes or params.voters.members
         self.peers = {node: PeerView(node) for node in nodes if node != params.node_id}
-        """All other nodes; who of them votes is for `voters` to say."""
-        self.voters_next: VoterSet | None = None  # Stored here, to follow the set in force.
+        """All other nodes, whether or not they are in `voters`."""
+        self.voters_next: VoterSet | None = None  # The stored pending set.
         self.voters_lost = False
-        """This node has lost its voters file: it does not vote."""
+        """True if this node has lost its voters file, and therefore does not vote."""
         self.beacon: SyncBeacon | None = None
         self.beacon_ns = now_ns
         self.fitness = Fitness(params)
@@ -128,7 +133,7 @@ class NodeView:
         self.heavy_until_ns = 0
         self.beat_soon = False
         self.everywhere = False
-        """What is sent goes over every path, not over those alone whose turn it is."""
+        """True if datagrams go over every path, instead of in round robin."""
         self._search_until_ns = 0
         self.pace = Pace(params.heartbeat_ns, now_ns)
         self.act_in(voters)
@@ -137,7 +142,7 @@ class NodeView:
         self._request = 0
 
     def act_in(self, voters: VoterSet) -> None:
-        """Ask, count and vote in this set from now on."""
+        """Make `voters` the current voter set, for requesting, counting and casting votes."""
         self.voters = voters
         self.voters_told = Voters(voters.id, voters.members)
         self.voters_hash = voters.hash
@@ -147,34 +152,40 @@ class NodeView:
     # ---- alone with one peer ------------------------------------------------------------------
 
     def turn(self, now_ns: int) -> None:
-        """The loop begins to work."""
+        """Tell the two-node watch that the loop is running, and count late iterations."""
         if self.pair is not None:
             late = self.pair.turn(now_ns, votes=self.may_vote(now_ns))
             self.counters["turns_too_late"] += late
 
     def ticked(self, now_ns: int, beat_ns: int) -> None:
+        """Tell the two-node watch that a tick is done, and when the next heartbeat is due."""
         if self.pair is not None:
             self.pair.ticked(now_ns, beat_ns)
 
     def look_at_ns(self, now_ns: int, beat_ns: int) -> int:
-        """The next heartbeat, or an earlier moment at which this node may be alone. Asked when
-        all effects are done."""
+        """Return when to tick next: at the heartbeat, or earlier if this node may be alone then.
+
+        Call this after all effects have been carried out.
+        """
         at_ns = None if self.pair is None else self.pair.wait(now_ns)
         return beat_ns if at_ns is None else min(at_ns, beat_ns)
 
     def hear_any(self, verdict: Verdict, envelope: Envelope, now_ns: int) -> None:
-        """The other node speaks: proven or not, to be acted on or not, it lives."""
+        """Record in two-node mode that the peer is alive, even if its session is unverified."""
         if self.pair is not None and verdict in (Verdict.ACT, Verdict.HELLO):
             self.pair.hear(envelope, now_ns)
 
     def doubt(self, now_ns: int) -> None:
-        """What was heard may be the peer's, or of who has its place."""
+        """Restart the two-node silence timer, because the peer may be alive after all."""
         if self.pair is not None:
             self.pair.doubt(now_ns)
 
     def alone(self, group: int, now_ns: int, *, holding: bool) -> bool:
-        """Whether the own vote is enough for the group: the only peer is gone, as far as a node
-        with all of the group's carriers can know."""
+        """Return True if, in two-node mode, this node's own vote is enough for the group.
+
+        The only peer must have been silent long enough, and all the group's segments must have
+        carrier here.
+        """
         return (
             self.pair is not None
             and len(self.peers) == 1
@@ -183,35 +194,38 @@ class NodeView:
         )
 
     def outranked(self, group: int, epoch: int, now_ns: int) -> bool:
-        """Whether the peer is ACTIVE too, under a higher epoch: both were alone."""
+        """Return True, and count it, if in two-node mode the peer is ACTIVE with a higher
+        epoch.
+        """
         if self.pair is None or self.active_peer(group, now_ns)[1] <= epoch:
             return False
         self.counters["leases_yielded"] += 1
         return True
 
     def needed(self, group: int, now_ns: int, *, holding: bool) -> int:
-        """Votes that are a majority now."""
+        """Return the number of votes needed for the group: a majority, or 1 if alone."""
         return 1 if self.alone(group, now_ns, holding=holding) else self.majority
 
     # ---- voting -------------------------------------------------------------------------------
 
     def may_vote(self, now_ns: int) -> bool:
+        """Return True if this node is a voter with intact state files, past its start-up wait."""
         knows = self.era_durable and not self.voters_lost
         return knows and self.is_voter and now_ns >= self.votes_from_ns
 
     def able(self) -> bool:
-        """Whether this node could carry a group."""
+        """Return True if this node may hold groups: a voting gateway that is in service."""
         if not (self.params.gateway and self.is_voter and self.era_durable):
             return False
         return not (self.stopping or self.params.node_id in self.standing.out)
 
     def order(self, group: GroupParams) -> tuple[int, ...]:
-        """The group's candidates, best first, as agreed on last."""
+        """Return the group's candidates, best first: the order from Raft, else the configured."""
         agreed = tuple(self.standing.orders.get(group.index, ()))
         return agreed if sorted(agreed) == sorted(group.order) else group.order
 
     def voters_ready(self, group: int, now_ns: int) -> bool:
-        """Whether a majority that may vote is heard."""
+        """Return True if enough reachable voters are ready to vote to grant the group's lease."""
         ready = int(self.may_vote(now_ns))
         for peer in self.peers.values():
             if peer.beat is not None and peer.beat.votes and self._heard_lately(peer, now_ns):
@@ -219,11 +233,11 @@ class NodeView:
         return ready >= self.needed(group, now_ns, holding=False)
 
     def counts(self, node: int) -> bool:
-        """Whether the vote of `node` counts in the set in force."""
+        """Return True if `node` is a member of the current voter set."""
         return node in self.voters.members
 
     def in_set(self, peer: PeerView) -> bool:
-        """Whether the peer is a voter of the set in force here, and acts in it."""
+        """Return True if the peer is a member of our current voter set and uses the same set."""
         return (
             self.counts(peer.node_id)
             and peer.beat is not None
@@ -231,19 +245,21 @@ class NodeView:
         )
 
     def era_told(self) -> int:
-        """The era to name to others: 0 while ours is not durable, so that nobody learns it."""
+        """Return the era to advertise. It is 0 until ours is on disk, so that no peer adopts
+        it.
+        """
         return self.era if self.era_durable else 0
 
     def credible(self, era: int) -> bool:
-        """Whether an era that another node names may be learned from it."""
+        """Return True if a peer's era is not implausibly far ahead, so that it may be adopted."""
         told = [p.beat.era for p in self.peers.values() if p.beat and self.counts(p.node_id)]
         told.sort(reverse=True)
-        # What a majority's worth of the others has reached is not one damaged file.
+        # An era that a majority has reached cannot come from one damaged file.
         reached = told[self.majority - 1] if len(told) >= self.majority else 0
         return era <= max(self.era, reached) + ERA_LEAP_MAX
 
     def want_era(self, era: int) -> None:
-        """Learn of an era; ours follows once it is durable."""
+        """Schedule raising our era to `era`, if it is plausible. It applies once it is on disk."""
         if era <= self.era_wanted:
             return
         if self.credible(era):
@@ -252,7 +268,10 @@ class NodeView:
             self.counters["eras_ignored"] += 1
 
     def next_epoch(self, group: int, floor: int) -> int | None:
-        """A ballot above everything known; None until this node's own era file is high enough."""
+        """Return a new epoch above `floor` and above every promise that the peers report.
+
+        Return None if this node must first raise its era on disk.
+        """
         top = floor
         era = self.era
         for peer in self.peers.values():
@@ -270,31 +289,37 @@ class NodeView:
         return make_epoch(era, counter, self.params.node_id)
 
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:
-        """What to ask voters for. During heavy work on its machine a holder renews by the longest
-        lease. Who is alone with one peer does not: silence is weighed against the usual one."""
+        """Return the lease duration to request: the maximum during heavy work, else the usual.
+
+        Two-node mode always uses the usual one, because the peer's silence is measured against it.
+        """
         if opened and now_ns < self.heavy_until_ns and self.pair is None:
             return self.params.lease_ns_max
         return self.params.lease_ns
 
     def next_request(self) -> int:
+        """Return a new sequence number for a `Propose`."""
         self._request += 1
         return self._request
 
     # ---- who is there -------------------------------------------------------------------------
 
     def alive(self, node: int, now_ns: int) -> bool:
-        """Heard, in a proven session, within `HEARD_BEATS` heartbeats."""
+        """Return True if `node` is this node or sent a valid heartbeat within `HEARD_BEATS`."""
         if node == self.params.node_id:
             return True
         peer = self.peers.get(node)
         return peer is not None and self._heard_lately(peer, now_ns)
 
     def _heard_lately(self, peer: PeerView, now_ns: int) -> bool:
+        """Return True if the peer's verified session was active within `HEARD_BEATS`
+        heartbeats.
+        """
         heard_for_ns = HEARD_BEATS * self.params.heartbeat_ns
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
     def round_trip_told(self, node: int, now_ns: int) -> int | None:
-        """The round trip that the peer's envelope of this very moment told; None: it told none."""
+        """Return the round trip to the peer if it was measured at exactly `now_ns`, else None."""
         peer = self.peers.get(node)
         return peer.rtt_ns if peer is not None and peer.rtt_at_ns == now_ns else None
 
@@ -302,6 +327,7 @@ class NodeView:
         return [peer for peer in self.peers.values() if self._heard_lately(peer, now_ns)]
 
     def can_carry(self, node: int, now_ns: int) -> bool:
+        """Return True if `node` is reachable and reports that it may hold groups."""
         if node == self.params.node_id:
             return self.able()
         peer = self.peers.get(node)
@@ -310,7 +336,7 @@ class NodeView:
         return self._heard_lately(peer, now_ns)
 
     def synced(self, node: int, group: int, now_ns: int) -> bool:
-        """Whether `node` is there and could carry the group without losing flows."""
+        """Return True if `node` is reachable and could take the group without losing flows."""
         if not self.can_carry(node, now_ns):
             return False
         if node == self.params.node_id:
@@ -319,7 +345,7 @@ class NodeView:
         return beat is not None and beat.synced
 
     def active_peer(self, group: int, now_ns: int) -> tuple[int, int]:
-        """(node, epoch) of an alive peer whose gate is open as it says; (0, 0) if none is."""
+        """Return (node, epoch) of the reachable ACTIVE peer with the highest epoch, or (0, 0)."""
         found = 0, 0
         for peer in self.peers.values():
             beat = peer.groups.get(group)
@@ -330,19 +356,23 @@ class NodeView:
     # ---- own syncd ----------------------------------------------------------------------------
 
     def syncd_silent_ns(self, now_ns: int) -> int:
-        """How long the beacon has been overdue; 0: it is in time."""
+        """Return the age of hafw-syncd's last beacon if the next is overdue, else 0."""
         age_ns = now_ns - self.beacon_ns
         late = self.beacon is None or age_ns > BEACONS_STALE * self.params.beacon_ns
         return max(1, age_ns) if late else 0
 
     def take_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
+        """Store hafw-syncd's beacon, and send a heartbeat soon if the sync state has changed."""
         old, self.beacon, self.beacon_ns = self.beacon, beacon, now_ns
         if old is None or old.synced != beacon.synced:
             self.beat_soon = True
 
     def take_faults(self, faults: OwnFaults | BlockedSaid, now_ns: int) -> None:
-        """A news of the carriers ends the peer's silence; any other does not, or a router that
-        flaps would keep a node from ever being alone."""
+        """Update this node's fitness, and send a heartbeat soon.
+
+        Only a change of carrier restarts the two-node silence timer. Otherwise a flapping upstream
+        check would keep a node from ever being alone.
+        """
         dead = self.fitness.faults.dead
         self.fitness.take(faults)
         self.beat_soon = True
@@ -350,22 +380,24 @@ class NodeView:
             self.pair.doubt(now_ns)
 
     def compare_routes(self, now_ns: int) -> None:
+        """Pass the reachable peers' default routes to the fitness check, if they matter."""
         if self.fitness.compares_routes:
             self.fitness.compare({peer.node_id: peer.routes for peer in self.alive_peers(now_ns)})
 
     def sound(self, node: int, group: int, now_ns: int) -> bool:
-        """Whether no upstream check of `node` fails, as far as is heard."""
+        """Return True if `node` is reachable and all its upstream checks for the group pass."""
         if node == self.params.node_id:
             return not self.fitness.upstream(group)
         beat = self.peers[node].groups.get(group) if self.alive(node, now_ns) else None
         return beat is not None and beat.upstream
 
     def own_fit(self, group: int, now_ns: int) -> tuple[bool, str]:
-        """Whether this node could carry the group well: it can forward, its syncd is synced."""
+        """Return whether this node can forward the group and is synced, and the reason if not."""
         fault = self.fitness.why_not(group)
         return (False, fault) if fault else self.own_sync(group, now_ns)
 
     def own_sync(self, group: int, now_ns: int) -> tuple[bool, str]:
+        """Return whether the local hafw-syncd reports the group synced, and the reason if not."""
         if not self.params.gateway:
             return False, "a witness"
         if self.beacon is None or self.syncd_silent_ns(now_ns):
@@ -375,7 +407,7 @@ class NodeView:
         return synced, reason[:REASON_CHARS_MAX]
 
     def applied(self, position: Position) -> bool:
-        """Whether the own syncd applied that sender's stream up to `position`."""
+        """Return True if the local hafw-syncd has applied a peer's stream up to `position`."""
         return self.beacon is not None and any(
             seen.sender_id == position.sender_id
             and seen.session == position.session
@@ -386,9 +418,10 @@ class NodeView:
     # ---- sending ------------------------------------------------------------------------------
 
     def look_for_peers(self, now_ns: int) -> None:
-        """Whether some peer may not hear us, or was out of touch a moment ago: then nothing is
-        left to the few paths whose turn it is. An echo comes up to two heartbeats after its
-        beat."""
+        """Switch to sending over all paths if a peer has recently stopped acknowledging us.
+
+        An acknowledgement normally arrives up to two heartbeats after the heartbeat it echoes.
+        """
         doubt_ns = DOUBT_BEATS * self.params.heartbeat_ns
         search_ns = SEARCH_LEASES * self.params.lease_ns
         for peer in self.peers.values():
@@ -397,7 +430,7 @@ class NodeView:
         self.everywhere = now_ns < self._search_until_ns
 
     def echoes(self, now_ns: int) -> list[tuple[int, int, int]]:
-        """For `Beat.echoes`."""
+        """Return the round-trip echoes and default routes for the next heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
             for peer in self.peers.values()
@@ -408,6 +441,7 @@ class NodeView:
         return echoes
 
     def send(self, to: int, *messages: Message) -> Send:
+        """Return an effect that sends the messages in a new envelope to `to` (0 for all)."""
         return Send(
             to,
             Envelope(

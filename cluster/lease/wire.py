@@ -1,4 +1,4 @@
-"""The lease channel on the wire: what nodes say to each other, and how a datagram is sealed.
+"""The wire format of the lease protocol: its messages and their authentication.
 
 ::
 
@@ -6,14 +6,12 @@
     +------+-------+--------+------------+-- - - - - - - - - --+-- - - - -+
     | "HL" | version | sender | cluster_id | msgpack Envelope  | tag      |
 
-    version and sender's id are a byte each, the cluster's id four (big endian); the tag is
-    HMAC-SHA256 cut to 16 bytes
+The version and the sender's id take one byte each, and the cluster id four (big endian). The tag
+is HMAC-SHA256 over header and body, truncated to 16 bytes. Its key is SHA-256 over a label, the
+cluster id and the content of ``lease.key``.
 
-The tag covers header and body. Only the fixed header is looked at before the tag is verified, and
-only to count what is wrong; nothing unauthenticated is parsed. One envelope goes out byte for byte
-the same over every link, so receivers drop copies by comparing bytes.
-
-The key is SHA-256 over a label, the cluster id and the content of ``lease.key``.
+Before the tag is verified, only the fixed header is read, and only to count errors. An envelope is
+sent as identical bytes over every link, so receivers drop duplicates by comparing bytes.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ HEADER = struct.Struct(">2sBBI")
 TAG_BYTES = 16
 _BLOCK_BYTES = 64
 DATAGRAM_BYTES_MAX = 8192
-"""Larger ones are refused unread. 15 groups with reasons need less than 2,500."""
+"""Larger datagrams are dropped unread. 15 groups with reasons need less than 2,500 bytes."""
 REASON_CHARS_MAX = 80
 _ROUTE_BITS = {4: 1, 6: 2}
 _ROUTES = tuple(
@@ -45,7 +43,7 @@ _ROUTES = tuple(
 U8 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 8)]
 U24 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 24)]
 U63 = Annotated[int, msgspec.Meta(ge=0)]
-"""Counters, epochs, durations and session ids: all below 2^63."""
+"""The range of counters, epochs, durations and session ids: below 2^63."""
 NodeId = Annotated[int, msgspec.Meta(ge=0, le=62)]
 GroupIndex = Annotated[int, msgspec.Meta(ge=1, le=15)]
 Text = Annotated[str, msgspec.Meta(max_length=400)]
@@ -54,20 +52,22 @@ Text = Annotated[str, msgspec.Meta(max_length=400)]
 class Wire(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=True
 ):
-    """Base of messages: a msgpack array whose first element is the class name."""
+    """The base of lease messages, each encoded as a msgpack array that starts with its tag."""
 
 
 class GroupBeat(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
-    """One group in a heartbeat.
+    """The sender's state of one group, as part of a heartbeat.
 
-    `promised`: the highest epoch the sender's acceptor promised. `active`: the epoch under which
-    the sender's gate is open now, or 0. `holder`: whose lease its acceptor counts as running (0:
-    nobody's). `synced`, `reason`: what its syncd says. `synced_seen`: it hears (or is) a candidate
-    that is alive and synced. `upstream`: no upstream check of the sender's fails. `carrier`: all
-    of the group's segments live there, else `reason` names one. `damped`: whom it damps
-    (`cluster.lease.damping`).
+    - `promised`: the highest epoch that its acceptor has promised.
+    - `active`: the epoch under which its gate is open, or 0.
+    - `holder`: the node whose lease its acceptor counts as running, or 0.
+    - `synced`, `reason`: whether it could take the group without losing flows, and why not.
+    - `synced_seen`: whether it is, or can reach, a synced candidate.
+    - `upstream`: whether all its upstream checks pass.
+    - `carrier`: whether all the group's segments have carrier; if not, `reason` names one.
+    - `damped`: the nodes that it damps (`cluster.lease.damping`).
     """
 
     group: GroupIndex
@@ -83,18 +83,20 @@ class GroupBeat(
 
 
 class Voters(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A voter set; `members` ascending."""
+    """A voter set as it is sent in heartbeats, with `members` in ascending order."""
 
     id: U63
     members: Annotated[tuple[NodeId, ...], msgspec.Meta(min_length=1, max_length=62)]
 
 
 class Beat(Wire, frozen=True, tag="b"):
-    """The heartbeat; it and `Release` are acted on whatever voter set the envelope names.
-    `voters`: the set that the sender acts in; `next`: the one it has stored to follow. `votes`:
-    its acceptor may vote. `able`: it could carry groups. `echoes`: (node, seq of the last beat
-    heard from it, nanoseconds since), for the round trip; that of node 0 is none, and tells the
-    sender's default routes (`routes_echo`)."""
+    """A node's heartbeat. Like `Release`, it is accepted whatever voter set its envelope names.
+
+    `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
+    acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
+    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). The entry for node
+    0 carries the sender's default routes instead (`routes_echo`).
+    """
 
     era: U24
     votes: bool
@@ -106,13 +108,15 @@ class Beat(Wire, frozen=True, tag="b"):
 
 
 def routes_echo(families: Collection[int]) -> tuple[int, int, int]:
-    """In which of the families 4 and 6 a gateway has a default route, as an entry of
-    `Beat.echoes`: releases that know nothing of it look for their own id there alone."""
+    """Encode the address families (4, 6) that have a default route as a `Beat.echoes` entry.
+
+    Older releases ignore the entry, because they only look for their own node id.
+    """
     return 0, _ROUTES.index(frozenset(families)), 0
 
 
 def routes_told(beat: Beat) -> frozenset[int]:
-    """Those families; none if the sender says nothing of it."""
+    """Return the address families in which a heartbeat's sender reports a default route."""
     for node, bits, _ in beat.echoes:
         if node == 0:
             return _ROUTES[bits & 3]
@@ -120,15 +124,18 @@ def routes_told(beat: Beat) -> frozenset[int]:
 
 
 class Prepare(Wire, frozen=True, tag="p"):
-    """Ask every voter to promise `epoch`."""
+    """The Paxos prepare request, which asks every voter to promise `epoch`."""
 
     group: GroupIndex
     epoch: U63
 
 
 class Release(Wire, frozen=True, tag="r"):
-    """The holder's announce gate is shut and stays so; the lease `epoch` is given to `to` (0:
-    anybody). The receiver opens once it applied `position` of the old holder's stream."""
+    """The holder's notice that it has closed its announce gate and gives up the lease `epoch`.
+
+    The lease goes to node `to`, or to any node if that is 0. The new holder opens its gate once it
+    has applied the old holder's replication stream up to `position`.
+    """
 
     group: GroupIndex
     epoch: U63
@@ -137,10 +144,13 @@ class Release(Wire, frozen=True, tag="r"):
 
 
 class Promise(Wire, frozen=True, tag="P"):
-    """A voter will accept nothing below `epoch`. `last_*` is the highest lease it has accepted
-    since it started (0: none); `last_opened` says that its holder's gate had opened,
-    `last_in_set` that it was accepted in the voter set now in force. `given`: the last release to
-    a node that the voter heard, unless a later lease is known to have opened."""
+    """A voter's reply to `Prepare`: it will accept no epoch below `epoch`.
+
+    `last_*` describes the highest lease that the voter has accepted since it started (0 for none).
+    `last_opened` is True if that holder's gate had opened, and `last_in_set` if the lease was
+    accepted in the current voter set. `given` is the last release to a specific node that the
+    voter received, unless a later lease is known to have opened.
+    """
 
     group: GroupIndex
     epoch: U63
@@ -153,8 +163,11 @@ class Promise(Wire, frozen=True, tag="P"):
 
 
 class Propose(Wire, frozen=True, tag="a"):
-    """Ask every voter to accept (or renew) the sender's lease of `lease_ns`. `request` numbers the
-    requests of one process: the holder's deadline counts from when *that* one was sent."""
+    """A request that every voter accept or renew the sender's lease for `lease_ns`.
+
+    `request` numbers the requests of one process, because the holder's deadline counts from when
+    the granted request was sent.
+    """
 
     group: GroupIndex
     epoch: U63
@@ -164,7 +177,7 @@ class Propose(Wire, frozen=True, tag="a"):
 
 
 class Accepted(Wire, frozen=True, tag="A"):
-    """The voter granted `request`."""
+    """A voter's grant of the `Propose` with the number `request`."""
 
     group: GroupIndex
     epoch: U63
@@ -172,8 +185,11 @@ class Accepted(Wire, frozen=True, tag="A"):
 
 
 class Nack(Wire, frozen=True, tag="N"):
-    """The voter refused `epoch`: its era is higher, it promised a higher epoch, or it has granted
-    a lease to `leased_to` that runs `left_ns` longer by its clock."""
+    """A voter's refusal of `epoch`.
+
+    The voter has a higher era, has promised a higher epoch, or has granted `leased_to` a lease
+    that lasts another `left_ns` by its clock.
+    """
 
     group: GroupIndex
     epoch: U63
@@ -184,7 +200,7 @@ class Nack(Wire, frozen=True, tag="N"):
 
 
 class MoveAsk(Wire, frozen=True, tag="m"):
-    """A `MoveRequest` that reached a node which is not the holder. Repeated until answered."""
+    """A `MoveRequest` forwarded to the group's holder. It is repeated until answered."""
 
     request: U63
     group: GroupIndex
@@ -194,9 +210,11 @@ class MoveAsk(Wire, frozen=True, tag="m"):
 
 
 class DryMoveAsk(MoveAsk, frozen=True, tag="d"):
-    """Whether the holder would begin that move. This is no flag of `MoveAsk`, because an array
-    cannot leave out a default, and the release before refuses arrays that are longer. A holder of
-    that release refuses this message, too: it drops the datagram and moves nothing."""
+    """A forwarded dry run, which asks whether the holder would start the move.
+
+    This is not a flag of `MoveAsk`, because an array cannot omit a default and older releases
+    reject longer arrays. They reject this message too, so an older holder moves nothing.
+    """
 
 
 class MoveAnswer(Wire, frozen=True, tag="M"):
@@ -214,7 +232,10 @@ Message = Beat | Prepare | Promise | Propose | Accepted | Nack | Release | _Move
 
 
 class Heard(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The sender hears `session` of `node`; `mutual`: that session has echoed the sender's own."""
+    """A session acknowledgement: the sender has received from `session` of `node`.
+
+    `mutual` is True if that session has in turn acknowledged the sender's.
+    """
 
     node: NodeId
     session: U63
@@ -222,7 +243,10 @@ class Heard(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one datagram holds. `seq` is one sequence over all links. `to` 0 = all."""
+    """The content of one lease datagram: session data and a list of messages.
+
+    `seq` is one sequence over all links. `to` is the recipient, or 0 for all nodes.
+    """
 
     session: U63
     seq: U63
@@ -234,7 +258,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class DatagramError(PeerError):
-    """A datagram was refused; `reason` is the counter's name."""
+    """A rejected lease datagram. `reason` is the name of the counter to increment."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -242,15 +266,15 @@ class DatagramError(PeerError):
 
 
 def derive_key(master: bytes, *, cluster_id: int) -> bytes:
-    """The HMAC key of the lease channel."""
+    """Derive the lease protocol's HMAC key from the shared key and the cluster id."""
     return hashlib.sha256(b"hafw lease v1\0" + cluster_id.to_bytes(4, "big") + master).digest()
 
 
 class Codec:
-    """Seals and opens datagrams of one cluster."""
+    """The encoder and decoder of one cluster's HMAC-authenticated lease datagrams."""
 
     def __init__(self, key: bytes, *, cluster_id: int, node_id: int) -> None:
-        # RFC 2104, with the hash of both padded keys done once: a fifth of a whole HMAC's time.
+        # RFC 2104. Hashing both padded keys in advance saves a fifth of each HMAC's time.
         assert len(key) <= _BLOCK_BYTES
         padded = key.ljust(_BLOCK_BYTES, b"\0")
         self._inner = hashlib.sha256(bytes(octet ^ 0x36 for octet in padded))
@@ -261,14 +285,14 @@ class Codec:
         self._decoder = msgspec.msgpack.Decoder(Envelope)
 
     def seal(self, envelope: Envelope) -> bytes:
-        """One datagram; the same bytes for every link."""
+        """Encode and sign an envelope as one datagram."""
         header = HEADER.pack(MAGIC, VERSION, self._node_id, self._cluster_id)
         text = header + self._encoder.encode(envelope)
         assert len(text) + TAG_BYTES <= DATAGRAM_BYTES_MAX, len(text)
         return text + self._tag(text)
 
     def open(self, datagram: bytes) -> tuple[int, Envelope]:
-        """Sender id and content. Raises DatagramError, named after what is wrong."""
+        """Verify and decode a datagram into (sender id, envelope). Raises DatagramError."""
         if len(datagram) < HEADER.size + TAG_BYTES + 1:
             raise DatagramError("truncated")
         if len(datagram) > DATAGRAM_BYTES_MAX:
@@ -286,10 +310,11 @@ class Codec:
         try:
             return sender, self._decoder.decode(text[HEADER.size :])
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            # It has our key and is not of this version: a bug or another release.
+            # The sender has our key, so this is a bug or an incompatible release.
             raise DatagramError("malformed") from None
 
     def _tag(self, text: bytes) -> bytes:
+        """Return the truncated HMAC-SHA256 of `text`."""
         inner, outer = self._inner.copy(), self._outer.copy()
         inner.update(text)
         outer.update(inner.digest())

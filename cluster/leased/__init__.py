@@ -1,4 +1,4 @@
-"""hafw-leased, the process around the lease: a real-time loop, its sockets, files and status."""
+"""The daemon hafw-leased: the real-time lease loop with its sockets, files and status."""
 
 from hafw.old_names import names_of
 

@@ -1,15 +1,17 @@
 """hafw-leased: the real-time loop that holds leases and opens the kernel gate. Shell.
 
-No policy here: wait for input or the deadline, call `LeaseCore`, carry out its effects in order.
+The loop makes no decisions. It waits for input or the next deadline, calls `LeaseCore`, and
+carries out the effects in order.
 
-Two readings of the clock carry the safety of the lease and must stay where they are:
+The safety of the lease depends on two clock readings, which must not be moved:
 
-- `now_ns` for an envelope is read **after** it was received. A voter's grant counts from it; read
-  earlier it could date from before the request was sent, and end before the holder's deadline.
+- `now_ns` for an envelope is read **after** the envelope was received. A voter's grant counts from
+  that time. An earlier reading could precede the request, and the grant would end before the
+  holder's deadline.
 - `now_ns` is read **before** the core is called and anything is sent. A holder's deadline counts
-  from it, so however late the datagrams leave, no voter's grant can be older.
+  from that time, so no voter's grant can be older, however late the datagrams leave.
 
-`select`, not `epoll`: epoll.poll rounds its timeout up to a millisecond.
+The loop uses `select` because `epoll.poll` rounds its timeout up to a millisecond.
 """
 
 from __future__ import annotations
@@ -95,11 +97,11 @@ if TYPE_CHECKING:
 
 
 REFUSED_NS = 2_000_000_000
-"""How long a datagram under another key, or of another version, is remembered for `hafwctl
-status`."""
+"""How long the status remembers a datagram with the wrong key or protocol version."""
 _GATEWAY_CAPABILITIES = (Capability.NET_RAW, Capability.NET_ADMIN)
-"""NET_RAW is for announcements and upstream checks, NET_ADMIN for asking whether the policy's
-tables exist."""
+"""NET_RAW is for announcements and upstream checks, and NET_ADMIN for checking that the policy's
+tables exist.
+"""
 
 
 def now_boottime_ns() -> int:
@@ -107,12 +109,12 @@ def now_boottime_ns() -> int:
 
 
 class Leased:
-    """One node's lease loop."""
+    """The main loop of hafw-leased, which connects the lease core to sockets, disk and gate."""
 
     def __init__(
         self, config: ClusterConfig, node_name: str, log: structlog.stdlib.BoundLogger
     ) -> None:
-        """Everything that can be refused is refused here. Raises HafwError."""
+        """Open the key, gate, state files and sockets. Raises HafwError if the node cannot run."""
         self._config = config
         self._paths = NodePaths(node_name)
         self._log = log
@@ -121,21 +123,21 @@ class Leased:
         self._node_id = node.id
         key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
         self._codec = Codec(key, cluster_id=config.cluster_id, node_id=node.id)
-        self._errands = Errands()
+        self._executor = Errands()
         self._gate: GateWriter | None = None
         self._gate_watch: GateWatch | None = None
         self._machine: MachineWatch | None = None
         if node.role == "gateway":
             self._gate = self._open_gate(node_name)
             followed = [group.index for group in config.followed_groups(node_name).values()]
-            self._terms = Terms(self._gate, self._paths, followed)
+            self._roles = Terms(self._gate, self._paths, followed)
             devices = [
                 (group.index, port.ifname)
                 for name, group in config.groups.items()
                 for port in announced_ports(config, name, node_name)
             ]
-            self._gate_watch = GateWatch(self._paths, self._gate, devices, self._errands)
-            self._machine = MachineWatch(Needs.from_config(config, node_name), self._errands)
+            self._gate_watch = GateWatch(self._paths, self._gate, devices, self._executor)
+            self._machine = MachineWatch(Needs.from_config(config, node_name), self._executor)
         self._announcers = {
             group.index: Announcer(announced_ports(config, name, node_name))
             for name, group in config.groups.items()
@@ -153,7 +155,7 @@ class Leased:
             multicast=str(config.lease.multicast),
             port=config.lease.port,
             counters=counters,
-            errands=self._errands,
+            errands=self._executor,
         )
         self._upstream = UpstreamSockets(plan_checks(config, node_name), now_boottime_ns())
         self._seen: tuple[object, ...] = ()
@@ -172,15 +174,16 @@ class Leased:
         self._recent = Recent()
         self._refusals = Refusals(LEASED)
         self._other_key_ns: dict[int, int] = {}
-        """When a peer was heard last, over a link, with a key that is not this node's."""
+        """When each peer last sent a datagram with the wrong key over a link."""
         self._other_version_ns: dict[int, int] = {}
-        """The same of heartbeats of another version, which `_versions` names."""
+        """When each peer last sent a heartbeat of another protocol version (see `_versions`)."""
         self._versions: dict[int, int] = {}
         self._stopping = False
-        self._punctuality = Punctuality(realtime=False)
+        self._realtime = Punctuality(realtime=False)
         self._clock_rate = ClockRate(*read_clocks())
 
     def _open_gate(self, node_name: str) -> GateWriter:
+        """Open the gate's map. Raises StateError if a device is up without its gate attached."""
         gate = GateWriter.open(self._paths)  # StateError: no bpffs, private mount, no map.
         for name, group in self._config.groups.items():
             for port in announced_ports(self._config, name, node_name):
@@ -193,6 +196,7 @@ class Leased:
         return gate
 
     def _make_core(self, node_name: str) -> LeaseCore:
+        """Raise the era on disk and create the lease core from the stored state."""
         if (disk := self._disk).wrong:
             self._log.error("voters_file_lost", reason=disk.wrong)
         if error := disk.begin():
@@ -210,31 +214,33 @@ class Leased:
     # ---- the loop -----------------------------------------------------------------------------
 
     def run(self, before_threads: Callable[[], None] = lambda: None) -> None:
-        """Until SIGTERM or SIGINT. StateError, after giving the leases up, if the gate is gone.
+        """Run the loop until SIGTERM or SIGINT, then release the leases.
 
-        `before_threads` is called when nothing needs root any longer."""
+        `before_threads` is called as soon as nothing needs root any longer. If the gate
+        disappears, the leases are released and StateError is raised.
+        """
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, self._on_signal)
         signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
-        self._punctuality = make_realtime(self._cpu)
+        self._realtime = make_realtime(self._cpu)
         before_threads()
-        self._note(
+        self._log_event(
             "started",
             era=self._core.view.era,
-            realtime=self._punctuality.realtime,
-            refused=list(self._punctuality.refused),
+            realtime=self._realtime.realtime,
+            refused=list(self._realtime.refused),
         )
-        self._disk.keep(self._note)
+        self._disk.start_monitor(self._log_event)
         collector = Collector(now_boottime_ns())
         try:
-            self._look_at_machine([], now_boottime_ns())
+            self._poll_health([], now_boottime_ns())
             self._links.check(now_boottime_ns())
-            self._errands.start(be_helper)
+            self._executor.start(be_helper)
             wrong = ""
             while not self._stopping and not wrong:
-                wrong = self._turn(collector)
-            self._do(self._core.handle(StopAsked(), now_ns=now_boottime_ns()))
-            self._note("stopped", reason=wrong)
+                wrong = self._iterate(collector)
+            self._execute(self._core.handle(StopAsked(), now_ns=now_boottime_ns()))
+            self._log_event("stopped", reason=wrong)
         finally:
             self.close()
         if wrong:
@@ -254,8 +260,8 @@ class Leased:
         self._wake_in.close()
         self._wake_out.close()
 
-    def _turn(self, collector: Collector) -> str:
-        """Returns why there must not be another; usually nothing."""
+    def _iterate(self, collector: Collector) -> str:
+        """Run one iteration of the loop. Return why the daemon must stop, or "" to continue."""
         now_ns = now_boottime_ns()
         self._links.check(now_ns)
         deadline_ns = self._core.deadline(now_ns=now_ns)
@@ -271,32 +277,33 @@ class Leased:
             wait_ns = min(wait_ns, BATCH_GAP_NS)
         ready, _, _ = select.select(readers, [], [], wait_ns / 1e9)
         if self._local_waits or local in ready:
-            self._take_local()
+            self._receive_local()
         if ready:
-            self._take_datagrams(ready)
+            self._receive_datagrams(ready)
             if wake in ready:
-                self._take_wakeups()
+                self._handle_wakeups()
         now_ns = now_boottime_ns()
-        self._look_at_machine(ready, now_ns)
+        self._poll_health(ready, now_ns)
         if now_ns >= deadline_ns:
             self._delay.woke(deadline_ns, now_ns)
-            self._do(self._core.tick(now_ns=now_ns))
-            collector.maybe(now_ns)
+            self._execute(self._core.tick(now_ns=now_ns))
+            collector.collect_if_due(now_ns)
             self._clock_rate.observe(*read_clocks())
-        for announcer in announcing[:1]:  # One batch a turn, whatever the number of groups.
+        for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.
             announcer.go_on()
         return "" if self._gate_watch is None else self._gate_watch.look(now_ns)
 
-    def _take_datagrams(self, ready: Iterable[int]) -> None:
+    def _receive_datagrams(self, ready: Iterable[int]) -> None:
+        """Receive and authenticate the peers' datagrams, and pass each to the core once."""
         counters, find, again = self._core.view.counters, self._recent.find, self._link_meter.again
         datagrams = self._links.receive(ready)
         now_ns = now_boottime_ns()
         for datagram, path in datagrams:
             first = find(datagram)
-            if first is not None:  # Most are: nothing but the path's own facts is taken of them.
+            if first is not None:  # Most are duplicates, which only update the path's statistics.
                 again(first, path, now_ns)
                 continue
-            now_ns = now_boottime_ns()  # After receiving: see the module's text.
+            now_ns = now_boottime_ns()  # Read after receiving: see the module's docstring.
             try:
                 sender, envelope = self._codec.open(datagram)
             except DatagramError as error:
@@ -307,46 +314,50 @@ class Leased:
                     elif error.reason == "wrong_version":
                         self._other_version_ns[datagram[3]] = now_ns
                         self._versions[datagram[3]] = datagram[2]
-                    self._do(self._core.handle(Unreadable(), now_ns=now_ns))
+                    self._execute(self._core.handle(Unreadable(), now_ns=now_ns))
             else:
-                self._do(self._core.handle(Arrived(sender, envelope), now_ns=now_ns))
+                self._execute(self._core.handle(Arrived(sender, envelope), now_ns=now_ns))
                 first = FirstCopy(sender, now_ns, self._core.view.round_trip_told(sender, now_ns))
                 self._recent.add(datagram, first)
                 self._link_meter.first(first, path)
             for reason, count in self._refusals.to_say(counters, now_ns):
-                # Whom it names as its sender nobody need believe.
-                self._note(
+                # The sender's id in a rejected datagram is not authenticated.
+                self._log_event(
                     "datagram_refused", reason=reason, count=count, path=path,
                     named=datagram[3] if len(datagram) > 3 else 0,
                 )  # fmt: skip
 
-    def _take_local(self) -> None:
-        askers: list[str] = []
+    def _receive_local(self) -> None:
+        """Handle the pending messages from this node's other daemons and from hafwctl."""
+        clients: list[str] = []
         for message, sender in self._local.receive():
             now_ns = now_boottime_ns()
             event = local_event(message, sender, now_ns)
             if event is not None:
-                self._do(self._core.handle(event, now_ns=now_ns))
+                self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
-                askers.append(sender)
+                clients.append(sender)
             else:
                 self._core.view.counters["local_unexpected"] += 1
-        if askers:  # One status a turn for all: a flood of questions must not hold the loop.
+        if clients:  # Build the status once, so that a flood of requests cannot stall the loop.
             status = encode(self._status(now_boottime_ns()))
-            for asker in askers:
-                self._local.send(status, asker)
+            for client in clients:
+                self._local.send(status, client)
 
-    def _take_wakeups(self) -> None:
+    def _handle_wakeups(self) -> None:
+        """Drain the wake-up socket, and pass the results of finished disk writes to the core."""
         try:
             self._wake_in.recv(4096)
         except BlockingIOError:
             return
         for event in self._disk.finished():
-            self._do(self._core.handle(event, now_ns=now_boottime_ns()))
+            self._execute(self._core.handle(event, now_ns=now_boottime_ns()))
 
-    def _look_at_machine(self, ready: list[int], now_ns: int) -> None:
-        """Upstream checks that are due are asked at the next turn: nothing wakes the loop for
-        them."""
+    def _poll_health(self, ready: list[int], now_ns: int) -> None:
+        """Poll this node's health and upstream checks, and report changed faults to the core.
+
+        Upstream checks have no timer of their own: those that are due run in the next iteration.
+        """
         unanswered = self._upstream.turn(now_ns)
         if self._machine is None or self._gate_watch is None:
             return
@@ -355,12 +366,12 @@ class Leased:
         if seen != self._seen:
             self._seen, (faults, bare, _) = seen, seen
             faults = replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *bare))
-            self._do(self._core.handle(faults, now_ns=now_ns))
+            self._execute(self._core.handle(faults, now_ns=now_ns))
             for group in self._balanced:
-                self._tell_fitness(group)
+                self._send_fitness(group)
 
-    def _tell_fitness(self, group: int) -> None:
-        """Whether this node may forward for the group's director, and whom it does not hear."""
+    def _send_fitness(self, group: int) -> None:
+        """Tell hafw-syncd whether this node can forward a balanced group, and for which peers."""
         if group in self._balanced:
             fitness = self._core.view.fitness
             why_not = fitness.why_not(group) or fitness.upstream(group)
@@ -375,7 +386,8 @@ class Leased:
     def _on_signal(self, _signum: int, _frame: object) -> None:
         self._stopping = True
 
-    def _do(self, effects: list[Effect]) -> None:
+    def _execute(self, effects: list[Effect]) -> None:
+        """Carry out the core's effects in order."""
         for effect in effects:
             match effect:
                 case Send(to, envelope, everywhere):
@@ -383,7 +395,7 @@ class Leased:
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)
-                        self._terms.wake(group)
+                        self._roles.wake(group)
                 case Announce(group):
                     self._announcers[group].announce()
                 case PersistEra(era):
@@ -393,8 +405,8 @@ class Leased:
                 case TellSyncd(message):
                     if self._has_syncd:
                         self._local.send(encode(message), self._syncd)
-                        self._tell_fitness(message.group)
-                        self._terms.store(message)
+                        self._send_fitness(message.group)
+                        self._roles.store(message)
                 case AskPosition(group, epoch):
                     question = encode(PositionRequest(group=group, epoch=epoch))
                     self._local.send(question, self._syncd)
@@ -403,22 +415,24 @@ class Leased:
                 case ReplyVoters(token, reason):
                     self._local.send(encode(VotersReply(reason=reason)), token)
                 case Note(event, facts):
-                    self._note(event, **dict(facts))
+                    self._log_event(event, **dict(facts))
                 case _:
                     assert_never(effect)
 
-    def _note(self, event: str, **facts: object) -> None:
+    def _log_event(self, event: str, **facts: object) -> None:
+        """Log an event, with ids translated to names. Write errors are only counted."""
         try:
             self._log.info(event, **in_words(self._config, facts))
         except OSError:
             self._core.view.counters["log_errors"] += 1  # A full disk must not end a lease.
 
     def _refused_alarms(self, now_ns: int) -> list[str]:
-        """Of peers whose heartbeats come, and none that this node takes."""
+        """Return alarms for peers that only send heartbeats with the wrong key or version."""
         view = self._core.view
         alive = {peer.node_id for peer in view.alive_peers(now_ns)}
 
         def silent(refused_ns: dict[int, int]) -> list[int]:
+            """Return the unreachable peers from which a datagram was rejected recently."""
             return [
                 node
                 for node, at_ns in refused_ns.items()
@@ -439,9 +453,11 @@ class Leased:
         ]
 
     def _status(self, now_ns: int) -> LeasedStatus:
+        """Build the reply to a status request."""
         gate = self._gate
 
         def facts(group: int) -> GateFacts:
+            """Read the group's deadlines and drop counters from the kernel."""
             assert gate is not None
             deadlines = gate.read(group)
             dropped_in, dropped_out = gate.dropped(group)
@@ -451,9 +467,9 @@ class Leased:
             self._core,
             now_ns=now_ns,
             pid=os.getpid(),
-            realtime=self._punctuality.realtime,
+            realtime=self._realtime.realtime,
             machine_alarms=[
-                *self._punctuality.alarms,
+                *self._realtime.alarms,
                 *self._clock_rate.alarms(),
                 *self._disk.alarms(),
                 *self._refused_alarms(now_ns),
@@ -465,11 +481,12 @@ class Leased:
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    """Take the instance lock, start the root helper and run the loop without root."""
     log = configure_logs("leased", name)
     with claim_instance(NodePaths(name), "leased"):
         leased, user = Leased(config, name, log), user_of("leased")
         is_gateway = config.nodes[name].role == "gateway"
-        # Memory that is allocated later is locked too, which counts against a limit without this.
+        # Later allocations are locked too, and without IPC_LOCK they count against RLIMIT_MEMLOCK.
         keep = [Capability.IPC_LOCK, *needed_to_bind(config.lease.port)]
         if is_gateway:
             keep += _GATEWAY_CAPABILITIES
@@ -478,7 +495,7 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
 
 
 def main() -> None:
-    """``hafw-leased --node NAME --config FILE``: start it as root, in the node's namespace."""
+    """Run ``hafw-leased --node NAME --config FILE``, as root in the node's namespace."""
     daemon_main("hafw-leased", "The lease loop of one node. Started by hafwd.", _run)
 
 

@@ -1,8 +1,8 @@
-"""Writes the two durable files of leased in threads: a disk may take as long as it likes. Shell.
+"""Write the era and voters files in threads, so that a slow disk never stalls the loop. Shell.
 
-The core asks for the next write of a file when it was told how the last one ended. Somebody may
-remove the files under the running process, which the next one would pay for: so a thread looks
-once a second, and writes them again.
+The core requests the next write of a file only after it has the result of the previous one. If
+somebody removes the files while the daemon runs, the next start would find its state lost. A
+thread therefore checks them once a second and restores them.
 """
 
 from __future__ import annotations
@@ -37,36 +37,43 @@ SAID_S = 60.0
 
 
 class DiskWriter:
-    """`wake` gets one octet when a write has ended. The voters file is written before an era,
-    should there be none yet, or no more: the era file says that there is one."""
+    """The owner of the era and voters files, which writes them in background threads.
+
+    One byte is sent to `wake` when a write has finished. A missing voters file is written before
+    the era, because the era file records that one exists.
+    """
 
     def __init__(self, paths: NodePaths, wake: socket.socket, config: ClusterConfig) -> None:
-        """Reads both. Raises StateError if the era cannot be known, or if the node is to act as
-        one of two though its voters file names others than the two."""
+        """Read both files.
+
+        Raises StateError if the era file is unusable, or if the node is in two-node mode although
+        its voters file may name other voters.
+        """
         self.era = read_era(paths.era)
-        """The last one that was made durable; nothing above it was promised."""
+        """The last era stored durably. Nothing above it was promised."""
         self.wrong = ""
-        """What is wrong with the voters file."""
+        """What is wrong with the voters file, or empty."""
         self.record = VoterRecord(config.voters)
-        """What the core begins with."""
-        if config.quorum == "two-node":  # Their set does not change: the file is only looked at.
-            self._stored = _only_the_two(paths, config.voters)
+        """The voter record with which the core starts."""
+        if config.quorum == "two-node":  # This voter set is fixed, so the file is only checked.
+            self._stored = _two_node_record(paths, config.voters)
         else:
             self.record, self.wrong = read_voters(
                 paths.voters, config.voters, first_start=not had_voters(paths.era)
             )
             self._stored = self.record
-        # What the voters file holds, or is to hold: all that others were told of sets.
+        # `_stored` is the intended content of the voters file. It covers every voter set that this
+        # node has announced to its peers.
         self._paths = paths
         self._wake = wake
-        self._lock = threading.Lock()  # Of both files. The lease loop never takes it.
+        self._lock = threading.Lock()  # Guards both files. The lease loop never takes it.
         self._done: deque[Written] = deque()
-        self._said, self._said_until = "", 0.0
+        self._alarm, self._alarm_until = "", 0.0
         self._store = AsRoot(self._store_files)
         self._missing = AsRoot(self._missing_files)
 
     def begin(self) -> str:
-        """Make the next era durable, before anything is heard or said. Why not; empty: it is."""
+        """Store the next era at start-up, before any datagram. Return the error, or ""."""
         try:
             if self.wrong:
                 write_voters(self._paths.voters, self._stored)
@@ -75,26 +82,35 @@ class DiskWriter:
             return error.strerror or str(error)
         return ""
 
-    def keep(self, tell: Callable[..., None]) -> None:
-        """Until the process ends, write again what somebody removes. `tell` logs."""
-        threading.Thread(target=self._keep, args=(tell,), name="keep", daemon=True).start()
+    def start_monitor(self, log: Callable[..., None]) -> None:
+        """Start a thread that restores removed state files and logs each time through `log`."""
+        threading.Thread(target=self._monitor, args=(log,), name="keep", daemon=True).start()
 
     def alarms(self) -> list[str]:
-        return [self._said] if time.monotonic() < self._said_until else []
+        """Return an alarm if a state file was found missing within the last minute."""
+        return [self._alarm] if time.monotonic() < self._alarm_until else []
 
     def write_era(self, era: int) -> None:
-        threading.Thread(target=self._era, args=(era,), name="era", daemon=True).start()
+        """Start storing the era in the background. `finished` returns the result."""
+        threading.Thread(
+            target=self._write_era_in_thread, args=(era,), name="era", daemon=True
+        ).start()
 
     def write_voters(self, record: VoterRecord) -> None:
-        threading.Thread(target=self._voters, args=(record,), name="voters", daemon=True).start()
+        """Start storing the voter record in the background. `finished` returns the result."""
+        threading.Thread(
+            target=self._write_voters_in_thread, args=(record,), name="voters", daemon=True
+        ).start()
 
     def finished(self) -> list[Written]:
+        """Remove and return the results of completed writes, as events for the core."""
         events: list[Written] = []
         while self._done:
             events.append(self._done.popleft())
         return events
 
-    def _era(self, era: int) -> None:
+    def _write_era_in_thread(self, era: int) -> None:
+        """Store the era, queue the result and wake the loop. Runs in its own thread."""
         try:
             be_helper()
             with self._lock:
@@ -104,7 +120,8 @@ class DiskWriter:
             self._done.append(EraFailed(era, error.strerror or str(error)))
         self._wake.send(b"e")
 
-    def _voters(self, record: VoterRecord) -> None:
+    def _write_voters_in_thread(self, record: VoterRecord) -> None:
+        """Store the voter record, queue the result and wake the loop. Runs in its own thread."""
         try:
             be_helper()
             with self._lock:
@@ -116,58 +133,64 @@ class DiskWriter:
         self._wake.send(b"v")
 
     def _write(self, era: int) -> None:
+        """Store the era synchronously, after the voters file if that is missing."""
         self._store(encode_voters(self._stored), era)
         self.era = era
 
     def _store_files(self, voters: bytes, era: int | None) -> None:
-        """Write the voters file, or an era. An era is never written without a voters file."""
+        """Write the voters file if `era` is None, else the era and any missing voters file."""
         if era is None or not self._paths.voters.exists():
             write_durable(self._paths.voters, voters)
         if era is not None:
             write_era(self._paths.era, era)
 
     def _missing_files(self) -> str:
+        """Return the paths of the missing state files as text, or "" if both exist."""
         files = (self._paths.voters, self._paths.era)
         return " and ".join(str(file) for file in files if not os.path.exists(file))
 
-    def _keep(self, tell: Callable[..., None]) -> None:
+    def _monitor(self, log: Callable[..., None]) -> None:
+        """Check the state files once a second, forever, and restore missing ones."""
         be_helper()
         while True:
             time.sleep(LOOK_S)
-            if said := self.put_back():
-                tell("state_files_removed", text=said)
+            if message := self.put_back():
+                log("state_files_removed", text=message)
 
     def put_back(self) -> str:
-        """What is to be said of files that were missing; empty: none was."""
+        """Rewrite missing state files. Return a message about them, or "" if none was missing."""
         with self._lock:
             try:
                 gone = self._missing()
             except OSError:  # The root helper has ended, and the daemon is stopping.
                 return ""
-            if not gone or not self.era:  # Without an era the core has the first one written.
+            if not gone or not self.era:  # Without an era, the core requests the first write.
                 return ""
-            said = f"somebody removed {gone}"
+            message = f"somebody removed {gone}"
             try:
                 self._write(self.era)
             except OSError as error:
-                said += (
+                message += (
                     f", and hafw-leased cannot write it again ({error.strerror or error}): do not "
                     f"restart it before it can; see: df {self._paths.lib}"
                 )
             else:
-                said += ": written again"
-        self._said, self._said_until = said, time.monotonic() + SAID_S
-        return said
+                message += ": written again"
+        self._alarm, self._alarm_until = message, time.monotonic() + SAID_S
+        return message
 
 
-def _only_the_two(paths: NodePaths, two: VoterSet) -> VoterRecord:
-    """What the file holds, or is to hold.
+def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:
+    """Return the voter record for two-node mode. Raises StateError if other voters may exist.
 
-    A set that leads away from {a, b} takes both: each has stored it first. So a node whose file
-    names just the two, and none to follow, may decide alone, whatever the others are told to be:
-    nobody is in a later set. Any other record might have others hold the group beside it; a new
-    node's too, as the others may have founded with it and it died before its file said so, and
-    that of one whose file is damaged, or gone: the era file says that there was one. StateError.
+    A change away from the set {a, b} needs both nodes to store the new set first. So if a node's
+    file names only the two and no pending set, no later set exists, and the node may decide alone
+    whatever the other nodes' configuration says.
+
+    With any other record, other voters might hold the group at the same time. That includes a new
+    node's record, because the others may have founded the cluster with it and it crashed before
+    storing that. It also includes a file that is damaged, or missing although the era file records
+    one.
     """
     path, new = paths.voters, not had_voters(paths.era)
     if new and not path.exists():

@@ -1,10 +1,12 @@
-"""The era file: the durable part of an epoch. Shell.
+"""Read and write the era file, which holds the durable part of an epoch. Shell.
 
-One decimal number, the word `voters` and a newline in `NodePaths.era`. The word says that this
-node has had a voters file (`cluster.leased.voters_file`), which is written first; versions of hafw
-before that wrote the number alone. It is raised at every start of leased, before anything is heard
-or said, and before this node answers an epoch of a higher era, so that epochs only grow over any
-number of restarts. A write is: temporary file, fsync, rename, fsync the folder.
+The file `NodePaths.era` contains a decimal number, the word `voters` and a newline. The word
+records that this node has had a voters file (`cluster.leased.voters_file`), which is written
+first. Older releases wrote only the number.
+
+The era is raised at every start of hafw-leased, before any datagram is sent or received, and
+before this node answers an epoch of a higher era. Epochs therefore only grow, over any number of
+restarts.
 """
 
 from __future__ import annotations
@@ -17,15 +19,16 @@ from hafw.errors import StateError
 
 ERA_MAX = (1 << 24) - 1
 ERA_SANE = ERA_MAX // 2
-"""More than this no cluster reaches by restarts: the file is damaged. Eras only grow, so one that
-was followed to the end of the number range would stop the cluster for good."""
+"""Restarts never reach a higher era, so a file above this is damaged. Eras only grow, and one that
+reached the end of the range would stop the cluster permanently.
+"""
 _FILE_BYTES_MAX = 32
 _HAD_VOTERS = b" voters"
 
 
 def read_era(path: Path) -> int:
-    """The era on disk; 0 if this node never had one. Raises StateError if it cannot be known."""
-    mend = (
+    """Return the stored era, or 0 without a file. Raises StateError if the file is unusable."""
+    remedy = (
         f"if the other nodes are up, remove it: this node then learns the era from them; "
         f"otherwise write into it a number just above any era that `hafwctl status` showed on "
         f"the other nodes (at most {ERA_SANE})"
@@ -35,30 +38,33 @@ def read_era(path: Path) -> int:
     except FileNotFoundError:
         return 0
     except OSError as error:
-        raise StateError(f"cannot read era file {path}: {error.strerror}; {mend}") from None
+        raise StateError(f"cannot read era file {path}: {error.strerror}; {remedy}") from None
     try:
         content = os.read(fd, _FILE_BYTES_MAX)
     except OSError as error:
-        raise StateError(f"cannot read era file {path}: {error.strerror}; {mend}") from None
+        raise StateError(f"cannot read era file {path}: {error.strerror}; {remedy}") from None
     finally:
         os.close(fd)
     digits = content.removesuffix(b"\n").removesuffix(_HAD_VOTERS)
     if not digits.isdigit() or int(digits) > ERA_MAX:
         shown = content[:16].decode("ascii", "backslashreplace")
-        newer = content.partition(_HAD_VOTERS + b" ")[0].isdigit()  # More words may come there.
+        newer = content.partition(_HAD_VOTERS + b" ")[0].isdigit()  # The format may gain words.
         fault = "was written by a newer hafw" if newer else "does not hold a number"
-        raise StateError(f"era file {path} {fault} ({shown!r}); {mend}")
+        raise StateError(f"era file {path} {fault} ({shown!r}); {remedy}")
     if int(digits) > ERA_SANE:
         raise StateError(
             f"era file {path} holds {int(digits)}, more than restarts can have made (at most "
-            f"{ERA_SANE}): it is damaged; {mend}"
+            f"{ERA_SANE}): it is damaged; {remedy}"
         )
     return int(digits)
 
 
 def had_voters(path: Path) -> bool:
-    """Whether the era file says that there has been a voters file. An era that cannot be read is
-    `read_era`'s to refuse; a number written by hand says no such thing."""
+    """Return True if the era file records that this node has had a voters file.
+
+    A number written by hand does not record that. An unreadable file gives False, and is reported
+    by `read_era`.
+    """
     try:
         content = path.read_bytes()
     except OSError:
@@ -67,16 +73,20 @@ def had_voters(path: Path) -> bool:
 
 
 def write_era(path: Path, era: int) -> None:
-    """Make `era` durable; there is a voters file by now. Raises OSError; the era file then holds
-    the old era or the new one."""
+    """Store `era` durably. The voters file must already exist.
+
+    Raises OSError, after which the file holds either the old or the new era.
+    """
     if not 0 < era <= ERA_MAX:
         raise OSError(f"era {era} is outside 1..{ERA_MAX}")
     write_durable(path, b"%d%s\n" % (era, _HAD_VOTERS))
 
 
 def write_durable(path: Path, content: bytes) -> None:
-    """Replace the file, with it and its folder fsynced. Raises OSError; it then holds the old
-    content or the new one."""
+    """Replace a file atomically, and fsync both the file and its directory.
+
+    Raises OSError, after which the file holds either the old or the new content.
+    """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.new")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)

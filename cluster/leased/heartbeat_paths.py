@@ -1,11 +1,10 @@
-"""Over which links and segments the lease's datagrams go. Pure.
+"""Choose the links and segments over which each lease datagram is sent. Pure.
 
-A gateway may have a hundred VLANs, and a heartbeat over each of them fifty times a second would
-cost more than all the rest of the lease. So a datagram goes over every link and over
-`SEGMENTS_A_ROUND` segments, which take turns: the cost does not grow with their number, and each
-is still heard from. Everything goes over every path where contact is in doubt
-(`cluster.lease.view.NodeView.look_for_peers`), and always where two nodes decide without a
-witness.
+A gateway may have a hundred VLANs, and fifty heartbeats a second on each would cost more than the
+rest of the lease. So a datagram goes over every link and over `SEGMENTS_A_ROUND` segments, in
+round robin. The cost is independent of the number of segments, and each is still tested. All paths
+are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.look_for_peers`), and
+always in two-node mode.
 """
 
 from __future__ import annotations
@@ -21,8 +20,10 @@ SEGMENTS_A_ROUND = 2
 
 
 class PathPlan(msgspec.Struct, frozen=True):
-    """One path: its name (of the link or segment), the device, and the peers' addresses on it.
-    One datagram of `turns` goes over it."""
+    """A heartbeat path: a link or segment, with its device and the peers' addresses on it.
+
+    The path carries one in every `turns` datagrams.
+    """
 
     name: str
     device: str
@@ -32,7 +33,7 @@ class PathPlan(msgspec.Struct, frozen=True):
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
-    """Every link and every IPv4 segment of the node, with the peers that have the same one."""
+    """Return a heartbeat path for each link and each IPv4 segment of the node."""
     own = config.nodes[node_name]
     plans: list[PathPlan] = []
     others = [node for name, node in config.nodes.items() if name != node_name]
@@ -42,7 +43,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         }
         plans.append(PathPlan(name, link.device, peers, link=True))
     addressed = {name: port for name, port in own.segments.items() if port.ipv4 is not None}
-    # Two nodes weigh each other's silence: it must be the peer's, and not that of a path.
+    # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
     turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_A_ROUND)
     for name, port in addressed.items():
         on_segment = {
@@ -54,7 +55,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
 
 
 def rounds(plans: Sequence[PathPlan]) -> list[list[int]]:
-    """The places of the paths that one datagram takes, the next one, and so on, then again."""
+    """Return the cycle of path selections: for each datagram in turn, indexes into `plans`."""
     always = [place for place, plan in enumerate(plans) if plan.turns == 1]
     in_turn = [place for place, plan in enumerate(plans) if plan.turns > 1]
     starts = range(0, len(in_turn), SEGMENTS_A_ROUND)
@@ -62,15 +63,18 @@ def rounds(plans: Sequence[PathPlan]) -> list[list[int]]:
 
 
 class Turns:
-    """Whose turn it is, counted for each recipient: a beat that brings two datagrams, each to
-    another one, would else show every peer the same segments for ever."""
+    """The round robin over heartbeat paths, kept separately for each recipient.
+
+    With one shared position, a heartbeat that sends two datagrams to different peers would show
+    each peer the same segments forever.
+    """
 
     def __init__(self, plans: Sequence[PathPlan]) -> None:
         self._rounds = rounds(plans)
         self._of: dict[int, Iterator[list[int]]] = {}
 
     def next(self, to: int) -> list[int]:
-        """Places of the paths for the next datagram to the node `to`; 0: to everybody."""
+        """Return the indexes of the paths for the next datagram to node `to` (0 for all)."""
         if to not in self._of:
             self._of[to] = cycle(self._rounds)
         return next(self._of[to])

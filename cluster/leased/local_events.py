@@ -1,4 +1,4 @@
-"""Turn messages of this machine's other daemons into events of the lease core. Pure."""
+"""Translate messages from this node's other daemons into events of the lease core. Pure."""
 
 from __future__ import annotations
 
@@ -35,10 +35,12 @@ from hafw.messages import (
 
 
 def awaits_syncd(groups: Iterable[GroupCore]) -> bool:
-    """Whether a gate is shut until syncd has spoken, or soon may be. At all other times what
-    comes over the local socket does not wake a gateway, whose calm turns its beacons would be a
-    third of. It waits for the next turn: at most a heartbeat, and it is taken before anything
-    asks how old the last beacon is."""
+    """Return True if a claim or move is in progress, so a gate may be waiting for hafw-syncd.
+
+    At other times the local socket does not wake a gateway's loop, because beacons would cause a
+    third of its idle wake-ups. Messages then wait for at most one heartbeat, and are read before
+    the age of the last beacon is checked.
+    """
     return any(
         group.handover.busy
         or group.proposer.claim is not None
@@ -48,8 +50,10 @@ def awaits_syncd(groups: Iterable[GroupCore]) -> bool:
 
 
 def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | None:
-    """None: a question that is not the core's, or what nobody sends to leased. `sender` is where
-    an answer would go."""
+    """Convert a local message to an event of the core, with `sender` as the reply address.
+
+    Return None for status requests, and for replies, which nobody sends to hafw-leased.
+    """
     match message:
         case SyncBeacon() | PositionReply() | NewEpochRequest():
             return SyncdSaid(message)

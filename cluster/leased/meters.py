@@ -1,8 +1,8 @@
-"""What the lease loop measures of itself and of its paths. Pure.
+"""Measure the lease loop's delay and the round trips over its heartbeat paths. Pure.
 
-Durations are counted in buckets, so that taking one costs less than a microsecond and a minute of
-them is a few hundred numbers: least and largest are exact, percentiles are the upper edge of their
-bucket, at most 1/16 above the truth.
+Durations are counted in histogram buckets, so a sample costs less than a microsecond and a minute
+of samples is a few hundred numbers. Minimum and maximum are exact. A percentile is the upper edge
+of its bucket, at most 1/16 above the true value.
 """
 
 from __future__ import annotations
@@ -18,21 +18,22 @@ NS_PER_MS = 1_000_000
 _WINDOW_NS = 10_000_000_000
 _WINDOWS = 6
 _FINE_BITS = 4
-_AGAIN_NS = 1_000_000_000
+_CACHE_NS = 1_000_000_000
 _SAMPLE_NS = 50_000_000
 _PERCENTS = (50, 99)
 GONE_DATAGRAMS = 10
-"""A path that missed so many in a row, while others brought them, was gone and came back."""
+"""A path counts as failed if it misses this many datagrams in a row that other paths deliver."""
 RETURNS_NS = 300_000_000_000
 RETURNS_MAX = 1000
-"""Counted returns of a path; more within `RETURNS_NS` are not told apart."""
+"""The most recoveries of one path that are counted within `RETURNS_NS`."""
 LOOP_BUCKETS = 25
-"""Of the histogram of the loop: bucket n counts what was later than 2^(n-1) and at most 2^n us,
-the last one all above 8.4 s."""
+"""The size of the loop delay histogram. Bucket n counts delays above 2^(n-1) and up to 2^n
+microseconds, and the last bucket counts everything above 8.4 s.
+"""
 
 
 def _bucket(duration_ns: int) -> int:
-    """Ordered like the durations; 16 buckets for each power of two."""
+    """Return the histogram bucket of a duration. Each power of two has 16 buckets."""
     shift = duration_ns.bit_length() - _FINE_BITS - 1
     if shift <= 0:
         return duration_ns
@@ -40,7 +41,7 @@ def _bucket(duration_ns: int) -> int:
 
 
 def _upper_ns(bucket: int) -> int:
-    """The largest duration of a bucket."""
+    """Return the longest duration that falls into a histogram bucket."""
     shift = (bucket >> _FINE_BITS) - 1
     if shift <= 0:
         return bucket
@@ -48,18 +49,18 @@ def _upper_ns(bucket: int) -> int:
 
 
 class Window:
-    """Durations of the last minute, in windows of ten seconds."""
+    """A sliding histogram of the last minute's durations, in slices of ten seconds."""
 
     def __init__(self) -> None:
         self._windows: deque[dict[int, int]] = deque([{}], maxlen=_WINDOWS)
         self._edges: deque[list[int]] = deque([[0, 0]], maxlen=_WINDOWS)
         self._until_ns = 0
-        self._told: Spread | None = None
-        self._told_until_ns = 0
+        self._cached: Spread | None = None
+        self._cached_until_ns = 0
 
     def add(self, duration_ns: int, now_ns: int) -> None:
         if now_ns >= self._until_ns:
-            # Who was silent for a minute or more begins anew.
+            # After a minute without samples, this replaces every slice.
             for _ in range(min(_WINDOWS, 1 + (now_ns - self._until_ns) // _WINDOW_NS)):
                 self._windows.append({})
                 self._edges.append([duration_ns, duration_ns])
@@ -73,14 +74,14 @@ class Window:
             edge[1] = duration_ns
 
     def read(self, now_ns: int) -> Spread | None:
-        """At most `_AGAIN_NS` old, for adding it all up takes a while. None: nothing was
-        measured."""
-        if now_ns >= self._told_until_ns:
-            self._told = self._add_up()
-            self._told_until_ns = now_ns + _AGAIN_NS
-        return self._told
+        """Return the statistics, or None without samples. They are cached for one second."""
+        if now_ns >= self._cached_until_ns:
+            self._cached = self._summarize()
+            self._cached_until_ns = now_ns + _CACHE_NS
+        return self._cached
 
-    def _add_up(self) -> Spread | None:
+    def _summarize(self) -> Spread | None:
+        """Merge the slices and compute minimum, p50, p99 and maximum. None without samples."""
         merged: dict[int, int] = {}
         for window in self._windows:
             for bucket, count in window.items():
@@ -107,7 +108,7 @@ class Window:
 
 
 class DelayMeter:
-    """How late the loop woke: the last minute, and all of this process as a histogram."""
+    """Statistics of how late the loop woke up, for the last minute and since the start."""
 
     def __init__(self) -> None:
         self._minute = Window()
@@ -117,8 +118,10 @@ class DelayMeter:
         self._woke_ns = 0
 
     def woke(self, deadline_ns: int, now_ns: int) -> None:
-        """For what was due at `deadline_ns`. Of all that was due while the loop stood still, the
-        first alone was late for so long."""
+        """Record how late the loop woke up for `deadline_ns`.
+
+        A stall is counted once, even if several deadlines passed during it.
+        """
         self.add(now_ns - max(deadline_ns, self._woke_ns), now_ns)
         self._woke_ns = now_ns
 
@@ -144,8 +147,10 @@ class DelayMeter:
 
 
 class FirstCopy(msgspec.Struct):
-    """Who sent a datagram, when its first copy came, and the round trip that it told, if any.
-    `number`: which of its sender's it is, as `LinkMeter.first` has counted them."""
+    """The arrival of a datagram's first copy: sender, time, and the round trip it measured.
+
+    `number` is the datagram's ordinal among those of its sender, set by `LinkMeter.first`.
+    """
 
     sender: int
     at_ns: int
@@ -153,8 +158,8 @@ class FirstCopy(msgspec.Struct):
     number: int = 0
 
 
-class _Path:
-    """One path to one peer, over which one datagram of `turns` comes."""
+class _PathStats:
+    """Reception statistics for one peer on one path, which carries one in `turns` datagrams."""
 
     __slots__ = (
         "heard_ns", "number", "received", "returns_ns", "round_trips", "sample_ns", "turns",
@@ -171,37 +176,40 @@ class _Path:
 
 
 class LinkMeter:
-    """When each peer was last heard on each path, and the round trips to it.
+    """Reachability and round-trip statistics for each peer on each heartbeat path.
 
-    An envelope goes out over all paths at once, and its echo says how long the peer had it. So the
-    first copy that comes back gives the round trip over the fastest path, and each later copy the
-    round trip out over the fastest path and back over its own. Of a path, 20 a second are taken.
+    An envelope leaves over all paths at once, and its echo says how long the peer held it. The
+    first copy of the echo therefore gives the round trip over the fastest path. Each later copy
+    gives the round trip out over the fastest path and back over its own. Each path is sampled 20
+    times a second.
     """
 
     def __init__(
         self, paths: Iterable[tuple[str, Iterable[int]]], turns: Mapping[str, int] | None = None
     ) -> None:
-        """`turns`: of the paths that do not carry every datagram."""
+        """Set up (path name, peer ids) pairs. `turns` names the paths used in round robin."""
         turns = turns or {}
         self._counts: dict[int, int] = {}
         self._paths = {
-            (peer, name): _Path(turns.get(name, 1)) for name, peers in paths for peer in peers
+            (peer, name): _PathStats(turns.get(name, 1)) for name, peers in paths for peer in peers
         }
         self._fastest = {peer: Window() for peer, _ in self._paths}
 
     def first(self, copy: FirstCopy, path: str) -> None:
-        """A datagram of which no copy came before."""
+        """Record the arrival of the first copy of a datagram."""
         copy.number = self._counts[copy.sender] = self._counts.get(copy.sender, 0) + 1
         self.again(copy, path, copy.at_ns)
         if copy.round_trip_ns is not None and copy.sender in self._fastest:
             self._fastest[copy.sender].add(copy.round_trip_ns, copy.at_ns)
 
     def again(self, copy: FirstCopy, path: str, now_ns: int) -> None:
-        """Another copy of it."""
+        """Record that a copy of a datagram arrived over `path`, updating that path's
+        statistics.
+        """
         entry = self._paths.get((copy.sender, path))
         if entry is None:
             return
-        # Counted in datagrams that others brought: a loop that was late has lost none.
+        # Outages are measured in datagrams, not time, so a late loop does not look like one.
         if copy.number - entry.number > GONE_DATAGRAMS * entry.turns and entry.heard_ns:
             entry.returns_ns.append(now_ns)
         entry.number = copy.number
@@ -226,11 +234,12 @@ class LinkMeter:
         return ""
 
     def read_peer(self, peer: int, now_ns: int) -> Spread | None:
-        """Round trips over the fastest path."""
+        """Return the round-trip statistics of the fastest path to the peer."""
         window = self._fastest.get(peer)
         return None if window is None else window.read(now_ns)
 
     def read(self, peer: int, *, now_ns: int, alive_ns: int) -> list[LinkStatus]:
+        """Return the status of each heartbeat path to the peer."""
         return [
             LinkStatus(
                 name=name,

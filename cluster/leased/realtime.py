@@ -1,8 +1,8 @@
-"""Make this process' loop punctual: scheduling class, CPU, memory, garbage. Shell.
+"""Keep the lease loop on time: scheduling class, CPU affinity, memory locking, GC. Shell.
 
-An nft load holds every thread on its CPU for tens of milliseconds, SCHED_FIFO or not, so the
-lease loop has a CPU of its own choosing. What the machine does not allow is left out;
-`status` says whether the loop is real-time.
+Loading an nftables ruleset blocks every thread on its CPU for tens of milliseconds, even under
+SCHED_FIFO, so the lease loop is pinned to a CPU of its own. Settings that the system denies are
+skipped, and `status` shows whether the loop is real-time.
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ _MIDDLE_NS = 60_000_000_000
 
 
 class Punctuality(msgspec.Struct, frozen=True):
-    """What the machine allowed. `refused` is ``what: why``; `alarms` are those of them without
-    which a busy machine makes the loop late, as sentences."""
+    """The result of applying the real-time settings to the lease loop.
+
+    `refused` lists the denied settings as ``setting: error``. `alarms` explains those without
+    which a busy machine delays the loop.
+    """
 
     realtime: bool
     refused: tuple[str, ...] = ()
@@ -33,7 +36,7 @@ class Punctuality(msgspec.Struct, frozen=True):
 
 
 def make_realtime(cpu: int) -> Punctuality:
-    """Bind this thread to `cpu`, lock memory, take SCHED_FIFO; what is refused is left out."""
+    """Pin this thread to `cpu`, lock memory and select SCHED_FIFO, skipping what is denied."""
     refused: list[str] = []
     alarms: list[str] = []
     try:
@@ -44,7 +47,7 @@ def make_realtime(cpu: int) -> Punctuality:
             f"the lease loop cannot be bound to CPU {cpu} ({error.strerror}): policy loads may "
             "hold it up"
         )
-    threading.stack_size(_THREAD_STACK_BYTES)  # Locked memory: 8 MB a thread would be wasteful.
+    threading.stack_size(_THREAD_STACK_BYTES)  # Stacks are locked, so 8 MB each would be waste.
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE):
         why = os.strerror(ctypes.get_errno())
@@ -67,21 +70,26 @@ def make_realtime(cpu: int) -> Punctuality:
 
 
 def be_helper() -> None:
-    """For the other threads: behind the loop, and before ordinary processes. One that these
-    displace while it has Python's lock would keep the loop waiting."""
-    with suppress(OSError):  # Then the loop is not real-time, either.
+    """Give the calling helper thread a real-time priority just below the lease loop's.
+
+    If an ordinary process preempted the thread while it held the GIL, the loop would wait.
+    """
+    with suppress(OSError):  # If this is denied, the loop is not real-time either.
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(FIFO_PRIORITY - 1))
 
 
 def read_clocks() -> tuple[int, int]:
-    """CLOCK_BOOTTIME, which leases are counted by, and CLOCK_MONOTONIC_RAW, which nobody slews."""
+    """Return CLOCK_BOOTTIME, which times leases, and CLOCK_MONOTONIC_RAW, which is not slewed."""
     boottime_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     return boottime_ns, time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
 
 
 class Collector:
-    """Garbage collection when we choose: young objects each second, the middle generation each
-    minute, the frozen start-up state never. The loop makes hardly any cycles."""
+    """A schedule that replaces Python's automatic garbage collection in the lease loop.
+
+    The young generation is collected each second, the middle one each minute, and the frozen
+    start-up objects never. The loop creates almost no cycles.
+    """
 
     def __init__(self, now_ns: int) -> None:
         gc.collect()
@@ -90,8 +98,8 @@ class Collector:
         self._young_ns = now_ns + _YOUNG_NS
         self._middle_ns = now_ns + _MIDDLE_NS
 
-    def maybe(self, now_ns: int) -> None:
-        """To be called right after a heartbeat went out: there is time until the next."""
+    def collect_if_due(self, now_ns: int) -> None:
+        """Collect garbage if it is due. Call this right after a heartbeat, when there is time."""
         if now_ns >= self._middle_ns:
             self._middle_ns = now_ns + _MIDDLE_NS
             gc.collect(1)

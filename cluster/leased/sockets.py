@@ -1,14 +1,12 @@
-"""The sockets of the lease loop. Shell.
+"""The UDP sockets of the lease loop. Shell.
 
-One UDP socket for each link and each segment, bound to its device, so that a path is a path: the
-routing table cannot move a heartbeat to another link. Everything for all goes out by multicast
-(224.0.0.0/24 is always flooded by switches) and by unicast to every peer (networks that drop
-multicast); everything for one peer by unicast.
+Each link and segment has its own socket, bound to its device, so that the routing table cannot
+move a heartbeat to another path. A datagram for all nodes is sent by multicast (switches always
+flood 224.0.0.0/24) and by unicast to each peer (some networks drop multicast). A datagram for one
+peer is sent by unicast. `cluster.leased.heartbeat_paths` chooses the paths.
 
-Which paths a datagram takes, `cluster.leased.heartbeat_paths` says.
-
-An error of one path is counted and never ends the loop: cables are pulled, devices vanish and come
-back with another index. The latter are bound again within `_REBIND_NS`.
+An error on one path is counted and never ends the loop, since cables get pulled and devices get
+recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
 """
 
 from __future__ import annotations
@@ -29,28 +27,28 @@ from hafw.kernel.device_list import index_of
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
-"""Datagrams taken from one socket a wake-up: a flood on one path must not hold the loop."""
+"""Datagrams read from one socket per wake-up, so that a flood cannot stall the loop."""
 _SO_BINDTODEVICE = 25
-_TAKEN_BYTES = DATAGRAM_BYTES_MAX + 1
-"""One more than allowed, so that an oversized datagram shows."""
+_RECEIVE_BYTES = DATAGRAM_BYTES_MAX + 1
+"""One byte more than allowed, so that an oversized datagram is detected."""
 RECENT_MAX = 256
-"""Datagrams remembered, so that copies over other paths are dropped by comparing bytes."""
+"""Datagrams remembered, so that their copies from other paths are dropped by comparing bytes."""
 _PRIORITY = 6
 _TOS_CS6 = 0xC0
 _libc = ctypes.CDLL(None)
 
 
 def _join(opened: socket.socket, request: bytes) -> bool:
-    """`socket.setsockopt` would keep Python's lock while it waits."""
+    """Join a multicast group and return True on success. ctypes releases the GIL meanwhile."""
     option = socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP
     return not _libc.setsockopt(opened.fileno(), *option, request, len(request))
 
 
-class _Path:
-    """The socket of one path, made anew when its device is."""
+class _PathSocket:
+    """The UDP socket of one heartbeat path, reopened when its device is recreated."""
 
     def __init__(self, plan: PathPlan, multicast: str, port: int, errands: Errands) -> None:
-        self._errands = errands
+        self._executor = errands
         self._joined: Future[bool] | None = None
         self.plan = plan
         self._multicast = multicast
@@ -61,11 +59,11 @@ class _Path:
         self._one = {node: [(at, port)] for node, at in plan.peers.items()}
 
     def check(self, counters: Counter[str]) -> None:
-        """Open, or open again if the device is another one by now."""
+        """Open the socket, or reopen it if its device was recreated or the join failed."""
         try:
             ifindex = index_of(self.plan.device)
         except OSError:
-            return  # E.g. ENOMEM: not known now.
+            return  # For example ENOMEM: try again at the next check.
         if self._joined is not None and self._joined.done() and not self._joined.result():
             counters["path_open_failed"] += 1
             self.close()
@@ -83,11 +81,12 @@ class _Path:
             counters["path_open_failed"] += 1
 
     def _open(self, ifindex: int) -> socket.socket:
+        """Create the socket on the device, and start joining the multicast group."""
         opened = socket.socket(
             socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         )
         try:
-            # The device first: sockets of other devices then do not stand in the port's way.
+            # Bind the device first, so that the port does not clash with other paths' sockets.
             opened.setsockopt(
                 socket.SOL_SOCKET, _SO_BINDTODEVICE, self.plan.device.encode() + b"\0"
             )
@@ -103,10 +102,11 @@ class _Path:
         except OSError:
             opened.close()
             raise
-        self._joined = self._errands.send(_join, opened, request)
+        self._joined = self._executor.send(_join, opened, request)
         return opened
 
     def send(self, datagram: bytes, to: int, counters: Counter[str]) -> None:
+        """Send to node `to`, or to the multicast group and every peer if `to` is 0."""
         if self.socket is None:
             return
         give = self.socket.sendto
@@ -117,27 +117,28 @@ class _Path:
                 counters["send_errors"] += 1
 
     def receive(self, into: list[tuple[bytes, str]], counters: Counter[str]) -> None:
+        """Append up to `_DRAIN_MAX` waiting datagrams to `into`, each with the path's name."""
         if self.socket is None:
             return
         take, name = self.socket.recv, self.plan.name
         for _ in range(_DRAIN_MAX):
             try:
-                datagram = take(_TAKEN_BYTES)
+                datagram = take(_RECEIVE_BYTES)
             except BlockingIOError:
                 return
             except OSError:
-                counters["receive_errors"] += 1  # E.g. ENETDOWN: told once per socket.
+                counters["receive_errors"] += 1  # For example ENETDOWN, reported once.
                 return
             into.append((datagram, name))
 
     def close(self) -> None:
         if self.socket is not None:
-            self._errands.send(self.socket.close)
+            self._executor.send(self.socket.close)
             self.socket = self._joined = None
 
 
 class LinkSockets:
-    """All paths of the node."""
+    """The heartbeat sockets of all links and segments of this node."""
 
     def __init__(
         self,
@@ -149,13 +150,13 @@ class LinkSockets:
         errands: Errands | None = None,
     ) -> None:
         self._counters = counters
-        self._paths = [_Path(plan, multicast, port, errands or Errands()) for plan in plans]
+        self._paths = [_PathSocket(plan, multicast, port, errands or Errands()) for plan in plans]
         self._turns = Turns(plans)
         self._check_ns = 0
-        self._by_fd: dict[int, _Path] = {}
+        self._by_fd: dict[int, _PathSocket] = {}
 
     def check(self, now_ns: int) -> bool:
-        """Look after vanished and returned devices; True if it was time to."""
+        """Reopen the sockets of recreated devices. Return False if no check was due yet."""
         if now_ns < self._check_ns:
             return False
         self._check_ns = now_ns + _REBIND_NS
@@ -167,20 +168,24 @@ class LinkSockets:
         return True
 
     def from_a_node(self, path: str, fault: str) -> bool:
-        """Whether a datagram that cannot be read must be a node's all the same: it has our key, or
-        our cluster's header and came over a link, where nobody else is."""
+        """Return True if a rejected datagram must still have come from a node of this cluster.
+
+        That is so if it was signed with our key, or if it has our header and came over a link,
+        where there are no other hosts.
+        """
         links = [at.plan.name for at in self._paths if at.plan.link]
         return fault == "malformed" or (fault in ("bad_tag", "wrong_version") and path in links)
 
     def descriptors(self) -> Iterable[int]:
-        """Of the sockets that were open at the last `check`."""
+        """Return the file descriptors of the sockets that were open at the last `check`."""
         return self._by_fd
 
     def peers_of(self) -> list[PathPlan]:
+        """Return the plan of each path, which includes the peers on it."""
         return [path.plan for path in self._paths]
 
     def send(self, datagram: bytes, to: int, *, everywhere: bool = True) -> None:
-        """`everywhere`: over every path, whoever's turn it is."""
+        """Send to node `to` (0 for all), over every path or over the next in the round robin."""
         if everywhere:
             for path in self._paths:
                 path.send(datagram, to, self._counters)
@@ -189,8 +194,7 @@ class LinkSockets:
                 self._paths[place].send(datagram, to, self._counters)
 
     def receive(self, ready: Iterable[int]) -> list[tuple[bytes, str]]:
-        """All that is there on the descriptors of `ready` that are ours, as (datagram, path
-        name)."""
+        """Read the `ready` sockets and return (datagram, path name) pairs. Ignore foreign fds."""
         datagrams: list[tuple[bytes, str]] = []
         for descriptor in ready:
             path = self._by_fd.get(descriptor)
@@ -204,13 +208,13 @@ class LinkSockets:
 
 
 class Recent:
-    """The datagrams authenticated last."""
+    """A bounded cache of the last authenticated datagrams, used to drop duplicates."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, FirstCopy] = {}
         self._order: deque[bytes] = deque()
         self.find: Callable[[bytes], FirstCopy | None] = self._known.get
-        """The first copy of the same bytes. Asked of everything that comes in: no call more."""
+        """Look up a datagram's first copy. This is the dict's own method, to save a call."""
 
     def add(self, datagram: bytes, first: FirstCopy) -> None:
         self._known[datagram] = first

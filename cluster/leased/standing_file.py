@@ -1,9 +1,9 @@
-"""The file in which a node keeps what Raft agreed on last: `/var/lib/hafw/NODE/standing`.
+"""Store the candidate ranking that Raft last agreed on, in `/var/lib/hafw/NODE/standing`.
 
-raftd starts after leased, and may have no leader for a while: without the file a node in
-maintenance would claim groups at every start of the machine. hafwd writes it, leased reads it.
-A file that is missing or damaged means that everybody is online, in cluster.yaml's order: a wrong
-rank costs a move, never a lease.
+hafw-raftd starts after hafw-leased and may have no leader for a while. Without this file, a node
+in maintenance would claim groups at every boot. hafwd writes the file and hafw-leased reads it. If
+it is missing or damaged, all nodes count as online, in the order of cluster.yaml. A wrong rank
+costs a move, and never endangers a lease.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from hafw.instance import write_atomically
 from hafw.messages import Standing
 
 _BYTES_MAX = 65536
-"""Of 15 groups with 62 candidates each some 4 kB."""
+"""15 groups with 62 candidates each need about 4 kB."""
 
 
 def standing_of(state: State) -> Standing:
-    """What leased has to know of the agreed state. Names it does not have give no rank."""
+    """Extract from the Raft state the group orders and node states that rank candidates."""
     ids = {member.name: member.id for member in state.members}
     return Standing(
         orders={group.index: [ids[name] for name in group.ranked] for group in state.groups},
@@ -31,11 +31,12 @@ def standing_of(state: State) -> Standing:
     )
 
 
-class _File(Standing, frozen=True, tag=Standing.__name__, forbid_unknown_fields=False):
-    """What a later release has added is passed over, as in the voters file."""
+class _File(Standing, frozen=True, tag="Standing", forbid_unknown_fields=False):
+    """The file's format. Fields that a later release adds are ignored."""
 
 
 def read_standing(path: Path) -> Standing:
+    """Read the stored candidate ranking. A missing or damaged file gives an empty one."""
     try:
         with path.open("rb") as file:
             found = msgspec.json.decode(file.read(_BYTES_MAX), type=_File)
@@ -45,5 +46,5 @@ def read_standing(path: Path) -> Standing:
 
 
 def write_standing(path: Path, standing: Standing) -> None:
-    """Raises StateError."""
+    """Store the candidate ranking atomically. Raises StateError."""
     write_atomically(path, msgspec.json.encode(standing) + b"\n", mode=0o600)

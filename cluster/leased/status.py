@@ -1,7 +1,4 @@
-"""What leased says of itself: peers, groups, alarms, `LeasedStatus`, and its log. Pure.
-
-Facts are gathered by the shell and the core; here they are put into the words of `hafw.messages`.
-"""
+"""Build hafw-leased's status reply, alarms and log fields from the core's state. Pure."""
 
 from __future__ import annotations
 
@@ -25,10 +22,10 @@ from hafw.messages import (
 )
 
 GateFacts = tuple[int, int, int, int]
-"""Announce and accept deadline as the kernel has them, frames dropped in and out."""
+"""A gate's announce and accept deadlines in the kernel, and its frames dropped in and out."""
 
 _WINDOW_NS = 10_000_000_000
-_TWIN_NS = 1_000_000_000
+_DUPLICATE_ID_NS = 1_000_000_000
 _LOGGED_NODES = {"holder_id": "holder", "peer_id": "peer", "target_id": "target", "to": "to"}
 
 
@@ -43,8 +40,7 @@ def leased_status(
     gate: Callable[[int], GateFacts] | None,
     machine_alarms: Sequence[str] = (),
 ) -> LeasedStatus:
-    """Everything `hafwctl status` shows of this node's leases. `machine_alarms` are what the
-    shell found about its loop and its clock."""
+    """Build hafw-leased's status reply. `machine_alarms` are the alarms that the shell found."""
     view, params = core.view, core.params
     groups = [_group_status(core, index, now_ns, gate) for index in core.groups]
     peers = [_peer_status(core, node, now_ns, links) for node in sorted(view.peers)]
@@ -76,6 +72,7 @@ def leased_status(
 
 
 def _damped_status(core: LeaseCore, index: int, now_ns: int) -> list[DampedStatus]:
+    """Return the status of each node that this node or a peer damps for the group."""
     flaps = core.view.flaps
     seen, told = flaps.seen(index, now_ns), flaps.told_by(index, now_ns)
     found = []
@@ -88,6 +85,7 @@ def _damped_status(core: LeaseCore, index: int, now_ns: int) -> list[DampedStatu
 
 
 def _voters_status(core: LeaseCore, voters: VoterSet | None, now_ns: int) -> VoterSetStatus | None:
+    """Return the status of the current or the pending voter set, or None for None."""
     if voters is None:
         return None
     settles_ns = core.voters.settles_ns if voters is core.voters.next else None
@@ -147,7 +145,7 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
 
 
 def other_release(node: str, version: int) -> str:
-    """The alarm if `node` sends heartbeats of another version."""
+    """Return the alarm for a node whose heartbeats have another protocol version."""
     age = "a newer" if version > VERSION else "an older"
     return (
         f"{node} runs {age} hafw, whose heartbeats this one cannot read (version {version}, here "
@@ -156,19 +154,20 @@ def other_release(node: str, version: int) -> str:
 
 
 def _damped_alarm(at: DampedStatus) -> str:
-    said = f"group {at.group}: node {at.node_id} is damped"
+    text = f"group {at.group}: node {at.node_id} is damped"
     if not at.losses:
-        return f"{said}, as node {', '.join(map(str, at.told_by))} has counted"
-    # What to type is said where it is a fault now.
+        return f"{text}, as node {', '.join(map(str, at.told_by))} has counted"
+    # The remedy is omitted, because the alarm of the fault itself shows it.
     why = at.why if NO_CARRIER in at.why or NO_INTERFACE in at.why else at.why.partition(": ")[0]
     left = "the fault lasts" if at.left_s is None else f"{at.left_s:.0f} s of quiet are missing"
     return (
-        f"{said} after {at.losses} losses ({why}): not preferred, {left}; to prefer it again "
+        f"{text} after {at.losses} losses ({why}): not preferred, {left}; to prefer it again "
         f"at once: hafwctl node undamp node {at.node_id}"
     )
 
 
 def _voters_alarms(core: LeaseCore, now_ns: int) -> list[str]:
+    """Return the alarms about the voter set and the voters file."""
     view, change = core.view, core.voters
     alarms: list[str] = []
     if core.wrong_voters_ns is not None and now_ns - core.wrong_voters_ns < _WINDOW_NS:
@@ -211,13 +210,14 @@ def _voters_alarms(core: LeaseCore, now_ns: int) -> list[str]:
 
 
 def _alarms(core: LeaseCore, now_ns: int, delay: LoopDelay) -> list[str]:
+    """Return all alarms that follow from the core's state and the loop's delay."""
     view, params = core.view, core.params
     alarms: list[str] = []
     if core.era_error:
         alarms.append(f"the era file cannot be written, this node does not vote: {core.era_error}")
     alarms += _voters_alarms(core, now_ns)
     alarms += view.fitness.all_reasons()
-    if core.twin_ns is not None and now_ns - core.twin_ns < _TWIN_NS:
+    if core.twin_ns is not None and now_ns - core.twin_ns < _DUPLICATE_ID_NS:
         alarms.append(
             f"another machine runs as node {params.node_id}: stop one of the two at once, "
             "both may be ACTIVE"
@@ -260,17 +260,16 @@ def _alarms(core: LeaseCore, now_ns: int, delay: LoopDelay) -> list[str]:
 
 
 def in_words(config: ClusterConfig, facts: Mapping[str, object]) -> dict[str, object]:
-    """Facts for the log as `hafwctl` has them: groups and nodes by name, epochs as
-    ``era.counter.node``; all else as it is."""
+    """Return log fields with group and node ids as names, and epochs as ``era.counter.node``."""
     groups = {group.index: name for name, group in config.groups.items()}
-    said: dict[str, object] = {}
+    fields: dict[str, object] = {}
     for key, value in facts.items():
         if key == "group" and isinstance(value, int):
-            said[key] = groups.get(value, value)
+            fields[key] = groups.get(value, value)
         elif key == "epoch" and isinstance(value, int):
-            said[key] = format_epoch(value)
+            fields[key] = format_epoch(value)
         elif key in _LOGGED_NODES and isinstance(value, int):
-            said[_LOGGED_NODES[key]] = config.node_name(value)
+            fields[_LOGGED_NODES[key]] = config.node_name(value)
         else:
-            said[key] = value
-    return said
+            fields[key] = value
+    return fields

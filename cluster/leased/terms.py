@@ -1,7 +1,8 @@
-"""Tell hafw-roled the node's roles: in the gate's page, where no reader holds the loop up. Shell.
+"""Publish this node's roles to hafw-roled. Shell.
 
-A term is an unbroken time as ACTIVE, named by its first epoch. It goes on when the holder takes a
-new epoch for a restarted syncd (ADR 0012).
+The roles are stored in the gate's shared page, where a slow reader cannot stall the lease loop. A
+term is an unbroken period as ACTIVE, identified by its first epoch. It continues when the holder
+takes a new epoch for a restarted hafw-syncd (ADR 0012).
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from hafw.root_helper import AsRoot
 
 
 def wake_socket(paths: NodePaths) -> Path:
-    """Any datagram there makes hafw-roled look at the page."""
+    """Return the path of hafw-roled's socket. Any datagram there makes it reread the roles."""
     return paths.run / "roled.sock"
 
 
 class Terms:
-    """`followed`: the indexes of the groups for which hafw-roled is woken."""
+    """A publisher that stores each group's role in the gate's page and wakes hafw-roled.
+
+    hafw-roled is woken only for the group indexes in `followed`.
+    """
 
     def __init__(self, gate: GateWriter, paths: NodePaths, followed: Collection[int]) -> None:
         self._gate, self._to = gate, str(wake_socket(paths))
@@ -32,19 +36,23 @@ class Terms:
         self._wake_roled = AsRoot(self._send_wakeup)
 
     def store(self, role: RoleChange) -> None:
+        """Store the group's term and epoch in the page, and wake hafw-roled if the term
+        changed.
+        """
         term = (self._terms.get(role.group) or role.epoch) if role.active else 0
         self._terms[role.group] = term
         self._gate.store_term(role.group, term=term, epoch=role.epoch)
         self.wake(role.group)
 
     def wake(self, group: int) -> None:
-        """If a term has begun or ended."""
+        """Wake hafw-roled if a term of the group has begun or ended since the last wake-up."""
         if group in self._woken and self._woken[group] != (term := self._gate.term(group)):
             self._woken[group] = term
             self._wake_roled.post()
 
     def _send_wakeup(self) -> None:
-        # Not by the loop's socket: what a stopped reader leaves unread is charged to it.
+        # Use a new socket, because datagrams that a stopped reader leaves unread are charged to
+        # the sender's buffer.
         kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
         with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
             waking.sendto(b"!", self._to)

@@ -1,10 +1,10 @@
-"""The voters file: the set in force and the one that is to follow, over restarts. Shell.
+"""Read and write the voters file, which holds the current and the pending voter set. Shell.
 
-``NodePaths.voters``: one line of JSON and one with its CRC-32 in hex, written like the era file.
-Written before the era file, which says that there is one. Hence a node whose era file says so, and
-which has none, knows that it has lost it. Such a node, and one whose file is damaged, may have
-told others what it no longer knows: it gets a record that says `lost` (`cluster.lease.voters`). A
-new node's file says set 0 until the node knows a set: it then goes by its cluster.yaml of today.
+``NodePaths.voters`` has one line of JSON and one with its CRC-32 in hex. It is written before the
+era file, which records that it exists, so a node can tell that it has lost the file. A node whose
+file is lost or damaged may have forgotten what it announced to its peers, and gets a record marked
+`lost` (`cluster.lease.voters`). A new node's file holds set 0 until the node learns a set; until
+then the node follows its current cluster.yaml.
 """
 
 from __future__ import annotations
@@ -24,17 +24,24 @@ _FILE_BYTES_MAX = 4096
 
 
 class _Set(msgspec.Struct, frozen=True):
+    """A voter set as it is stored in the file."""
+
     id: int
     members: list[int]
 
 
 class _Version(msgspec.Struct, frozen=True):
+    """Only the version field of the file, which is decoded before the rest."""
+
     version: int = VERSION
 
 
 class _File(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A later release may have more keys, which are passed over: else a node that is taken back to
-    this one would not vote. What must not be passed over has another `version`."""
+    """The JSON content of the voters file.
+
+    Unknown keys are ignored, so that a node still votes after a downgrade. A change that older
+    releases must not ignore raises `version`.
+    """
 
     current: _Set
     next: _Set | None
@@ -43,8 +50,10 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def read_voters(path: Path, founders: VoterSet, *, first_start: bool) -> tuple[VoterRecord, str]:
-    """The record, and what is wrong with the file; empty if nothing is. Never raises: a node
-    without its record may run, follow and carry groups, and does not vote."""
+    """Return the stored voter record, and what is wrong with the file ("" if nothing).
+
+    This never raises. A node that has lost its record may run and hold groups, but not vote.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -69,7 +78,7 @@ def read_voters(path: Path, founders: VoterSet, *, first_start: bool) -> tuple[V
 
 
 def write_voters(path: Path, record: VoterRecord) -> None:
-    """Make it durable. Raises OSError; the file then holds the old record or the new one."""
+    """Store the voter record durably. After an OSError the file is the old or the new one."""
     write_durable(path, encode_voters(record))
 
 
@@ -85,12 +94,12 @@ def encode_voters(record: VoterRecord) -> bytes:
 
 
 def _decode(content: bytes) -> VoterRecord:
-    """Raises ValueError that says what the file is."""
+    """Parse the voters file. Raises ValueError if it is damaged or of a newer version."""
     text, _, rest = content.partition(b"\n")
     if rest != b"%08x\n" % zlib.crc32(text):
         raise ValueError("is damaged")
     try:
-        # Looked at first: another version may have other keys.
+        # Check the version first, because another version may have other keys.
         version = msgspec.json.decode(text, type=_Version).version
         if version > VERSION:
             raise ValueError(f"was written by a newer hafw (version {version}, here {VERSION})")
@@ -99,6 +108,7 @@ def _decode(content: bytes) -> VoterRecord:
         raise ValueError("is damaged") from None
 
     def checked(voters: _Set) -> VoterSet:
+        """Convert a stored set. Raises ValueError if its id or members are invalid."""
         found = VoterSet(id=voters.id, members=tuple(voters.members))
         if not is_sound(found):
             raise ValueError("is damaged")

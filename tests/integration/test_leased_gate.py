@@ -146,12 +146,12 @@ def test_beacon_wakes_a_gateway_only_while_a_gate_waits_for_it(net, monkeypatch,
             try:
                 settled = time.monotonic() + LINKWATCH_S
                 while time.monotonic() < settled:
-                    leased._turn(collector)  # What is there at a start is taken.
+                    leased._iterate(collector)  # What is there at a start is taken.
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syncd:
                     for _ in range(3):
                         deadline_ns = leased._core.deadline(now_ns=now_boottime_ns())
                         syncd.sendto(encode(beacon), str(paths.leased_socket))
-                        leased._turn(collector)
+                        leased._iterate(collector)
                         assert leased._core.view.beacon == beacon, "it waits for no further turn"
                         leased._core.view.beacon = None
                         assert (now_boottime_ns() < deadline_ns) == awaited
