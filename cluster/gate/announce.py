@@ -1,9 +1,9 @@
-"""Gratuitous ARP, unsolicited neighbour advertisements and listener reports for VIPs. Shell.
+"""Gratuitous ARP, unsolicited neighbour advertisements and MLD reports for VIPs. Shell.
 
-They teach switches which port has the virtual MAC now, and which one wants neighbour solicitations
-for it (`cluster.gate.mld`), and hosts the pair of VIP and MAC. Frames are built once; sending one
-costs some 10 us. The gate drops them while announce is shut, so a late announcement of a node that
-lost its lease goes nowhere.
+These frames tell switches which port has the virtual MAC and wants its neighbour solicitations
+(`cluster.gate.mld`), and they tell hosts which MAC each VIP has. The frames are built once, and
+sending one takes about 10 us. The gate drops them after the announce deadline, so a late
+announcement from a node that has lost its lease does no harm.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NA_ROUTER, _NA_OVERRIDE = 0x8000_0000, 0x2000_0000
 
 
 class AnnouncedPort(msgspec.Struct, frozen=True):
-    """A virtual MAC device and what is announced on it."""
+    """A virtual MAC device and the VIPs that are announced on it."""
 
     ifname: str
     mac: str
@@ -41,7 +41,10 @@ class AnnouncedPort(msgspec.Struct, frozen=True):
 def announced_ports(
     config: ClusterConfig, group_name: str, node_name: str | None = None
 ) -> list[AnnouncedPort]:
-    """The ports of a group; with a node, none unless it is a candidate for the group."""
+    """Return the virtual MAC devices of a group, with their VIPs.
+
+    If `node_name` is given and that node is not a candidate for the group, return none.
+    """
     group = config.groups[group_name]
     if node_name is not None and node_name not in group.order:
         return []
@@ -52,8 +55,10 @@ def announced_ports(
 
 
 def arp_frames(mac: str, vip: IPv4Address) -> list[bytes]:
-    """A gratuitous ARP request and a gratuitous ARP reply (RFC 5944, 4.6): some hosts heed only
-    one. 42 bytes each: Ethernet to all, then hardware 1, protocol IPv4, both addresses twice."""
+    """Build a gratuitous ARP request and a gratuitous ARP reply for a VIP (RFC 5944, 4.6).
+
+    Both are sent because some hosts accept only one kind.
+    """
     own = _mac_bytes(mac)
     frames = []
     for operation, target in ((1, bytes(6)), (2, own)):
@@ -64,10 +69,10 @@ def arp_frames(mac: str, vip: IPv4Address) -> list[bytes]:
 
 
 def na_frame(mac: str, target: IPv6Address) -> bytes:
-    """An unsolicited neighbour advertisement (RFC 4861, 4.4 and 7.2.6) from and for `target`.
+    """Build an unsolicited neighbour advertisement for `target` (RFC 4861, 4.4 and 7.2.6).
 
-    To all nodes, hop limit 255, flags router and override, option target link-layer address.
-    86 bytes.
+    It goes from `target` to all nodes, has the router and override flags, and gives `mac` as the
+    target link-layer address.
     """
     own = _mac_bytes(mac)
     body = struct.pack("!BBHI", _NA_TYPE, 0, 0, _NA_ROUTER | _NA_OVERRIDE) + target.packed
@@ -80,7 +85,7 @@ def na_frame(mac: str, target: IPv6Address) -> bytes:
 
 
 def port_frames(port: AnnouncedPort) -> list[bytes]:
-    """All that is announced on one device."""
+    """Build all announcement frames of one device: ARP, neighbour advertisements, MLD reports."""
     frames: list[bytes] = []
     for vip in port.vips:
         match vip:
@@ -101,29 +106,33 @@ def _mac_bytes(mac: str) -> bytes:
 
 
 class Announcer:
-    """Sends a group's announcements on its virtual MAC devices."""
+    """A sender of one group's announcements on its virtual MAC devices, in batches."""
 
     def __init__(self, ports: list[AnnouncedPort]) -> None:
         self._queue = AnnounceQueue({port.ifname: port_frames(port) for port in ports})
         self._sockets: dict[str, socket.socket] = {}
         self._bound: set[str] = set()
         self.refused = 0
-        """Frames the kernel did not take, since the start: a shut gate, or no device."""
+        """The number of frames that the kernel refused, because of a closed gate or a missing
+        device.
+        """
 
     @property
     def pending(self) -> bool:
-        """Frames are left for `go_on`."""
+        """Whether some frames of the current announcement have not been sent yet."""
         return self._queue.pending
 
     def announce(self) -> int:
-        """Begin to send every frame once; returns how many the kernel took of the first batch.
-        Never blocks, never raises."""
+        """Start an announcement of all frames, and send its first batch unless one is in progress.
+
+        Return the number of frames that were sent. This never blocks and never raises.
+        """
         begun = self.pending
         self._queue.start()
         return 0 if begun else self.go_on()
 
     def go_on(self) -> int:
-        """Send the next batch; returns how many the kernel took."""
+        """Send the next batch of frames, and return how many of them the kernel accepted."""
         sent = 0
         for ifname, frame in self._queue.take():
             try:
@@ -132,22 +141,25 @@ class Announcer:
             except OSError as error:
                 self.refused += 1
                 if error.errno not in (errno.ENOBUFS, errno.EAGAIN, errno.ENETDOWN):
-                    # The device was made anew. To close the socket would wait for all CPUs.
+                    # The device was recreated, so bind again. Closing the socket would wait for an
+                    # RCU grace period.
                     self._bound.discard(ifname)
         return sent
 
     def close(self) -> None:
+        """Close the packet sockets."""
         self._bound.clear()
         while self._sockets:
             self._sockets.popitem()[1].close()
 
     def _socket(self, ifname: str) -> socket.socket:
+        """Return the packet socket for a device, after creating and binding it if necessary."""
         if ifname not in self._bound:
             if not index_of(ifname):
                 raise OSError(errno.ENODEV, ifname)
             if ifname not in self._sockets:
                 kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
                 self._sockets[ifname] = socket.socket(socket.AF_PACKET, kind, 0)
-            self._sockets[ifname].bind((ifname, 0))  # Protocol 0: it never receives.
+            self._sockets[ifname].bind((ifname, 0))  # With protocol 0 it never receives.
             self._bound.add(ifname)
         return self._sockets[ifname]

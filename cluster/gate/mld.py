@@ -1,9 +1,10 @@
-"""Multicast listener reports for the solicited-node groups of a virtual MAC device. Pure.
+"""Multicast listener (MLD) reports for the solicited-node groups of a virtual MAC device. Pure.
 
-Neighbour solicitations go to such a group, and a switch that snoops sends them to its members
-only. The kernel reports the membership when the device gets its addresses: a BACKUP's gate drops
-that, and the next report comes when somebody queries, after two minutes perhaps. So whoever takes
-over reports by itself, in both versions: a switch that knows only the old one ignores the new.
+Neighbour solicitations go to a solicited-node group, and a snooping switch forwards them only to
+the group's members. The kernel reports its membership when the device gets its addresses, but a
+BACKUP's gate drops that report, and the next query may come two minutes later. So a node that
+takes over sends the reports itself. It sends both versions, because a switch that knows only MLDv1
+ignores MLDv2.
 """
 
 from __future__ import annotations
@@ -24,25 +25,27 @@ _ROUTER_ALERT = bytes((_ICMPV6, 0, 5, 2, 0, 0, 1, 0))
 
 
 GROUPS_A_REPORT = 60
-"""So that a report fits into 1,280 bytes, IPv6's smallest MTU."""
+"""The most groups in one report, which must fit into IPv6's minimum MTU of 1,280 bytes."""
 
 
 def solicited_node(address: IPv6Address) -> IPv6Address:
-    """RFC 4291, 2.7.1: ff02::1:ff00:0/104 and the last 24 bits."""
+    """Return the solicited-node multicast address of an IPv6 address (RFC 4291, 2.7.1)."""
     return IPv6Address(_SOLICITED_NODE | int(address) & 0xFFFFFF)
 
 
 def report_frames(mac: str, source: IPv6Address, addresses: Iterable[IPv6Address]) -> list[bytes]:
-    """Frames that say *listens to the solicited-node groups of these addresses, whoever sends*:
-    MLDv2 reports of all (RFC 3810, 5.2: a change to EXCLUDE of nobody, 90 bytes and 20 for each
-    group but the first), then one MLDv1 report for each (RFC 2710, 3: 86 bytes). `source` must be
-    a link-local address: reports from others are ignored."""
+    """Build the MLD reports that join the solicited-node groups of these addresses.
+
+    MLDv2 reports for all groups come first (RFC 3810, 5.2: change to EXCLUDE, with no sources),
+    then one MLDv1 report for each group (RFC 2710, 3). `source` must be link-local, because
+    reports from other addresses are ignored.
+    """
     groups = sorted({solicited_node(address) for address in addresses})
     frames = []
     for first in range(0, len(groups), GROUPS_A_REPORT):
-        told = groups[first : first + GROUPS_A_REPORT]
-        records = b"".join(struct.pack("!BBH", _TO_EXCLUDE, 0, 0) + g.packed for g in told)
-        body = struct.pack("!BBHHH", _REPORT_V2, 0, 0, 0, len(told)) + records
+        batch = groups[first : first + GROUPS_A_REPORT]
+        records = b"".join(struct.pack("!BBH", _TO_EXCLUDE, 0, 0) + g.packed for g in batch)
+        body = struct.pack("!BBHHH", _REPORT_V2, 0, 0, 0, len(batch)) + records
         frames.append(_frame(mac, source, _ALL_MLDV2_ROUTERS, body))
     for group in groups:
         body = struct.pack("!BBHHH", _REPORT_V1, 0, 0, 0, 0) + group.packed
@@ -51,6 +54,7 @@ def report_frames(mac: str, source: IPv6Address, addresses: Iterable[IPv6Address
 
 
 def _frame(mac: str, source: IPv6Address, target: IPv6Address, body: bytes) -> bytes:
+    """Wrap an MLD message in an Ethernet frame, with router alert and checksum."""
     pseudo = source.packed + target.packed + struct.pack("!II", len(body), _ICMPV6)
     body = body[:2] + struct.pack("!H", checksum(pseudo + body)) + body[4:]
     payload = _ROUTER_ALERT + body

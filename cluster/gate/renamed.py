@@ -63,10 +63,12 @@ def block_forwarding(paths: NodePaths, indexes: Collection[int]) -> bool:
 
 
 def _name(indexes: Collection[int]) -> str:
+    """Return the program's name, which contains a hash of the blocked interface indexes."""
     return f"hafw_{hashlib.sha256(str(sorted(indexes)).encode()).hexdigest()[:10]}"
 
 
 def _attached_name(pin: Path) -> str | None:
+    """Return the name of the program behind a pinned link, or None if there is no such pin."""
     if not pin.exists():
         return None
     with bpf.closing(bpf.open_pin(pin)) as link_fd:

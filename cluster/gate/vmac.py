@@ -1,11 +1,12 @@
-"""What to do about the virtual MAC devices that a node has, to have those that it must. Pure.
+"""Plan the steps that bring a node's virtual MAC devices to their configured state. Pure.
 
-A virtual MAC device is a macvlan in mode private. It takes in frames, ARP and ND; packets leave by
-the physical device with the node's own MAC. There is no duplicate address detection on it.
+A virtual MAC device is a macvlan in private mode, without duplicate address detection. It receives
+frames and handles ARP and ND. Forwarded packets leave by the parent interface, with the node's own
+MAC.
 
-Order that keeps the gate shut (`plan`): a device that is up without our program on both hooks
-goes down first of all; a new one is born down; only a device whose programs were read back goes
-up.
+The order of the steps ensures that no device is up without its gate. A device that is up without
+the gate on both hooks is set down first, a new device is created down, and a device is set up only
+after its programs have been verified.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _OWN_MAC = "00:00:5e:00:01:"
 
 
 def is_own_device(device: DeviceState) -> bool:
-    """Made by hafw: name, kind and MAC prefix agree."""
+    """Return True if the device's kind, name and MAC prefix show that hafw created it."""
     return (
         device.kind == "macvlan"
         and _OWN_NAME.match(device.name) is not None
@@ -31,7 +32,10 @@ def is_own_device(device: DeviceState) -> bool:
 
 
 def fits(want: VirtualDevice, have: DeviceState, parent_ifindex: int) -> bool:
-    """The device is the wanted one (addresses, gate and up or down aside)."""
+    """Return True if an existing device has the wanted kind, mode, MAC and parent.
+
+    Addresses, the gate and the up or down state are not compared.
+    """
     return (have.kind, have.mode, have.mac, have.parent_ifindex) == (
         "macvlan",
         "private",
@@ -44,41 +48,47 @@ def fits(want: VirtualDevice, have: DeviceState, parent_ifindex: int) -> bool:
 
 
 class SetDown(msgspec.Struct, frozen=True):
+    """The step that sets a device down."""
+
     name: str
     reason: str
 
 
 class Delete(msgspec.Struct, frozen=True):
+    """The step that deletes a device."""
+
     name: str
     reason: str
 
 
 class ForgetDevice(msgspec.Struct, frozen=True):
-    """Remove the pins of a device that is gone and not wanted."""
+    """The step that removes the BPF link pins of a device that is no longer configured."""
 
     name: str
 
 
 class Create(msgspec.Struct, frozen=True):
-    """Born down, with its MAC: changing the MAC later takes 10 ms."""
+    """The step that creates a device, down and with its MAC. Changing the MAC later takes 10
+    ms.
+    """
 
     device: VirtualDevice
 
 
 class Attach(msgspec.Struct, frozen=True):
-    """Both programs, then read back."""
+    """The step that attaches the gate's ingress and egress programs to a device."""
 
     device: VirtualDevice
 
 
 class Raise(msgspec.Struct, frozen=True):
-    """Only after the programs were read back."""
+    """The step that sets a device up, after verifying that the gate is attached."""
 
     device: VirtualDevice
 
 
 class RemoveAddress(msgspec.Struct, frozen=True):
-    """`vip`: it is one, on a device that no gate is on."""
+    """The step that removes an address. `vip` is set for a VIP on an interface without a gate."""
 
     name: str
     address: str
@@ -86,12 +96,14 @@ class RemoveAddress(msgspec.Struct, frozen=True):
 
 
 class AddAddress(msgspec.Struct, frozen=True):
+    """The step that adds an address to a virtual MAC device."""
+
     name: str
     address: str
 
 
 class ForgetGroup(msgspec.Struct, frozen=True):
-    """Remove the programs of a group that has no device here."""
+    """The step that closes the gate and unpins the programs of a group without devices here."""
 
     group_index: int
 
@@ -110,8 +122,11 @@ Step = (
 
 
 class Found(msgspec.Struct, frozen=True):
-    """What is there now. `gated` names the devices with the right programs on both hooks;
-    `parents` gives the interface index of a segment's device."""
+    """The observed state of a node's interfaces and BPF pins.
+
+    `gated` names the devices that have the right programs on both hooks. `parents` maps interface
+    names to interface indexes.
+    """
 
     devices: tuple[DeviceState, ...]
     parents: dict[str, int]
@@ -121,9 +136,9 @@ class Found(msgspec.Struct, frozen=True):
 
 
 def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
-    """From what is there to what must be; empty if nothing is to be done.
+    """Return the ordered steps that turn the observed devices into the wanted ones.
 
-    A device that is right, gated and up is not touched, so an ACTIVE node loses no packet. A
+    A device that is correct, gated and up is not touched, so an ACTIVE node loses no packet. A
     segment whose interface is missing or renamed gets no device, and its group keeps its gate.
     """
     possible = [device for device in wanted if device.parent in found.parents]
@@ -145,7 +160,7 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
         elif is_own_device(have):
             parent = orphans.get(have.name)
             reason = f"{parent} is missing" if parent else "no longer configured"
-        elif have.kind == "macvlan" and _claims(have, possible, found.parents):
+        elif have.kind == "macvlan" and _uses_wanted_mac(have, possible, found.parents):
             reason = "has a virtual MAC of ours under another name"
         if reason is not None:
             if have.up:
@@ -153,7 +168,7 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
             delete.append(Delete(have.name, reason))
     gone = {step.name for step in delete}
     others = [at for at in found.devices if at.name not in gone and at.name not in by_name]
-    steps = [*down, *delete, *_misplaced(wanted, others)]
+    steps = [*down, *delete, *_remove_misplaced_vips(wanted, others)]
     configured = {device.name for device in wanted}
     steps += [ForgetDevice(name) for name in found.pinned_devices if name not in configured]
     for device in possible:
@@ -162,9 +177,12 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
     return steps + [ForgetGroup(index) for index in found.pinned_groups if index not in groups]
 
 
-def _misplaced(wanted: list[VirtualDevice], others: list[DeviceState]) -> list[Step]:
-    """VIPs that somebody gave to a device of the system (keepalived, netplan): a BACKUP would
-    answer for them. Only on the loopback device nobody is answered."""
+def _remove_misplaced_vips(wanted: list[VirtualDevice], others: list[DeviceState]) -> list[Step]:
+    """Return the steps that remove VIPs from interfaces that hafw does not manage.
+
+    A BACKUP would answer ARP for a VIP that keepalived or netplan has put there. A VIP on the
+    loopback device is harmless and stays.
+    """
     vips = {str(vip) for device in wanted for vip in device.vips}
     return [
         RemoveAddress(have.name, address.text, vip=True)
@@ -175,13 +193,17 @@ def _misplaced(wanted: list[VirtualDevice], others: list[DeviceState]) -> list[S
     ]
 
 
-def _claims(have: DeviceState, wanted: list[VirtualDevice], parents: dict[str, int]) -> bool:
+def _uses_wanted_mac(
+    have: DeviceState, wanted: list[VirtualDevice], parents: dict[str, int]
+) -> bool:
+    """Return True if `have` has the MAC and the parent of one of the wanted devices."""
     return any(
         have.mac == want.mac and have.parent_ifindex == parents[want.parent] for want in wanted
     )
 
 
 def _steps_for(want: VirtualDevice, have: DeviceState | None, gated: bool) -> list[Step]:
+    """Return the steps that create or repair one device: its gate, its state and its addresses."""
     steps: list[Step] = []
     if have is None:
         steps.append(Create(want))
@@ -190,7 +212,7 @@ def _steps_for(want: VirtualDevice, have: DeviceState | None, gated: bool) -> li
     stays_up = have is not None and have.up and gated
     if not stays_up:
         steps.append(Raise(want))
-    # Taking a device down drops its IPv6 addresses, so those are added afresh after that.
+    # Setting a device down removes its IPv6 addresses, so those must be added again.
     there = {a.text: a for a in have.addresses} if have is not None else {}
     wrong = {text for text, a in there.items() if text not in want.addresses or not a.settled}
     steps += [RemoveAddress(want.name, text) for text in sorted(wrong)]

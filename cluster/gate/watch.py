@@ -1,10 +1,10 @@
-"""Whether the gate that leased writes is still the one the kernel asks. Shell.
+"""Check periodically that the gate that hafw-leased writes is the one that the kernel uses. Shell.
 
-A page that nobody's programs read any more is a black hole: the node goes on renewing its lease,
-and no frame gets in or out. A device without them lets in what it should not. No event of the
-kernel tells of either, so the lease loop looks, one device at a time, at all of them about once a
-second; with more than ten, at ten a second. Without its page this node gives its leases up; with
-a device that is bare it cannot forward (`cluster.lease.fitness`), until hafwd has mended it.
+If the gate's map has been replaced, the node renews its lease although no frame gets in or out. If
+a device has lost its programs, it lets in frames that it should drop. The kernel sends no event in
+either case, so the lease loop polls one device at a time: all of them about once a second, but at
+most ten a second. A node whose map was replaced gives up its leases. A node with an ungated device
+is unfit to forward (`cluster.lease.fitness`) until hafwd has repaired it.
 """
 
 from __future__ import annotations
@@ -22,15 +22,22 @@ from hafw.paths import NodePaths
 from hafw.root_helper import AsRoot
 
 ROUND_NS = 1_000_000_000
-"""In which every device is looked at once, if there are few."""
+"""The period in which every device is checked once, if there are at most ten."""
 REST_NS = 100_000_000
-"""Between two looks at least: fifty segments would cost a sixth of the lease loop's time."""
+"""The least time between two checks. Fifty a second would take a sixth of the lease loop's
+time.
+"""
 AGAIN_NS = 50_000_000
-"""A device that is bare is looked at again so soon: hafwd may just be attaching its programs."""
+"""The delay before an ungated device is checked again, since hafwd may be attaching the
+programs.
+"""
 
 
 class GateWatch:
-    """Of one open gate and the devices, as (group index, name), that must be behind it."""
+    """A periodic check that the gate's map is still pinned and its programs are still attached.
+
+    `devices` are pairs of group index and device name.
+    """
 
     def __init__(
         self,
@@ -42,68 +49,78 @@ class GateWatch:
         self._paths = paths
         self._map_id = writer.map_id
         self._devices = list(devices)
-        self._errands = errands
-        self._asked: Future[bool] | None = None
-        self._replaced: Future[bool] | None = None
+        self._executor = errands
+        self._device_check: Future[bool] | None = None
+        self._map_check: Future[bool] | None = None
         self._pinned_map_id = AsRoot(self._read_map_id)
-        self._has_programs = AsRoot(self._read_hooks)
+        self._has_programs = AsRoot(self._hooks_are_gated)
         self._next = 0
         self._next_ns = 0
-        self._doubted = False
-        """The device that is looked at next was bare at the last look."""
+        self._rechecking = False
+        """Whether the device that is checked next had no gate at the last check."""
         self.unfit: tuple[tuple[int, str], ...] = ()
-        """(group, why) of each device without its programs."""
+        """The group index and the reason for each device that lacks the gate's programs."""
 
     def look(self, now_ns: int) -> str:
-        """Why this node must not hold a lease; empty if it may, or if it is not time to look."""
-        if self._asked is not None and self._asked.done():
-            self._take(now_ns, bare=not self._asked.result())
-            self._asked = None
-        if self._replaced is not None and self._replaced.done():
-            if self._replaced.result():
+        """Collect finished checks and start those that are due, without blocking.
+
+        Return the reason why this node must give up its leases, or an empty string.
+        """
+        if self._device_check is not None and self._device_check.done():
+            self._record_result(now_ns, ungated=not self._device_check.result())
+            self._device_check = None
+        if self._map_check is not None and self._map_check.done():
+            if self._map_check.result():
                 return (
                     f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
                     "somebody removed it or took the node down; its leases are given up"
                 )
-            self._replaced = None
+            self._map_check = None
         if now_ns < self._next_ns:
             return ""
         self._next_ns = now_ns + max(REST_NS, ROUND_NS // max(1, len(self._devices)))
-        if self._replaced is None:
-            self._replaced = self._errands.send(self._is_other_gate)
-        if self._devices and self._asked is None:
-            self._asked = self._errands.send(self._is_attached, self._next)
+        if self._map_check is None:
+            self._map_check = self._executor.send(self._is_map_replaced)
+        if self._devices and self._device_check is None:
+            self._device_check = self._executor.send(self._is_attached, self._next)
         return ""
 
-    def _take(self, now_ns: int, *, bare: bool) -> None:
+    def _record_result(self, now_ns: int, *, ungated: bool) -> None:
+        """Record the result for one device. It counts as ungated after two failures in a row."""
         group_index, ifname = self._devices[self._next]
-        if bare and not self._doubted:
-            self._doubted, self._next_ns = True, now_ns + AGAIN_NS
+        if ungated and not self._rechecking:
+            self._rechecking, self._next_ns = True, now_ns + AGAIN_NS
             return
-        self._doubted = False
+        self._rechecking = False
         self._next = (self._next + 1) % len(self._devices)
-        said = (group_index, f"{ifname} has no gate: hafwd mends it, or: systemctl restart hafwd")
-        self.unfit = tuple(one for one in self.unfit if one != said) + (said,) * bare
+        fault = (group_index, f"{ifname} has no gate: hafwd mends it, or: systemctl restart hafwd")
+        self.unfit = tuple(one for one in self.unfit if one != fault) + (fault,) * ungated
 
-    def _is_other_gate(self) -> bool:
+    def _is_map_replaced(self) -> bool:
+        """Return True if the pinned map is not the one that was opened at the start."""
         try:
             return self._pinned_map_id() != self._map_id
-        except (KernelError, OSError):  # E.g. ENOMEM: not known now.
+        except (KernelError, OSError):  # For example ENOMEM: the next check will tell.
             return False
 
-    def _is_attached(self, place: int) -> bool:
+    def _is_attached(self, position: int) -> bool:
+        """Return False if device number `position` exists and is known to lack the gate's
+        programs.
+        """
         try:
-            if not index_of(self._devices[place][1]):
-                return True  # That it is missing `cluster.machine.needs` has seen at once.
-            return self._has_programs(place)
-        except OSError:  # E.g. ENOMEM: not known now.
+            if not index_of(self._devices[position][1]):
+                return True  # `cluster.machine.needs` reports a missing device.
+            return self._has_programs(position)
+        except OSError:  # For example ENOMEM: the next check will tell.
             return True
 
     def _read_map_id(self) -> int | None:
+        """Return the id of the pinned gate map. This runs in the root helper."""
         return pinned_map_id(self._paths)
 
-    def _read_hooks(self, place: int) -> bool:
-        group_index, ifname = self._devices[place]
+    def _hooks_are_gated(self, position: int) -> bool:
+        """Return True if both hooks of device number `position` run the gate. This needs root."""
+        group_index, ifname = self._devices[position]
         good = (gate.HookState.GATE, gate.HookState.ALWAYS_PASS)
         try:
             return all(
