@@ -3,7 +3,3 @@
 `core` is driven so: give it every `events` object with the time it came, carry out the effects in
 their order, and call `tick` at `deadline()` at the latest. Its theory of operation is at its head.
 """
-
-from hafw.old_names import names_of
-
-__getattr__ = names_of(__name__, "cluster.lease.core")

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hafw.kernel.nft_batch import send_batch, without
 from hafw.kernel.nft_dump import TableContents, chain_names, read_tables
 from hafw.kernel.nft_tables import file_tables
-from hafw.old_names import names_of
 from hafw.policy.tables.names import MARKER, TABLES
 
 _KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table": None}
@@ -50,7 +49,3 @@ def expected_counts(document: dict[str, Any]) -> dict[str, int]:
             if kind := _KINDS.get(word, "object"):
                 counts[kind] += 1
     return counts
-
-
-if not TYPE_CHECKING:  # With a module's __getattr__, mypy would accept any name.
-    __getattr__ = names_of(__name__)

@@ -9,18 +9,52 @@ from importlib import import_module
 import pytest
 
 from cluster.lease.events import OwnFaults
-from hafw._compat.aliases import ALIASES, aliases_of
+from hafw.old_names import read_aliases
 
 
-@pytest.mark.parametrize("module", ALIASES)
-def test_a_fresh_interpreter_imports_the_names(module):
-    names = ", ".join(aliases_of(module))
-    subprocess.run([sys.executable, "-c", f"from {module} import {names}"], check=True)
+def run_python(*arguments):
+    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=True)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from cluster.gate import GateReader",  # A module that became a package.
+        "from cluster import bpf_asm",  # A module that moved.
+        "from sync.ctnetlink import CtEvent, build_dump",  # A module that was split.
+        "from hafw.node.status.document import merge",  # A package that moved.
+        "import hafw.policy.tables.nat; hafw.policy.tables.nat.__name__",
+    ],
+)
+def test_a_fresh_interpreter_imports_a_released_name(statement):
+    run_python("-c", statement)
 
 
 def test_an_unknown_name_is_still_an_error():
-    for module in ALIASES:
+    for module in read_aliases():
         assert not hasattr(import_module(module), "never_released"), module
+    with pytest.raises(ModuleNotFoundError):
+        import_module("hafw.node.never_released")
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "hafw.node.setup",
+        "hafw.node.machine.setup",
+        "hafw.node.machine.removal",
+        "hafw.node.roles.daemon",
+        "hafw.policy.worker",
+    ],
+)
+def test_an_older_hafwd_can_start_its_workers(module):
+    assert "--node" in run_python("-m", module, "--help").stdout
+
+
+def test_the_daemons_do_not_read_the_alias_table():
+    daemons = "hafw.node.daemon, cluster.leased.daemon, cluster.raft.daemon, sync.daemon"
+    program = f"import hafw.old_names as o, {daemons}; print(o.read_aliases.cache_info().currsize)"
+    assert run_python("-c", program).stdout == "0\n"
 
 
 def test_links_are_parsed_into_the_released_fields():

@@ -4,10 +4,7 @@ released.json was taken from 17b8730. The functions and classes of 52ede1a are r
 
 import ast
 import inspect
-import io
 import json
-import subprocess
-import tarfile
 import tomllib
 from dataclasses import is_dataclass
 from importlib import import_module
@@ -18,6 +15,8 @@ import pytest
 
 from hafw.cli.main import cli
 from hafw.node.status.document import COLUMNS
+from hafw.old_names import TABLE
+from tests.support.aliases import generate, released_modules
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = json.loads(Path(__file__).with_name("released.json").read_text())
@@ -32,17 +31,16 @@ def test_every_module_is_imported_by_its_old_name(package):
             assert missing == [], name
 
 
+def test_the_alias_table_is_current():
+    assert generate({}) == (TABLE.read_text(), []), "run: python -m tests.support.aliases"
+
+
 def definitions(commit, package):
     """Yield the module name and syntax tree of each public function and class of a commit."""
-    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}"]
-    archive = subprocess.check_output([*git, "archive", commit, package])
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        for file in files:
-            if file.name.endswith(".py"):
-                module = file.name[:-3].replace("/", ".").removesuffix(".__init__")
-                for node in ast.parse(files.extractfile(file).read()).body:
-                    if not getattr(node, "name", "_").startswith("_"):
-                        yield module, node
+    for module, tree in released_modules(commit).items():
+        for node in tree.body:
+            if module.split(".")[0] == package and not getattr(node, "name", "_").startswith("_"):
+                yield module, node
 
 
 def released_arguments(node):
