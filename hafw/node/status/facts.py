@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from cluster.raft.state import State
+from hafw.conditions import Condition
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
 from hafw.node.status.report import NodeReport, TrafficReport
 
@@ -94,3 +95,5 @@ class NodeFacts(msgspec.Struct, frozen=True):
     agreed: State = State()
     unlike: dict[str, str] = msgspec.field(default_factory=dict)
     """These two as `hafw.node.status.weights.WeightKeeper` has them."""
+    conditions: list[Condition] = msgspec.field(default_factory=list)
+    """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""

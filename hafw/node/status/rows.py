@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from hafw.conditions import Severity
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import GroupLeaseStatus
@@ -95,9 +96,11 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
         }
         for device in facts.devices
     ]  # fmt: skip
-    add_common(tables, facts.node, "hafwd", facts.counters, facts.alarms)
+    alarms = [str(at) for at in facts.conditions if at.severity is not Severity.NOTE]
+    notes = [str(at) for at in facts.conditions if at.severity is Severity.NOTE]
+    add_common(tables, facts.node, "hafwd", facts.counters, facts.alarms + alarms)
     tables["notes"] = [
-        {"node": facts.node, "source": "hafwd", "note": note} for note in facts.notes
+        {"node": facts.node, "source": "hafwd", "note": note} for note in facts.notes + notes
     ]
     acts_alone = config.quorum == "two-node" if facts.leased is None else facts.leased.two_node
     if acts_alone:

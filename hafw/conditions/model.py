@@ -1,0 +1,186 @@
+"""A condition, and the catalogue entry that gives it a severity, a text and a remedy. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from string import Formatter
+
+import msgspec
+
+from hafw.conditions.fields import FIELD_TYPES, FieldType, Value
+
+KINDS: dict[str, Kind] = {}
+"""The kinds of all imported catalogue modules, by code."""
+
+_OPTIONAL = re.compile(r"\[([^][]*)\]")
+_NUMBER = re.compile(r"(?<![\w.:/-])\d+(\.\d+)?(?![\w.:/])")
+"""A number that is not part of a name or an address."""
+
+
+class Severity(StrEnum):
+    """How serious a condition is. The values appear in JSON and in metrics."""
+
+    FAILURE = "failure"
+    """Something is broken now, either forwarding or what should take over."""
+    WARNING = "look"
+    """Everything works, but somebody should check it some time."""
+    NOTE = "note"
+    """Information that does not make the cluster unhealthy."""
+
+
+class Subject(StrEnum):
+    """What a condition is about. The subject's name is the ``scope`` in `hafwctl status`."""
+
+    NODE = "node"
+    GROUP = "group"
+    CLUSTER = "cluster"
+
+
+class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One failure, warning or note: a stable code and its fields. Call a `Kind` to make one.
+
+    A condition from another process must pass `hafw.conditions.catalogue.accept` before use.
+    """
+
+    code: str
+    fields: dict[str, Value] = {}
+
+    def __hash__(self) -> int:
+        return hash(self.code)
+
+    def __str__(self) -> str:
+        """Return the sentence for logs and for the string fields that older releases read."""
+        kind = self.kind
+        if not kind.inline:
+            return self.text
+        remedy = render(kind.remedy.removeprefix("on {node}: "), self.fields)
+        return f"{self.text}: {remedy}"
+
+    @property
+    def kind(self) -> Kind:
+        """The catalogue entry for the code."""
+        return KINDS[self.code]
+
+    @property
+    def severity(self) -> Severity:
+        """The severity that the catalogue gives the code."""
+        return self.kind.severity
+
+    @property
+    def text(self) -> str:
+        """What is wrong, for people."""
+        return render(self.kind.text, self.fields)
+
+    @property
+    def identity(self) -> tuple[str, ...]:
+        """A key that stays equal while only ages and counts in the condition change."""
+        return self.code, *(
+            _NUMBER.sub("#", str(value)) if FIELD_TYPES[name] is FieldType.TEXT else str(value)
+            for name, value in sorted(self.fields.items())
+            if FIELD_TYPES[name] is not FieldType.MEASURE
+        )
+
+    def remedy(self, node: str) -> str:
+        """Return what to do if `node` has this condition; empty if there is nothing to add."""
+        return render(self.kind.remedy, {"node": node, **self.fields})
+
+    def replace(self, **fields: Value) -> Condition:
+        """Return a copy in which these fields have new values."""
+        return Condition(self.code, self.fields | fields)
+
+
+class Follows:
+    """A rule that makes a condition the consequence of another one, the cause.
+
+    Each keyword names a field of the cause and the field of the consequence that must be equal to
+    it, or contain it; ``node`` is the node that has the condition. `where` gives fields of the
+    cause a fixed value. ``Follows("policy_missing", node="peer")`` reads: the node in my field
+    ``peer`` has the condition ``policy_missing``.
+    """
+
+    def __init__(self, code: str, where: Mapping[str, Value] | None = None, **same: str) -> None:
+        self.code, self.where, self.same = code, where or {}, same
+
+
+class Kind:
+    """An entry of the catalogue. Call it with its fields to make a `Condition`.
+
+    `text` and `remedy` are `str.format` templates, and their placeholders are the fields; `extra`
+    names fields that neither shows. A part in square brackets is left out if a field in it is
+    empty or 0. In `remedy`, ``{node}`` is the node that has the condition, and a command stands in
+    backticks. With `inline`, the remedy is also appended to the sentence.
+    """
+
+    def __init__(
+        self,
+        code: str,
+        severity: Severity,
+        text: str,
+        remedy: str = "",
+        *,
+        subject: Subject = Subject.NODE,
+        extra: Iterable[str] = (),
+        follows: Iterable[Follows] = (),
+        inline: bool = False,
+    ) -> None:
+        self.code, self.severity, self.subject = code, severity, subject
+        self.text, self.remedy, self.inline = text, remedy, inline
+        self.follows = tuple(follows)
+        in_remedy = [name for name in placeholders(remedy) if name != "node"]
+        self.fields = tuple(dict.fromkeys((*placeholders(text), *in_remedy, *extra)))
+        assert code not in KINDS, f"two conditions have the code {code}"
+        assert FIELD_TYPES.keys() >= set(self.fields), f"{code} has a field without a type"
+        KINDS[code] = self
+
+    def __call__(self, **fields: Value | Iterable[str | int]) -> Condition:
+        """Return a condition of this kind. Every field must be given."""
+        assert fields.keys() == set(self.fields), f"{self.code} has the fields {self.fields}"
+        return Condition(
+            self.code,
+            {
+                name: value if isinstance(value, str | int | float) else list(value)
+                for name, value in fields.items()
+            },
+        )
+
+    def __repr__(self) -> str:
+        return f"Kind({self.code!r})"
+
+
+def placeholders(template: str) -> list[str]:
+    """Return the names of the fields that a template shows."""
+    return [name for _, name, _, _ in Formatter().parse(template) if name]
+
+
+def render(template: str, fields: Mapping[str, Value]) -> str:
+    """Fill in a template of the catalogue, as `Kind` describes it."""
+
+    def optional(part: re.Match[str]) -> str:
+        return part[1] if all(fields[name] for name in placeholders(part[1])) else ""
+
+    words = []
+    for literal, name, spec, _ in Formatter().parse(_OPTIONAL.sub(optional, template)):
+        words.append(literal.replace("`", ""))
+        if name:
+            words.append(_format(name, fields[name], spec or ""))
+    return "".join(words)
+
+
+def _format(name: str, value: Value, spec: str) -> str:
+    """Format one field. For a field that holds a list, `spec` is the separator."""
+    if isinstance(value, list):
+        return (spec or ", ").join(_format(name, item, "") for item in value)
+    if isinstance(value, str):
+        return value
+    return f"node {value}" if FIELD_TYPES[name] is FieldType.NODE else format(value, spec)
+
+
+def sentences(conditions: Iterable[Condition]) -> list[str]:
+    """Render conditions for a log, or for a string field that older releases read."""
+    return [str(condition) for condition in conditions]
+
+
+UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}")
+"""A sentence from a daemon or a peer of another release, which sent no code that is known here."""
