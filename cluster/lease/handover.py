@@ -23,10 +23,11 @@ free to vote for the new holder, so the promises of a majority tell it, too (`Pr
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
+from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import heirs as heirs_of
 from cluster.lease.events import (
     NS_PER_MS,
@@ -38,15 +39,12 @@ from cluster.lease.events import (
     ReplyMove,
     SetGate,
 )
-from cluster.lease.proposer import Claim
+from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import Message, MoveAnswer, Release
 from hafw.human import epoch_node
 from hafw.messages import MoveReply, Position, PositionReply
-
-if TYPE_CHECKING:
-    from cluster.lease.group import GroupCore
 
 TARGET_LEASES = 3
 """Leases a target may wait for the position, and the old holder for the target."""
@@ -134,10 +132,27 @@ class _Move(msgspec.Struct):
     repeat_until_ns: int = 0
 
 
+class HeldGroup(Protocol):
+    """The part of a group's state (`cluster.lease.group`) that a hand-over reads and changes."""
+
+    params: GroupParams
+    acceptor: Acceptor
+    proposer: Proposer
+    role: Role
+    answered: dict[int, MoveAnswer]
+    gate_ns: int
+
+    def store_gate(self, deadline_ns: int) -> list[Effect]:
+        """Return the effects that keep the gate open until the deadline."""
+
+    def let_go(self) -> None:
+        """Stop being the group's holder."""
+
+
 class HandOver:
     """At most one move of one group at a time."""
 
-    def __init__(self, group: GroupCore, view: NodeView) -> None:
+    def __init__(self, group: HeldGroup, view: NodeView) -> None:
         self._group = group
         self._view = view
         self._move: _Move | None = None

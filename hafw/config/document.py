@@ -23,15 +23,13 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from hafw.config.parsed import DEPTH_MAX, Mark, Path_
 from hafw.config.plain_yaml import read_plain
 from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem
 
-VALUES_MAX = 1_000_000
-"""Values in one document after aliases are followed; beyond it the file is refused."""
 PROBLEMS_MAX = 100
 """Told of one file: a script that writes one thing wrong writes it ten thousand times."""
-DEPTH_MAX = 64
 SHORT_CHARACTERS = 1 << 16
 """A longer text must look like a mapping before the whole YAML reader gets it."""
 LINES_CHARACTERS_MAX = 1 << 19
@@ -41,16 +39,7 @@ _KEY_LINE = re.compile(r"""^(?:[{?&!%]|---|["']?[\w.-]+["']?[ \t]*:(?:\s|$))""",
 _TOO_DEEP = re.compile(rf"(?:[\[{{]\s*(?:[\w\"'-]+\s*:\s*)?){{{DEPTH_MAX + 1}}}")
 _TAB_AFTER_KEY = re.compile(r"^( *(?:- +)*[\w.-]+:) *\t[ \t]*", re.MULTILINE)
 
-Path_ = tuple[str | int, ...]
 M = TypeVar("M", bound=BaseModel)
-
-
-@dataclass(frozen=True, slots=True)
-class Mark:
-    """Where a value begins (1-based line of its key or list item), and its text if a scalar."""
-
-    line: int
-    text: str | None = None
 
 
 @dataclass(slots=True)
@@ -97,7 +86,7 @@ def parse_document(name: str, text: str) -> Document:
 def _read_whole(name: str, text: str) -> Document:
     from hafw.config.whole_yaml import Composer  # Most files never need it.
 
-    return Composer(name).compose(text)
+    return Document(name, text, *Composer(name).compose(text))
 
 
 def _marks(name: str, text: str) -> dict[Path_, Mark]:

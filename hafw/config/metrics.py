@@ -2,16 +2,8 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-from ipaddress import ip_address
-from typing import TYPE_CHECKING
-
 from hafw.config.fields import Model, Name, Port
 from hafw.config.modelling import Field
-
-if TYPE_CHECKING:
-    from hafw.config.model import ClusterConfig
 
 LOOPBACK = ("127.0.0.1", "::1")
 
@@ -39,45 +31,3 @@ class MetricsConfig(Model):
         1000, ge=0, le=10000, description="Of so many named rules the counters are given."
     )
     graphite: GraphiteConfig | None = Field(None, description="Without it nothing is pushed.")
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ip_address(text)
-    except ValueError:
-        return False
-    return "%" not in text
-
-
-def _port_is_taken(cluster: ClusterConfig) -> bool:
-    return cluster.metrics.port in (cluster.sync.snapshot_port, cluster.raft.port)
-
-
-def listen_addresses(cluster: ClusterConfig, name: str) -> list[str]:
-    """Of one node. None if a file that says nothing of metrics has another use for the port."""
-    node, listen = cluster.nodes[name], cluster.metrics.listen
-    found = [ip_address(place) for place in listen if _is_address(place)]
-    found += [a.ip for at, port in node.segments.items() if at in listen for a in port.addresses]
-    found += [link.address.ip for at, link in node.links.items() if at in listen]
-    whole = {one.version for one in found if one.is_unspecified}
-    found = [one for one in found if one.is_unspecified or one.version not in whole]
-    return [] if _port_is_taken(cluster) else sorted(set(map(str, found)))
-
-
-def metrics_problems(cluster: ClusterConfig) -> Iterator[str]:
-    metrics = cluster.metrics
-    places = sorted(
-        {at for node in cluster.nodes.values() for at in (*node.segments, *node.links)}
-    )
-    for number, place in enumerate(metrics.listen):
-        if place not in places and not _is_address(place):
-            yield (
-                f"metrics.listen.{number}: must be an address without a port (that is "
-                f"metrics.port), or one of {', '.join(places)}"
-            )
-    if metrics.listen and metrics != MetricsConfig() and _port_is_taken(cluster):
-        yield f"metrics.port: {metrics.port} is already sync.snapshot_port or raft.port"
-    if (graphite := metrics.graphite) and not (
-        _is_address(graphite.host) or re.fullmatch(r"(?a)([\w-]{1,63}(\.|$))+", graphite.host)
-    ):
-        yield "metrics.graphite.host: must be a name or an address, without a port"

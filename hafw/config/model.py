@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import hashlib
 import operator
+import re
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_address
 from itertools import combinations
 from typing import Annotated, Literal, Self
 
@@ -30,7 +31,7 @@ from hafw.config.fields import (
     SegmentName,
     refuse,
 )
-from hafw.config.metrics import MetricsConfig, metrics_problems
+from hafw.config.metrics import MetricsConfig
 from hafw.config.modelling import Field, model_validator
 from hafw.config.roles import (
     COMMANDS_MAX,
@@ -38,7 +39,6 @@ from hafw.config.roles import (
     ActiveAddress,
     ActiveRoute,
     RoleCommand,
-    role_problems,
 )
 
 RELATIONS = (
@@ -88,6 +88,105 @@ def cluster_problems(cluster: ClusterConfig) -> list[str]:
         *_upstream(cluster),
         *role_problems(cluster),
     ]
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text
+
+
+def _metrics_port_is_taken(cluster: ClusterConfig) -> bool:
+    return cluster.metrics.port in (cluster.sync.snapshot_port, cluster.raft.port)
+
+
+def listen_addresses(cluster: ClusterConfig, name: str) -> list[str]:
+    """Return the addresses of a node's metrics endpoint, or none if its port has another use."""
+    node, listen = cluster.nodes[name], cluster.metrics.listen
+    found = [ip_address(place) for place in listen if _is_address(place)]
+    found += [a.ip for at, port in node.segments.items() if at in listen for a in port.addresses]
+    found += [link.address.ip for at, link in node.links.items() if at in listen]
+    whole = {one.version for one in found if one.is_unspecified}
+    found = [one for one in found if one.is_unspecified or one.version not in whole]
+    return [] if _metrics_port_is_taken(cluster) else sorted(set(map(str, found)))
+
+
+def metrics_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield the errors in the section `metrics`."""
+    metrics = cluster.metrics
+    places = sorted(
+        {at for node in cluster.nodes.values() for at in (*node.segments, *node.links)}
+    )
+    for number, place in enumerate(metrics.listen):
+        if place not in places and not _is_address(place):
+            yield (
+                f"metrics.listen.{number}: must be an address without a port (that is "
+                f"metrics.port), or one of {', '.join(places)}"
+            )
+    if metrics.listen and metrics != MetricsConfig() and _metrics_port_is_taken(cluster):
+        yield f"metrics.port: {metrics.port} is already sync.snapshot_port or raft.port"
+    if (graphite := metrics.graphite) and not (
+        _is_address(graphite.host) or re.fullmatch(r"(?a)([\w-]{1,63}(\.|$))+", graphite.host)
+    ):
+        yield "metrics.graphite.host: must be a name or an address, without a port"
+
+
+def device_of(cluster: ClusterConfig, node: str, place: str) -> str:
+    """Return a gateway's interface name for the `device` of a group's address or route."""
+    if port := cluster.nodes[node].segments.get(place):
+        return port.device
+    return cluster.devices[place].on(node) if place in cluster.devices else place
+
+
+def role_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield the groups' addresses and routes that conflict with the cluster or each other."""
+    nodes, groups = cluster.nodes.values(), cluster.groups.values()
+    links = {link.address.network: name for node in nodes for name, link in node.links.items()}
+    segments = {
+        address.network: name
+        for node in nodes
+        for name, port in node.segments.items()
+        for address in port.addresses
+    }
+    virtual = {group.device(segment): segment for group in groups for segment in group.vips}
+    seen: dict[object, str] = {
+        vip: "a VIP" for group in groups for vips in group.vips.values() for vip in vips
+    }
+    for path, one in _addresses_and_routes(cluster):
+        if isinstance(one, ActiveAddress):
+            ip, network = one.address.ip, one.address.network
+            key: object = ip
+            if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
+                yield f"{path}.address: {ip} cannot be the address of a node"
+            for near, name in segments.items():
+                if near.overlaps(network):
+                    yield f"{path}.address: it is on segment {name}: write {ip} in `vips`"
+        else:
+            key, network = (one.to, one.metric, one.table), one.to
+            if network in segments and one.table == 254:
+                yield f"{path}.to: it would hide the hosts of segment {segments[network]}"
+        for near, name in links.items():
+            wider = isinstance(one, ActiveRoute) and network.prefixlen < near.prefixlen
+            if near.overlaps(network) and not wider:
+                yield f"{path}: {network} would hide the nodes on link {name}"
+        if seen.setdefault(key, path) != path:
+            yield f"{path}: this is {seen[key]} already"
+        if one.device in virtual:
+            yield f"{path}.device: {one.device} is hafw's; write {virtual[one.device]}"
+        elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
+            yield f"{path}.device: {one.device} stands for many devices; name one, such as ppp0"
+
+
+def _addresses_and_routes(
+    cluster: ClusterConfig,
+) -> Iterator[tuple[str, ActiveAddress | ActiveRoute]]:
+    for name, group in cluster.groups.items():
+        for place, address in enumerate(group.addresses):
+            yield f"groups.{name}.addresses.{place}", address
+        for place, route in enumerate(group.routes):
+            yield f"groups.{name}.routes.{place}", route
 
 
 def _ports(cluster: ClusterConfig) -> Iterator[str]:

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Literal, Self
 
 from hafw.config.fields import Address, Device, Interface, Model, Network, refuse
 from hafw.config.modelling import Field, model_validator
-
-if TYPE_CHECKING:
-    from hafw.config.model import ClusterConfig
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
 """Of a group."""
@@ -71,59 +67,3 @@ class RoleCommand(Model):
     when: Literal["active", "backup", "both"] = Field("both", description="For which role.")
     timeout_s: float = Field(10.0, ge=0.1, le=3600, description="Then it is killed.")
     user: str = Field("root", min_length=1, max_length=32, description="As whom it runs.")
-
-
-def device_of(cluster: ClusterConfig, node: str, place: str) -> str:
-    """What a gateway calls the `device` of an address or route."""
-    if port := cluster.nodes[node].segments.get(place):
-        return port.device
-    return cluster.devices[place].on(node) if place in cluster.devices else place
-
-
-def role_problems(cluster: ClusterConfig) -> Iterator[str]:
-    """What would take something from the cluster itself, or from another group."""
-    nodes, groups = cluster.nodes.values(), cluster.groups.values()
-    links = {link.address.network: name for node in nodes for name, link in node.links.items()}
-    segments = {
-        address.network: name
-        for node in nodes
-        for name, port in node.segments.items()
-        for address in port.addresses
-    }
-    virtual = {group.device(segment): segment for group in groups for segment in group.vips}
-    seen: dict[object, str] = {
-        vip: "a VIP" for group in groups for vips in group.vips.values() for vip in vips
-    }
-    for path, one in _addresses_and_routes(cluster):
-        if isinstance(one, ActiveAddress):
-            ip, network = one.address.ip, one.address.network
-            key: object = ip
-            if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
-                yield f"{path}.address: {ip} cannot be the address of a node"
-            for near, name in segments.items():
-                if near.overlaps(network):
-                    yield f"{path}.address: it is on segment {name}: write {ip} in `vips`"
-        else:
-            key, network = (one.to, one.metric, one.table), one.to
-            if network in segments and one.table == 254:
-                yield f"{path}.to: it would hide the hosts of segment {segments[network]}"
-        for near, name in links.items():
-            wider = isinstance(one, ActiveRoute) and network.prefixlen < near.prefixlen
-            if near.overlaps(network) and not wider:
-                yield f"{path}: {network} would hide the nodes on link {name}"
-        if seen.setdefault(key, path) != path:
-            yield f"{path}: this is {seen[key]} already"
-        if one.device in virtual:
-            yield f"{path}.device: {one.device} is hafw's; write {virtual[one.device]}"
-        elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
-            yield f"{path}.device: {one.device} stands for many devices; name one, such as ppp0"
-
-
-def _addresses_and_routes(
-    cluster: ClusterConfig,
-) -> Iterator[tuple[str, ActiveAddress | ActiveRoute]]:
-    for name, group in cluster.groups.items():
-        for place, address in enumerate(group.addresses):
-            yield f"groups.{name}.addresses.{place}", address
-        for place, route in enumerate(group.routes):
-            yield f"groups.{name}.routes.{place}", route

@@ -13,12 +13,12 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
-from hafw.config.document import DEPTH_MAX, VALUES_MAX, Document, Mark, Path_
+from hafw.config.parsed import DEPTH_MAX, VALUES_MAX, Mark, ParsedYaml, Path_
 from hafw.errors import ConfigError, ConfigProblem
 
 
 class Composer:
-    """Text to a `Document` with marks. Raises ConfigError if there is nothing to validate."""
+    """A YAML parser that records lines. Raises ConfigError if there is nothing to validate."""
 
     def __init__(self, file: str) -> None:
         self._file = file
@@ -27,7 +27,7 @@ class Composer:
         self._problems: list[ConfigProblem] = []
         self._open: set[int] = set()
 
-    def compose(self, text: str) -> Document:
+    def compose(self, text: str) -> ParsedYaml:
         root = self._nodes(text)
         if root is None:
             raise self._error("is empty")
@@ -37,7 +37,7 @@ class Composer:
         if self._count(root, {}) > VALUES_MAX:
             raise self._error(f"has more than {VALUES_MAX} values, with its aliases")
         value = self._value(root, (), root.start_mark.line + 1)
-        return Document(self._file, text, value, self._marks, self._problems)
+        return ParsedYaml(value, self._marks, self._problems)
 
     def _error(self, message: str, line: int | None = None) -> ConfigError:
         return ConfigError(self._file, [ConfigProblem("", message, line)])

@@ -15,8 +15,8 @@ from contextlib import ExitStack
 
 import structlog
 
-from hafw.config.metrics import LOOPBACK, GraphiteConfig, MetricsConfig, listen_addresses
-from hafw.config.model import ClusterConfig
+from hafw.config.metrics import LOOPBACK, GraphiteConfig, MetricsConfig
+from hafw.config.model import ClusterConfig, listen_addresses
 from hafw.kernel.figures import conntrack_failures, conntrack_size, device_counts
 from hafw.kernel.nft_tables import asking_socket
 from hafw.metrics.catalogue import Samples, exposition, more_tables, samples_of

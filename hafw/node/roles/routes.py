@@ -9,8 +9,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import msgspec
 
-from hafw.config.model import ClusterConfig
-from hafw.config.roles import device_of
+from hafw.config.model import ClusterConfig, device_of
 from hafw.kernel.device_list import index_of
 from hafw.kernel.netlink import attribute, message
 

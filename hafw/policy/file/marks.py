@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 from pydantic import BeforeValidator, Field
 
@@ -20,7 +20,6 @@ from hafw.policy.file.nat import Weight, own_addresses, unknown_places, vips_on
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.policy.file.model import Policy
 
 UPLINK_ID_MAX, UPLINK_SHIFT = 0x7F, 8
 OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
@@ -72,17 +71,27 @@ class Mark(Conditions):
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 
-def mark_mask(policy: Policy) -> int:
+class _WithMarks(Protocol):
+    """The sections of a policy that define its marks."""
+
+    @property
+    def uplinks(self) -> dict[Name, Uplink]: ...
+
+    @property
+    def marks(self) -> list[Mark]: ...
+
+
+def mark_mask(policy: _WithMarks) -> int:
     """The bits of a ct mark that `mark` speaks of."""
     return (1 << UPLINK_SHIFT) - 1 if policy.uplinks else USER_MARK_MASK
 
 
-def uplink_id(policy: Policy, name: str) -> int:
+def uplink_id(policy: _WithMarks, name: str) -> int:
     """Not its place in the file: flows keep the number while other uplinks come and go."""
     return policy.uplinks[name].id or zlib.crc32(name.encode()) % UPLINK_ID_MAX + 1
 
 
-def marks_problems(policy: Policy) -> Iterator[str]:
+def marks_problems(policy: _WithMarks) -> Iterator[str]:
     """Beside those of names and conditions, which are as in rules."""
     taken: dict[int, str] = {}
     for name, uplink in policy.uplinks.items():
@@ -105,7 +114,7 @@ def marks_problems(policy: Policy) -> Iterator[str]:
                 yield unknown_name(f"{path}.uplink", "uplink", name, list(policy.uplinks))
 
 
-def mark_problems(path: str, mark: int | None, policy: Policy) -> Iterator[str]:
+def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[str]:
     """Of a rule's, too."""
     if mark and mark > mark_mask(policy):
         yield f"{path}.mark: must be up to {mark_mask(policy)}; uplinks have the other bits"
@@ -113,7 +122,7 @@ def mark_problems(path: str, mark: int | None, policy: Policy) -> Iterator[str]:
         yield f"{path}.mark: hafw marks packets with this number itself; take another"
 
 
-def marks_site_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[str]:
     for name, uplink in policy.uplinks.items():
         path, place = f"uplinks.{name}", uplink.segment
         if unknown := list(unknown_places(f"{path}.segment", [place], cluster)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import typing
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network
@@ -28,7 +29,6 @@ from hafw.policy.file.fields import Handoff, IfGiven, OneOrMore, PortRange, Targ
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.policy.file.model import Policy
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +194,17 @@ class Nat(Model):
         return self._with_paths("netmap", "nptv6")
 
 
-def nat_problems(policy: Policy) -> Iterator[str]:
+class _WithNat(typing.Protocol):
+    """The sections of a policy that the checks of `nat` read."""
+
+    @property
+    def nat(self) -> Nat: ...
+
+    @property
+    def zones(self) -> dict[Name, Segments]: ...
+
+
+def nat_problems(policy: _WithNat) -> Iterator[str]:
     """Beside those of names and conditions, which are as in rules."""
     for number, snat in enumerate(policy.nat.snat):
         path = f"nat.snat.{number}.address"
@@ -286,7 +296,7 @@ def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
     }
 
 
-def nat_site_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]:
     every = segment_names(cluster)
     zones = policy.zones | {"any": every}
     for path, rule in policy.nat.sources:

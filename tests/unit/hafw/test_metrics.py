@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.config.load import load_cluster
-from hafw.config.metrics import listen_addresses
+from hafw.config.model import listen_addresses
 from hafw.errors import ConfigError
 from hafw.metrics.alerts import ALERTS, rule_file
 from hafw.metrics.catalogue import METRICS, exposition, more_tables, samples_of
