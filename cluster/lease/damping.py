@@ -28,16 +28,9 @@ Theory of operation
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from cluster.lease.events import DampingParams
-
-if TYPE_CHECKING:
-    from cluster.lease.view import NodeView, PeerView
-
 
 STARTED_ANEW = "its leased started anew"
 SILENT = "silent on every link and segment"
@@ -126,105 +119,3 @@ class Damping:
                 return
             record.counted_ns = until_ns
             record.losses -= 1
-
-
-class FlapWatch:
-    """Of one node: what it sees of itself and its peers, for each group that it is a candidate
-    of, and what the others say."""
-
-    def __init__(self, view: NodeView) -> None:
-        self._view = view
-        params = view.params
-        self._own = params.node_id
-        self._groups = {
-            group.index: (group.order, Damping(params.damping))
-            for group in params.groups
-            if params.damping is not None and params.node_id in group.order
-        }
-        self._cleared: dict[int, int] = {}
-        self._looked_ns = self._listening_ns = 0
-
-    @property
-    def watches(self) -> bool:
-        """Whether anybody is damped in some group of this node."""
-        return bool(self._groups)
-
-    # ---- seeing -------------------------------------------------------------------------------
-
-    def hear(self, peer: PeerView, now_ns: int) -> None:
-        """A heartbeat of the peer was taken."""
-        for index, (order, damping) in self._groups.items():
-            beat = peer.groups.get(index)
-            if beat is None or peer.node_id not in order:
-                continue
-            fault = "" if beat.upstream else NO_UPSTREAM
-            fault = fault if beat.carrier else beat.reason
-            self._observe(damping, peer.node_id, fault, now_ns)
-
-    def hear_anew(self, node: int, now_ns: int) -> None:
-        """A new process of the peer's leased."""
-        for order, damping in self._groups.values():
-            if node in order:
-                self._observe(damping, node, STARTED_ANEW, now_ns)
-
-    def look(self, running: Mapping[int, int], now_ns: int) -> None:
-        """At each heartbeat of this node: at itself, and for who is silent. Silence while this
-        loop did not run, or while nobody is heard, may be this node's own fault; that of a
-        node whose lease of a group still runs is none yet (`running`: group -> that node, as far
-        as the own voter knows)."""
-        view, params = self._view, self._view.params
-        if now_ns - self._looked_ns > 2 * params.heartbeat_ns:
-            self._listening_ns = now_ns
-        self._looked_ns = now_ns
-        silent = [
-            node
-            for node, peer in view.peers.items()
-            if peer.beat is not None
-            and now_ns - max(peer.heard_ns, self._listening_ns) > params.lease_ns
-        ]
-        deaf = len(silent) == len(view.peers) > 1
-        for index, (order, damping) in self._groups.items():
-            own = view.fitness.why_not(index) or view.fitness.upstream(index)
-            self._observe(damping, self._own, own, now_ns)
-            for node in silent:
-                if node in order and not deaf and running.get(index) != node:
-                    self._observe(damping, node, SILENT, now_ns)
-
-    def stand(self, cleared: dict[int, int]) -> None:
-        """How often each node has been cleared of what was counted, as agreed on."""
-        for node, times in cleared.items():
-            if times > self._cleared.get(node, 0):
-                for _, damping in self._groups.values():
-                    damping.clear(node)
-        self._cleared = dict(cleared)
-
-    def _observe(self, damping: Damping, node: int, fault: str, now_ns: int) -> None:
-        standing = self._view.standing
-        if node in standing.last or node in standing.out:
-            damping.excuse(node)
-        elif damping.observe(node, fault, now_ns):
-            self._view.counters["nodes_damped"] += 1
-
-    # ---- telling ------------------------------------------------------------------------------
-
-    def told(self, group: int, now_ns: int) -> list[int]:
-        """Whom this node itself damps."""
-        return list(self.seen(group, now_ns))
-
-    def seen(self, group: int, now_ns: int) -> dict[int, Damped]:
-        """The same, with reasons."""
-        known = self._groups.get(group)
-        return {} if known is None else known[1].damped(now_ns)
-
-    def damped(self, group: int, now_ns: int) -> set[int]:
-        """Who is damped, as far as this node and the candidates that it hears know."""
-        return {*self.seen(group, now_ns), *self.told_by(group, now_ns)}
-
-    def told_by(self, group: int, now_ns: int) -> dict[int, list[int]]:
-        """Which other nodes say of a node that it is damped."""
-        found: dict[int, list[int]] = {}
-        for peer in self._view.alive_peers(now_ns):
-            beat = peer.groups.get(group)
-            for node in () if beat is None else beat.damped:
-                found.setdefault(node, []).append(peer.node_id)
-        return found
