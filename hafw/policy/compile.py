@@ -1,14 +1,10 @@
 """Compile a policy for one gateway to libnftables JSON: one transaction, two tables. Pure.
 
-=============== ==========================================================================
-hafw_policy     swapped whole: sources (`hafw.policy.tables.sources`), what the cluster needs
-                (`.cluster_part`), zones, rules, helpers (`.filter`), NAT (`.nat`)
-hafw_state      kept: sets with timeouts (`hafw.policy.tables.state_table`)
-=============== ==========================================================================
+Table hafw_policy is replaced as a whole. It holds anti-spoofing, the cluster's own rules,
+filtering and NAT. Table hafw_state keeps its sets (`hafw.policy.tables.state_table`).
 
-The same input gives the same document, byte for byte. An empty chain of hafw_policy named
-``loaded-HASH`` carries the document's hash into the kernel: whoever lists chains can tell which
-compilation is loaded.
+The same input gives the same document, byte for byte. An empty chain in hafw_policy named
+``loaded-HASH`` carries the document's hash, so a listing of chains shows which ruleset is loaded.
 """
 
 from __future__ import annotations
@@ -38,8 +34,11 @@ from hafw.policy.tables.vip_part import vip_part
 def compile_policy(
     policy: Policy, cluster: ClusterConfig, node_name: str, *, merged: bool = True
 ) -> dict[str, Any]:
-    """The libnftables document. Raises ConfigError if the two files do not agree, RefusedError
-    for a node that has no ruleset. What is in nft's words is not in it (`hafw.policy.door`)."""
+    """Compile a policy to the libnftables JSON document for one gateway.
+
+    Parts written in nft syntax are not included (`hafw.policy.door`). Raises ConfigError if the
+    policy contradicts the cluster configuration, and RefusedError if the node is not a gateway.
+    """
     if problems := disagreements(policy, cluster):
         split = [problem.split(": ", 1) for problem in problems]
         raise ConfigError("policy", [ConfigProblem(path, text) for path, text in split])
@@ -52,27 +51,29 @@ def compile_policy(
     vip_part(table, site)
     rest = [*state_table().kept(), *(c for name in FORMER_TABLES for c in removed(name))]
     commands = table.replaced()
-    words = [line.text for line in policy.nft_text.lines], [r.nft for r in policy.rules if r.nft]
-    digest = hashlib.sha256(msgspec.json.encode([commands, rest, words])).hexdigest()[:16]
+    nft_source = (
+        [line.text for line in policy.nft_text.lines],
+        [r.nft for r in policy.rules if r.nft],
+    )
+    digest = hashlib.sha256(msgspec.json.encode([commands, rest, nft_source])).hexdigest()[:16]
     marker = {"family": "inet", "table": POLICY_TABLE, "name": MARKER + digest}
     return {"nftables": [*commands, {"add": {"chain": marker}}, *rest]}
 
 
 def policy_hash(policy: Policy) -> str:
-    """16 hex digits over what the policy says: the same on every node with the same file, however
-    it is laid out."""
-    said = msgspec.json.decode(policy.model_dump_json(by_alias=True))
+    """Return a 16-digit hash of the policy's content, independent of node and YAML formatting."""
+    content = msgspec.json.decode(policy.model_dump_json(by_alias=True))
     for name, classifier in policy.classifiers.items():
-        said["classifiers"][name]["code"] = classifier.code
+        content["classifiers"][name]["code"] = classifier.code
     if policy.live_lists:
-        said["live"] = sorted(policy.live_lists)
+        content["live"] = sorted(policy.live_lists)
     if policy.nft:
-        said["nft"] = [line.text for line in policy.nft_text.lines]
-    return _hash(said)
+        content["nft"] = [line.text for line in policy.nft_text.lines]
+    return _hash(content)
 
 
 def document_hash(document: dict[str, Any]) -> str:
-    """The hash that the document's marker chain carries: this node's compilation."""
+    """Return the hash of a compiled ruleset, read from the name of its marker chain."""
     for command in document["nftables"]:
         name = str(command.get("add", {}).get("chain", {}).get("name", ""))
         if name.startswith(MARKER):
@@ -81,10 +82,11 @@ def document_hash(document: dict[str, Any]) -> str:
 
 
 def document_rules(document: dict[str, Any]) -> int:
-    """Number of nft rules in the document."""
+    """Return the number of nft rules in a compiled ruleset."""
     return sum("rule" in command.get("add", {}) for command in document["nftables"])
 
 
 def _hash(value: Any) -> str:
+    """Return the first 16 hex digits of the SHA-256 of a value's canonical JSON."""
     text = json.dumps(value, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]

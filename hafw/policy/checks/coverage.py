@@ -87,7 +87,9 @@ def _outside(site: Site) -> Iterator[_Use]:
         near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]
         inner = near or [place for place in site.zone_places("any") if place not in netmap.on]
         for group in site.groups:
-            if any(netmap.inside.version in site.families_by(place, group) for place in inner):
+            if any(
+                netmap.inside.version in site.forwarded_families(place, group) for place in inner
+            ):
                 yield _Use(path, Pool.of(netmap.outside), group, netmap.on)
     for number, dnat in enumerate(site.policy.nat.dnat):
         for entry in dnat.destination or ():
@@ -146,7 +148,7 @@ def _silent_zones(policy: Policy, sites: list[Site]) -> Iterator[str]:
     silent = {
         zone
         for zone in policy.zones
-        if not any(site.ways_in(site.zone_places(zone)) for site in sites)
+        if not any(site.ingress_devices(site.zone_places(zone)) for site in sites)
     }
     for number, rule in enumerate(policy.rules if silent else []):
         for zone in silent.intersection(rule.from_ if set(rule.to) != {"self"} else ()):
@@ -189,7 +191,7 @@ def _sites(policy: Policy, cluster: ClusterConfig) -> list[Site]:
 
 def _unasked(path: str, places: list[str], sites: list[Site]) -> Iterator[str]:
     for number, place in enumerate(places):
-        if not any(site.ways_in([place]) for site in sites):
+        if not any(site.ingress_devices([place]) for site in sites):
             yield f"{path}.on.{number}: no group has a VIP on segment {place}: nobody asks there"
 
 
@@ -216,7 +218,7 @@ def _unused(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
             if not any(part.address == address for part in parts):
                 yield f"{path}.address.{place}: {_why_unused(rule, place, sites)}"
     for place, zone in enumerate(rule.from_):
-        if not any(site.ways_in(site.zone_places(zone)) for site in sites):
+        if not any(site.ingress_devices(site.zone_places(zone)) for site in sites):
             yield f"{path}.from.{place}: {_NOBODY.format(zone)}"
         elif parts and not any(part.zone == zone for part in parts):
             yield f"{path}.from.{place}: what comes from {zone} is not translated: the VIPs differ"
@@ -279,7 +281,9 @@ def _missing(
     families = {a.version for a in rule.address} if isinstance(rule, Snat) else {4, 6}
     for zone in rule.from_:
         for name in site.groups:
-            comes = {f for place in site.zone_places(zone) for f in site.families_by(place, name)}
+            comes = {
+                f for place in site.zone_places(zone) for f in site.forwarded_families(place, name)
+            }
             for way in rule.to:
                 for segment in _translated(site, rule, way):
                     for family in sorted(families & comes):

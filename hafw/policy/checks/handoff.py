@@ -142,8 +142,8 @@ def _device_variables(site: Site) -> dict[str, list[str]]:
     """Return the devices of hafw's own variables, as `hafw.policy.door.variables` defines them."""
     found = {}
     for place in site.zone_places("any"):
-        found[f"${place}_in"] = [site.way_out(place), *site.virtual_devices(place)]
-        found[f"${place}_out"] = [site.way_out(place)]
+        found[f"${place}_in"] = [site.egress_device(place), *site.virtual_devices(place)]
+        found[f"${place}_out"] = [site.egress_device(place)]
     for zone in ("any", *site.policy.zones):
         found[f"${zone}_in"] = list(site.incoming(zone))
         found[f"${zone}_out"] = list(site.outgoing(zone))

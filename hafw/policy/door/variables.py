@@ -40,8 +40,8 @@ def _devices(names: Iterable[str]) -> str:
 def _facts(site: Site, code: str) -> Iterator[tuple[str, str]]:
     """A zone comes after a segment of its name, and so counts."""
     for place in site.zone_places("any"):
-        yield f"{place}_in", _devices([site.way_out(place), *site.virtual_devices(place)])
-        yield f"{place}_out", _devices([site.way_out(place)])
+        yield f"{place}_in", _devices([site.egress_device(place), *site.virtual_devices(place)])
+        yield f"{place}_out", _devices([site.egress_device(place)])
     for zone in ("any", *site.policy.zones):
         yield f"{zone}_in", _devices(site.incoming(zone))
         yield f"{zone}_out", _devices(site.outgoing(zone))

@@ -1,2 +1,1 @@
-"""What the rules of a policy become: its filter chains (`filter`), a rule by itself (`rule`), many
-like ones as a map (`merged`), and what passes without an entry (`untracked`)."""
+"""The part of the policy compiler that builds the filter chains from the policy's rules."""

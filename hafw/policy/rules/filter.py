@@ -1,22 +1,21 @@
-"""Table hafw_policy, filter part: who may send what where. Pure.
+"""The filter chains of table hafw_policy. Pure.
 
-====================== ========================================================================
-first_packets           conntrack helpers (after conntrack, before NAT)
-forward (0)             policy drop: what goes on, the rules, what dnat let in
-input (0)               policy drop: what a gateway needs, then the rules to `self`
-output (0)              policy accept: what a gateway needs, then the rules from `self`
-====================== ========================================================================
+============== ============================================================================
+first_packets  Assigns conntrack helpers (after conntrack, before NAT).
+forward (0)    Policy drop: established flows, the policy's rules, then port forwards.
+input (0)      Policy drop: what a gateway needs, then the rules to `self`.
+output (0)     Policy accept: what a gateway needs, then the rules from `self`.
+============== ============================================================================
 
-These chains begin with what the cluster needs (`hafw.policy.tables.cluster_part`); the chains of
-replication classes are in `hafw.policy.tables.sync_classes`.
+These chains begin with the cluster's own rules (`hafw.policy.tables.cluster_part`). The chains of
+the sync classes are in `hafw.policy.tables.sync_classes`.
 
-A packet of an established flow is what a gateway has most of. It passes chain raw_prerouting
-(`hafw.policy.tables.sources`), hafw_state, and the first rules of forward; so few rules stand
-before the one that accepts it, and a base chain more, even an empty one, costs it some 2 %.
+Most packets belong to established flows. They pass raw_prerouting (`hafw.policy.tables.sources`),
+hafw_state and the first rules of forward. That path is kept short: one more base chain, even an
+empty one, costs about 2 %.
 
-First packets to the node itself that are `invalid` may still meet an accepting rule, unless they
-are for a VIP (dropped before): else the first load would cut every ssh session that conntrack had
-not seen begin.
+An `invalid` packet to the node itself can still be accepted by a rule, unless it is for a VIP.
+Otherwise the first load would cut every ssh session whose start conntrack had not seen.
 """
 
 from __future__ import annotations
@@ -78,11 +77,14 @@ _CLOSED: dict[int, list[tuple[str, int]]] = {
     4: [("destination-unreachable", 2), ("destination-unreachable", 3)],
     6: [("destination-unreachable", 4), ("parameter-problem", 1)],
 }
-"""Types and codes that say that nobody listens to a port or a protocol (RFC 792, RFC 4443)."""
+"""The ICMP types and codes that report a closed port or unknown protocol (RFC 792, RFC 4443)."""
 
 
 def filter_part(table: TableWriter, site: Site, *, merged: bool = True) -> None:
-    """Sets, helper objects, chains and rules, in evaluation order."""
+    """Add the forward, input and output chains with all their sets and rules, in evaluation order.
+
+    With `merged`, runs of similar rules become verdict maps.
+    """
     for name in COUNTERS:
         table.counter(name)
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
@@ -101,8 +103,8 @@ def filter_part(table: TableWriter, site: Site, *, merged: bool = True) -> None:
         _clamp_mss(table)
     class_chains(table, site)
     wish_chains(table, site)
-    _before_rules(table, site)
-    _routed_input(table, site)
+    _add_builtin_rules(table, site)
+    _add_routed_input_rules(table, site)
     write_rules(table, site, merged=merged)
     accept_translated(table, site)
     if site.policy.log_refused:
@@ -116,25 +118,28 @@ def filter_part(table: TableWriter, site: Site, *, merged: bool = True) -> None:
 
 
 def _clamp_mss(table: TableWriter) -> None:
-    """Both sides say their size with SYN set, and such packets have a chain of their own in
-    forward. The kernel lowers the size only (nft_exthdr.c:
-    nft_exthdr_tcp_set_eval)."""
+    """Add the rule that clamps the TCP MSS of forwarded SYN packets to the route's MTU.
+
+    The kernel only ever lowers the value (nft_exthdr.c: nft_exthdr_tcp_set_eval).
+    """
     size: Expression = {"tcp option": {"name": "maxseg", "field": "size"}}
     lowered: Expression = {"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}
     table.rule(TCP_ENDS, tcp_flags(("syn",), (), "!="), lowered, comment="clamp_mss")
 
 
 def _log_refused(table: TableWriter, site: Site, log: Log | bool) -> None:
-    """At the end of the chains, with one bucket."""
+    """Append rules that log the packets that no rule accepted, under one shared rate limit."""
     table.chain("log_refused")
     table.rule("log_refused", *site.names.logging("log_refused", logged(log, "refused")))
     for chain in ("forward", "input", ROUTED):
         table.rule(chain, jump("log_refused"), comment="log_refused")
 
 
-def _silent_vips(table: TableWriter) -> None:
-    """A stack says "closed" for what no socket waits for. From a VIP that may be a lie: the packet
-    can belong to a flow that is translated, and whose entry is on its way from the other node."""
+def _drop_refusals_from_vips(table: TableWriter) -> None:
+    """Add output rules that drop "port closed" replies (TCP RST, ICMP errors) sent from a VIP.
+
+    The refused packet may belong to a translated flow whose entry is still being replicated.
+    """
     why = "a VIP does not say that a port is closed"
     refusal = [
         tcp_flags(("rst", "ack", "syn", "fin"), ("rst", "ack")),
@@ -150,8 +155,11 @@ def _silent_vips(table: TableWriter) -> None:
             table.rule("output", from_vip, *error, DROP, comment=why)
 
 
-def _before_rules(table: TableWriter, site: Site) -> None:
-    _silent_vips(table)
+def _add_builtin_rules(table: TableWriter, site: Site) -> None:
+    """Add the built-in rules that precede the policy's: established flows, loopback, cluster
+    traffic, essential ICMP and `ssh_from`.
+    """
+    _drop_refusals_from_vips(table)
     accept_known(table, site, "forward")
     untracked_part(table, site)
     proxied_handshakes(table, site)
@@ -178,9 +186,11 @@ def _before_rules(table: TableWriter, site: Site) -> None:
     drop_strangers(table, site)
 
 
-def _routed_input(table: TableWriter, site: Site) -> None:
-    """Who is on another segment than a standby's address gets there through the ACTIVE node. The
-    standby sees such packets come by the device of its address: their source tells the zone."""
+def _add_routed_input_rules(table: TableWriter, site: Site) -> None:
+    """Add the input rules that send packets from another segment's networks to chain input_routed.
+
+    Such packets reach a standby through the ACTIVE node, so only their source tells their zone.
+    """
     table.chain(ROUTED)
     for segment in site.segments:
         others = [net for s in site.segments if s != segment for net in site.networks(s)]

@@ -1,16 +1,16 @@
-"""Like rules as one map, so that a first packet costs the same with 10,000 of them as with 10.
-Part of table hafw_policy. Pure.
+"""Merge similar rules into verdict maps, so that 10,000 rules cost a packet no more than 10. Pure.
 
-Theory of operation: a rule that only decides about some addresses and services is a few
-*entries*, one for each source, destination and port. An entry has a `Shape`: zones, family, prefix
-lengths, protocol. Entries of one shape are keys of one hash, of which the first counts.
+A rule that only matches addresses and services is split into *entries*, one per source,
+destination and port. Each entry has a `Shape`: zones, family, prefix lengths and protocol. Entries
+of one shape are the keys of one hash map; for duplicate keys the first rule wins.
 
-A row of such rules becomes a row of maps. An entry joins the last map of its shape, and so moves
-ahead of the maps behind that one. It may if none of these could say otherwise of one of its
-packets; else it begins a new map. So every packet gets the verdict that the file's order gives it.
-Where two rules with the same verdict match, either may count it.
+A run of such rules becomes a sequence of maps. An entry joins the last map of its shape, which
+moves it ahead of all later maps. That is allowed only if none of those could give one of its
+packets a different verdict; otherwise the entry starts a new map. Every packet thus gets the
+verdict that the order in the file gives it. If two rules with the same verdict match, either may
+count the packet.
 
-An element has its rule's counter and comment. A map of few entries is written out as rules.
+Each element carries its rule's counter and comment. A small map is written out as rules.
 """
 
 from __future__ import annotations
@@ -42,24 +42,28 @@ from hafw.policy.tables.sync_classes import accept_as
 from hafw.policy.tables.ways import ROUTED, rule_ways
 
 ROW_MIN = 16
-"""Fewer rules stay as they are, and are read more easily."""
+"""Shorter runs of rules are not merged, because plain rules are easier to read."""
 MAP_MIN = 8
-"""Entries."""
+"""A map with fewer entries is written out as rules."""
 ENTRIES_MAX = 64
-"""Of one rule."""
+"""A rule with more entries is not merged."""
 SHAPES_MAX = 256
-"""Maps that take entries at a time."""
+"""Maximum number of maps that are open for new entries at one time."""
 MAPS_MAX = 1024
-"""The kernel finds a set by looking through all of them."""
+"""Maximum number of maps, because the kernel finds a set by linear search."""
 
 _KEYS = PLAIN_KEYS | {"sync", "source_ports", "log"}
 _REJECTED = "rules_reject"
 _ANYBODY = [(0, 0, "")]
 Key = tuple[str, str, int]
-"""Source, destination and port; what the shape does not ask for is empty."""
+"""The source, destination and port of a map entry. Parts that the shape does not use are empty."""
 
 
 class Shape(NamedTuple):
+    """The properties that entries must share to go into one verdict map: zones, family, prefix
+    lengths and protocol.
+    """
+
     from_: tuple[str, ...]
     to: tuple[str, ...]
     family: int
@@ -67,12 +71,15 @@ class Shape(NamedTuple):
     destination_length: int
     protocol: str
     by_port: bool
-    """A single destination port is a part of the key."""
+    """True if a single destination port is part of the key."""
     rest: bytes
-    """Other conditions, as JSON."""
+    """The remaining conditions, as JSON."""
 
-    def meets(self, other: Shape) -> bool:
-        """Whether one packet may have both. What is for another gateway is in a zone, too."""
+    def overlaps(self, other: Shape) -> bool:
+        """Return True if one packet could match both shapes.
+
+        `self` overlaps every zone, because the other gateways' addresses lie in zones too.
+        """
         return (
             self.family == other.family
             and (self.protocol == other.protocol or not (self.protocol and other.protocol))
@@ -84,44 +91,55 @@ class Shape(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Map:
+class _VerdictMap:
+    """A verdict map under construction: the entries of one shape and its position among the
+    maps.
+    """
+
     shape: Shape
     place: int
     entries: dict[Key, int] = field(default_factory=dict)
-    """The number of each one's rule."""
+    """The number of the policy rule for each key."""
     actions: set[str] = field(default_factory=set)
     behind: set[str] = field(default_factory=set)
-    """Actions of later maps that its packets may meet."""
+    """The actions of later maps that could match the same packets."""
 
 
 def write_rules(table: TableWriter, site: Site, *, merged: bool) -> None:
+    """Add all rules of the policy to the table; with `merged`, runs of simple rules become
+    maps.
+    """
     rules, names = site.policy.rules, (f"rules_map_{n}" for n in range(MAPS_MAX))
-    reader = _Entries(site)
-    entries = [reader.of(rule) if merged and len(rules) >= ROW_MIN else [] for rule in rules]
+    reader = _RuleSplitter(site)
+    entries = [reader.entries(rule) if merged and len(rules) >= ROW_MIN else [] for rule in rules]
     if any(found and rule.action == "reject" for rule, found in zip(rules, entries, strict=True)):
         rejecting_chain(table, site, _REJECTED)
     before = table.rules
     for plain, found in groupby(range(len(rules)), key=lambda number: bool(entries[number])):
         row = list(found)
         if plain and len(row) >= ROW_MIN:
-            for made in _maps([(n, rules[n].action + rules[n].sync, entries[n]) for n in row]):
-                _write(
-                    table, site, made, next(names, None) if len(made.entries) >= MAP_MIN else None
+            for vmap in _build_maps(
+                [(n, rules[n].action + rules[n].sync, entries[n]) for n in row]
+            ):
+                _add_map(
+                    table, site, vmap, next(names, None) if len(vmap.entries) >= MAP_MIN else None
                 )
         else:
             for number in row:
                 write_rule(table, site, number, rules[number])
-    table.in_pieces(before, ("forward", "input", ROUTED, "output"))
+    table.split_long_chains(before, ("forward", "input", ROUTED, "output"))
 
 
-class _Entries:
+class _RuleSplitter:
+    """A splitter that turns policy rules into verdict map entries, caching shapes and ports."""
+
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._ports = cache(self._read_ports)
+        self._ports = cache(self._service_ports)
         self._shape = cache(Shape)
 
-    def of(self, rule: Rule) -> list[tuple[Shape, Key]]:
-        """None of a rule that stays by itself."""
+    def entries(self, rule: Rule) -> list[tuple[Shape, Key]]:
+        """Return the map entries of a rule, or an empty list if the rule cannot be merged."""
         if rule.action == "continue" or rule.log or not rule.model_fields_set <= _KEYS:
             return []
         sources, destinations = _networks(rule.source), _networks(rule.destination)
@@ -140,15 +158,17 @@ class _Entries:
                     found.append((shape, (source, destination, port)))
         return found
 
-    def _read_ports(
+    def _service_ports(
         self, names: Sequence[str], sent_from: Sequence[tuple[int, int]]
     ) -> list[tuple[int | None, str, int, bytes]]:
-        """Family, protocol, single port and the rest."""
+        """Return (family, protocol, single port or 0, other conditions) for each case of the
+        services.
+        """
         found = []
         for family, matches in service_matches(self._site, names or None, [*sent_from] or None):
-            said = matches[-1]["match"]["left"].get("payload", {}) if matches else {}
-            protocol = said.get("protocol", "")
-            if said.get("field") != "dport":
+            header = matches[-1]["match"]["left"].get("payload", {}) if matches else {}
+            protocol = header.get("protocol", "")
+            if header.get("field") != "dport":
                 found.append((family, protocol, 0, encode(matches)))
                 continue
             for low, high in (p for n in names for p in getattr(self._site.service(n), protocol)):
@@ -158,7 +178,10 @@ class _Entries:
 
 
 def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:
-    """Family, prefix length and address; none if there is a named list."""
+    """Return (family, prefix length, address) for each network of a rule's address list.
+
+    The result is empty if the list cannot be merged: it is long, has a /0, or names another list.
+    """
     if entries is None:
         return _ANYBODY
     found: list[tuple[int, int, str]] = []
@@ -171,38 +194,39 @@ def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:
     return found
 
 
-def _maps(row: Sequence[tuple[int, str, list[tuple[Shape, Key]]]]) -> list[_Map]:
-    maps: list[_Map] = []
-    last: dict[Shape, _Map] = {}
-    meets = cache(Shape.meets)
+def _build_maps(row: Sequence[tuple[int, str, list[tuple[Shape, Key]]]]) -> list[_VerdictMap]:
+    """Group the entries of consecutive rules into maps without changing any packet's verdict."""
+    maps: list[_VerdictMap] = []
+    last: dict[Shape, _VerdictMap] = {}
+    overlaps = cache(Shape.overlaps)
     for number, action, entries in row:
         for shape, key in entries:
-            made = last.pop(shape, None)
-            if made is None or not made.behind <= {action}:
-                maps.append(made := _Map(shape, len(maps)))
-            if action not in made.actions:
-                made.actions.add(action)
+            vmap = last.pop(shape, None)
+            if vmap is None or not vmap.behind <= {action}:
+                maps.append(vmap := _VerdictMap(shape, len(maps)))
+            if action not in vmap.actions:
+                vmap.actions.add(action)
                 for ahead in last.values():
-                    if ahead.place < made.place and meets(shape, ahead.shape):
+                    if ahead.place < vmap.place and overlaps(shape, ahead.shape):
                         ahead.behind.add(action)
-            made.entries.setdefault(key, number)
-            last[shape] = made
+            vmap.entries.setdefault(key, number)
+            last[shape] = vmap
             if len(last) > SHAPES_MAX:
                 del last[next(iter(last))]
     return maps
 
 
-def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None:
-    """As rules, if it gets no name."""
-    shape, rules = made.shape, site.policy.rules
-    asked = list(_asked(shape))
+def _add_map(table: TableWriter, site: Site, vmap: _VerdictMap, name: str | None) -> None:
+    """Add a verdict map and its lookup rules to the table, or plain rules if `name` is None."""
+    shape, rules = vmap.shape, site.policy.rules
+    key_fields = list(_key_fields(shape))
     rest = decode(shape.rest)
-    first = next(iter(made.entries.values()))
+    first = next(iter(vmap.entries.values()))
     ways = [
         (c, way) for c, way, only in rule_ways(site, rules[first]) if only in (None, shape.family)
     ]
     elements = []
-    for key, number in made.entries.items():
+    for key, number in vmap.entries.items():
         rule, values = rules[number], [value for value in key if value]
         verdict, comment = _verdict(rule), comment_of(number, rule)
         if rule.action == "accept":
@@ -210,7 +234,7 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
         if name is None:
             matches = [
                 {"match": {"op": "==", "left": left, "right": value}}
-                for (left, _), value in zip(asked, values, strict=True)
+                for (left, _), value in zip(key_fields, values, strict=True)
             ]
             for chain, way in ways:
                 table.rule(
@@ -224,26 +248,32 @@ def _write(table: TableWriter, site: Site, made: _Map, name: str | None) -> None
                 )
         else:
             comment = cut_bytes(comment, COMMENT_BYTES_MAX) if rule.comment else comment
-            elements.append([{"elem": {"val": _joined(values), "comment": comment}}, verdict])
+            elements.append(
+                [{"elem": {"val": _concatenated(values), "comment": comment}}, verdict]
+            )
     if name is not None:
-        table.verdict_map(name, [of for _, of in asked], elements)
-        look = {"vmap": {"key": _joined([left for left, _ in asked]), "data": f"@{name}"}}
+        table.verdict_map(name, [of for _, of in key_fields], elements)
+        lookup = {
+            "vmap": {"key": _concatenated([left for left, _ in key_fields]), "data": f"@{name}"}
+        }
         for chain, way in ways:
-            table.rule(chain, *way, *rest, look, comment=f"rules.{first} and its like")
+            table.rule(chain, *way, *rest, lookup, comment=f"rules.{first} and its like")
 
 
 def _verdict(rule: Rule) -> Expression:
+    """Return the verdict for a rule's elements in a verdict map."""
     if rule.action == "accept":
         return accept_as(rule.sync)
     return DROP if rule.action == "drop" else goto(_REJECTED)
 
 
-def _joined(parts: list[Any]) -> Any:
+def _concatenated(parts: list[Any]) -> Any:
+    """Return a single expression as it is, and several as an nft concatenation."""
     return parts[0] if len(parts) == 1 else {"concat": parts}
 
 
-def _asked(shape: Shape) -> Iterator[tuple[Expression, str]]:
-    """The parts of a key in a packet, and their types."""
+def _key_fields(shape: Shape) -> Iterator[tuple[Expression, str]]:
+    """Yield the packet expression and nft type of each field in the map key of a shape."""
     protocol, bits = ("ip", 32) if shape.family == 4 else ("ip6", 128)
     for name, length in (("saddr", shape.source_length), ("daddr", shape.destination_length)):
         address: Expression = {"payload": {"protocol": protocol, "field": name}}

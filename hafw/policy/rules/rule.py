@@ -1,17 +1,17 @@
-"""One rule of a policy as nft rules. Part of table hafw_policy. Pure.
+"""Compile one rule of a policy to nft rules in table hafw_policy. Pure.
 
-A rule of ours may become a dozen, one for each way, family and protocol; and a limit has one
-bucket for each nft rule that it stands in. So whatever a rule does beyond its verdict is written
-once, in chains that all of them jump to:
+A policy rule can become a dozen nft rules, one per chain, family and protocol, and a limit would
+get a separate bucket in each. Everything beyond the verdict is therefore written once, in chains
+that all those rules jump to:
 
 =============== ==============================================================================
-rules_N         `except_services`, then conditions in JSON
-rules_N_words   conditions in nft's words. Empty here: `hafw.policy.door` writes its rule
-rules_N_limit   `limit`, which counts only what meets all other conditions
-rules_N_then    limits for each source, log, jump, helper, synproxy, the verdict
+rules_N         `except_services`, then conditions given as JSON
+rules_N_words   conditions in nft syntax; left empty here and filled by `hafw.policy.door`
+rules_N_limit   `limit`, which counts only packets that meet all other conditions
+rules_N_then    per-source limits, log, jump, helper, synproxy, the verdict
 =============== ==============================================================================
 
-A step that the rule does not have is left out.
+A chain that the rule does not need is left out.
 """
 
 from __future__ import annotations
@@ -47,18 +47,20 @@ from hafw.policy.tables.ways import ROUTED, rule_ways
 from hafw.policy.tables.wishes import accept_by
 
 SOURCES_MAX = 65_536
-"""Sources of one rule and family whose new flows are counted at a time."""
+"""Maximum number of sources tracked at one time by a per-source limit, per IP version."""
 _REJECT_TCP: Expression = {"reject": {"type": "tcp reset"}}
 _REJECT: Expression = {"reject": {"type": "icmpx", "expr": "admin-prohibited"}}
 
 
 def comment_of(number: int, rule: Rule) -> str:
+    """Return the nft comment for a policy rule: ``rules.N``, followed by the user's comment."""
     return f"rules.{number}: {rule.comment}" if rule.comment else f"rules.{number}"
 
 
 def write_rule(table: TableWriter, site: Site, number: int, rule: Rule) -> None:
+    """Add the nft rules and chains for one policy rule to the table."""
     comment = comment_of(number, rule)
-    shared = _own_chains(table, site, rule, f"rules_{number}", comment)
+    shared = _add_shared_chains(table, site, rule, f"rules_{number}", comment)
     marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
     conditions = list(rule_matches(site, rule))
     for chain, way, only in rule_ways(site, rule):
@@ -68,18 +70,21 @@ def write_rule(table: TableWriter, site: Site, number: int, rule: Rule) -> None:
             if shared is not None:
                 table.rule(chain, *way, *matches, *marked, shared, comment=comment)
                 continue
-            expressions = [*way, *matches, *marked, *_in_json(rule)]
+            expressions = [*way, *matches, *marked, *_json_conditions(rule)]
             if rule.action == "reject" and chain == "input":
                 _no_reject_to_vips(table, chain, family or only, expressions, rule, comment)
-            _verdict(table, site, chain, expressions, rule, comment)
+            _add_verdict(table, site, chain, expressions, rule, comment)
 
 
-def _in_json(rule: Rule) -> list[Expression]:
+def _json_conditions(rule: Rule) -> list[Expression]:
+    """Return the extra conditions of a rule's `nft` key that are given as JSON."""
     return [snippet for snippet in rule.nft if isinstance(snippet, dict)]
 
 
 def in_words(number: int, rule: Rule) -> tuple[str, str, str] | None:
-    """The chain for a rule's conditions in nft's words, these, and the chain that comes next."""
+    """Return (chain, text, next chain) for a rule's conditions in nft syntax, or None if it has
+    none.
+    """
     if words := " ".join(snippet for snippet in rule.nft if isinstance(snippet, str)):
         return (
             f"rules_{number}_words",
@@ -89,50 +94,59 @@ def in_words(number: int, rule: Rule) -> tuple[str, str, str] | None:
     return None
 
 
-def _own_chains(
+def _add_shared_chains(
     table: TableWriter, site: Site, rule: Rule, name: str, comment: str
 ) -> Expression | None:
-    """The jump there; None if it needs none. A reject with conditions of its own does: nft takes
-    no TCP reset beside one that speaks of UDP."""
-    conditions = _in_json(rule)
-    worded = len(conditions) < len(rule.nft)
+    """Add the chains that all nft rules of a policy rule share, and return the jump to them.
+
+    Returns None if the rule needs none. A reject with its own conditions needs them, because nft
+    refuses a TCP reset in a rule that matches UDP.
+    """
+    conditions = _json_conditions(rule)
+    has_nft_text = len(conditions) < len(rule.nft)
     by_source = rule.limit_per_source or rule.connections_per_source
     acts = by_source or rule.log or rule.jump or rule.helper or rule.synproxy
-    several = acts or worded or rule.limit or (conditions and rule.action == "reject")
+    several = acts or has_nft_text or rule.limit or (conditions and rule.action == "reject")
     if not (several or rule.except_services or any("limit" in each for each in conditions)):
         return None
     table.chain(chain := name)
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
     if several and (rule.nft or rule.limit):
-        steps = ["words"] * worded + ["limit"] * bool(rule.limit) + ["then"]
+        steps = ["words"] * has_nft_text + ["limit"] * bool(rule.limit) + ["then"]
         for step in steps:
             table.chain(f"{name}_{step}")
         table.rule(name, *conditions, jump(f"{name}_{steps[0]}"), comment=comment)
         chain, conditions = f"{name}_then", []
         if rule.limit:
             table.rule(f"{name}_limit", _limit(rule.limit), jump(chain), comment=comment)
-    _acts(table, site, chain, rule, comment)
+    _add_actions(table, site, chain, rule, comment)
     if rule.action == "reject":
         _no_reject_to_vips(table, chain, None, conditions, rule, comment)
-    _verdict(table, site, chain, conditions, rule, comment)
+    _add_verdict(table, site, chain, conditions, rule, comment)
     return jump(name)
 
 
 def rejecting_chain(table: TableWriter, site: Site, name: str) -> None:
-    """For maps, which hold verdicts alone."""
+    """Add a chain that rejects every packet, for verdict maps, which cannot hold a `reject`."""
     rule = Rule.model_validate({"action": "reject"})
     table.chain(name)
     _no_reject_to_vips(table, name, None, [], rule, "")
-    _verdict(table, site, name, [], rule, "")
+    _add_verdict(table, site, name, [], rule, "")
 
 
-def _acts(table: TableWriter, site: Site, chain: str, rule: Rule, comment: str) -> None:
-    """What comes before the verdict."""
+def _add_actions(table: TableWriter, site: Site, chain: str, rule: Rule, comment: str) -> None:
+    """Add the actions that precede a rule's verdict: per-source limits, log, jump, helper,
+    synproxy.
+    """
     if rate := rule.limit_per_source:
-        _by_source(table, chain, "sources", _limit(rate, inv=True), rate.seconds, comment)
+        _add_per_source_limit(
+            table, chain, "sources", _limit(rate, inv=True), rate.seconds, comment
+        )
     if most := rule.connections_per_source:
-        _by_source(table, chain, "open", {"ct count": {"val": most, "inv": True}}, None, comment)
+        _add_per_source_limit(
+            table, chain, "open", {"ct count": {"val": most, "inv": True}}, None, comment
+        )
     if rule.log:
         name = rule.comment or comment
         table.rule(chain, *site.names.logging(name, logged(rule.log, name)), comment=comment)
@@ -142,16 +156,19 @@ def _acts(table: TableWriter, site: Site, chain: str, rule: Rule, comment: str) 
     if rule.helper:
         assign_helper(table, chain, rule.helper, comment)
     if rule.synproxy:
-        # The SYN has met the rules as any other. It ends here, so its entry is never confirmed.
+        # The SYN has passed the rules like any other. It ends here, so its entry is never
+        # confirmed.
         first = [syn(), ct_not_confirmed(), ct_status_lacks("dnat")]
         table.rule(chain, *first, count(), _synproxy(rule), comment=comment)
 
 
 def _limit(rate: Rate, **more: int) -> Expression:
+    """Return the nft `limit` statement for a rate; `more` overrides or adds arguments."""
     return {"limit": {"rate": rate.count, "per": rate.per, "burst": rate.count, **more}}
 
 
 def logged(log: Log | bool, what: str) -> list[Expression]:
+    """Return a rate limit and a `log` statement. The prefix defaults to ``hafw WHAT``."""
     how = log if isinstance(log, Log) else Log()
     prefix = cut_bytes(how.prefix or f"hafw {what}", LOG_PREFIX_BYTES_MAX - 1).removesuffix(" ")
     where = how.model_dump(include={"level", "group"}, exclude_none=True)
@@ -159,13 +176,18 @@ def logged(log: Log | bool, what: str) -> list[Expression]:
 
 
 def _synproxy(rule: Rule) -> Expression:
-    said = rule.synproxy if isinstance(rule.synproxy, Synproxy) else Synproxy()
-    return {"synproxy": {**said.model_dump(), "flags": ["timestamp", "sack-perm"]}}
+    """Return the nft `synproxy` statement with a rule's settings."""
+    settings = rule.synproxy if isinstance(rule.synproxy, Synproxy) else Synproxy()
+    return {"synproxy": {**settings.model_dump(), "flags": ["timestamp", "sack-perm"]}}
 
 
 def proxied_handshakes(table: TableWriter, site: Site) -> None:
-    """Before invalid packets are dropped: the client's ACK is one. Its cookie proves that the
-    rules accepted its SYN. The gateway then sends a SYN in the client's name."""
+    """Add the rules that pass a client's final handshake ACK to SYNPROXY.
+
+    Conntrack finds that ACK invalid, so call this before adding the rule that drops invalid
+    packets. The cookie proves that the SYN was accepted. The gateway then sends a SYN in the
+    client's name.
+    """
     rules = [(number, rule) for number, rule in enumerate(site.policy.rules) if rule.synproxy]
     third = [ct_state("invalid"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
     for number, rule in rules:
@@ -182,7 +204,7 @@ def proxied_handshakes(table: TableWriter, site: Site) -> None:
         )
 
 
-def _by_source(
+def _add_per_source_limit(
     table: TableWriter,
     chain: str,
     kind: str,
@@ -190,8 +212,11 @@ def _by_source(
     kept_s: int | None,
     comment: str,
 ) -> None:
-    """A source's bucket is full again when its element is gone. While the set is full, sources
-    that are not in it are not limited."""
+    """Add rules and dynamic sets that drop packets from any source exceeding the limit `too_many`.
+
+    A source's bucket is reset when its element expires. While the set is full, sources that are
+    not in it are not limited.
+    """
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         source: Expression = {
             "payload": {"protocol": "ip" if family == 4 else "ip6", "field": "saddr"}
@@ -217,7 +242,10 @@ def _no_reject_to_vips(
     rule: Rule,
     comment: str,
 ) -> None:
-    """A VIP must not answer for a flow whose entry is still on its way."""
+    """Add rules that silently drop, instead of rejecting, matching packets addressed to a VIP.
+
+    A VIP must not refuse a flow whose entry is still being replicated.
+    """
     counter = count() if rule.counter else None
     for number, protocol in ((4, "ip"), (6, "ip6")):
         if family in (None, number):
@@ -225,12 +253,15 @@ def _no_reject_to_vips(
             table.rule(chain, *matches, to_vip, counter, DROP, comment=comment)
 
 
-def _verdict(
+def _add_verdict(
     table: TableWriter, site: Site, chain: str, matches: list[Expression], rule: Rule, comment: str
 ) -> None:
+    """Add the nft rules that apply a rule's action (accept, continue, drop or reject) to the
+    matches.
+    """
     counter = count() if rule.counter else None
     if rule.action == "accept":
-        # For flows of the node itself the chains of classes do nothing but accept.
+        # Local flows skip the sync class chains, which would only accept them.
         verdict = ACCEPT
         if chain not in ("input", ROUTED, "output"):
             verdict = site.names.accepting(table, rule.comment or comment, accept_by(rule))
@@ -249,7 +280,9 @@ def _verdict(
 
 
 def _protocol_of(matches: list[Expression]) -> str | None:
-    """The protocol that the conditions imply; None if they leave it open."""
+    """Return the transport protocol that the matches imply ("other" for a non-TCP `l4proto`), or
+    None.
+    """
     for part in matches:
         left = part.get("match", {}).get("left", {})
         name = left.get("payload", {}).get("protocol")

@@ -1,8 +1,7 @@
-"""`notrack`: what is forwarded without a conntrack entry. Part of table hafw_policy. Pure.
+"""The rules of table hafw_policy for `notrack`: forwarding without conntrack entries. Pure.
 
-Nothing remembers who asked, so the way back is the way there with sources and destinations
-swapped, but for a SYN. It is decided before routing: the routing table is asked where the packet
-will leave.
+Without state, replies are matched by swapping sources and destinations; a SYN is not accepted as a
+reply. The decision is made before routing, so a fib lookup finds the outgoing interface.
 """
 
 from __future__ import annotations
@@ -30,7 +29,10 @@ _SWAPPED = {"saddr": "daddr", "daddr": "saddr", "sport": "dport", "dport": "spor
 
 
 def untracked_part(table: TableWriter, site: Site) -> None:
-    """Before chain forward drops what is not tracked."""
+    """Add the rules that exempt `notrack` traffic from conntrack and accept it in both directions.
+
+    Call it before adding the forward rule that drops untracked packets.
+    """
     if not site.policy.notrack:
         return
     table.base_chain(CHAIN, "prerouting", -290)
@@ -41,19 +43,22 @@ def untracked_part(table: TableWriter, site: Site) -> None:
         table.rule(chain, verdict)
     for number, item in enumerate(site.policy.notrack):
         comment = f"notrack.{number}" + (f": {item.comment}" if item.comment else "")
-        for _, there in rule_matches(site, item):
-            for came, goes, matches, untrack, accept in (
-                (item.from_, item.to, there, {"notrack": None}, ACCEPT),
+        for _, request in rule_matches(site, item):
+            for ingress, egress, matches, untrack, accept in (
+                (item.from_, item.to, request, {"notrack": None}, ACCEPT),
                 (
                     item.to,
                     item.from_,
-                    _swapped(there),
+                    _swapped(request),
                     jump("untrack_answer"),
                     jump("accept_answer"),
                 ),
             ):
-                (way_in,), (way_out,) = by_zones(site, came, "in"), by_zones(site, goes, "out")
-                for device in sorted({d for zone in goes for d in site.outgoing(zone)}):
+                (way_in,), (way_out,) = (
+                    by_zones(site, ingress, "in"),
+                    by_zones(site, egress, "out"),
+                )
+                for device in sorted({d for zone in egress for d in site.outgoing(zone)}):
                     routed = [is_for_others(), routed_by(device)]
                     table.rule(CHAIN, way_in, *matches, *routed, untrack, comment=comment)
                 ways = [ct_state("untracked"), way_in, way_out]
@@ -61,6 +66,7 @@ def untracked_part(table: TableWriter, site: Site) -> None:
 
 
 def _swapped(part: Any) -> Any:
+    """Return a copy of nft expressions with source and destination addresses and ports swapped."""
     if isinstance(part, list):
         return [_swapped(each) for each in part]
     if isinstance(part, dict):

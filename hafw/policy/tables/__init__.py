@@ -1,1 +1,1 @@
-"""The nftables tables that a policy becomes on one gateway, part by part. Pure."""
+"""The policy compiler: builds the nftables ruleset of one gateway from a policy. Pure."""

@@ -1,26 +1,20 @@
-"""What the cluster itself needs of nftables, whatever the policy says. Part of table hafw_policy.
-Pure.
+"""The rules of table hafw_policy that the cluster needs whatever the policy says. Pure.
 
-====================== ========================================================================
-first_packets           of type nat, for the kernel calls such a chain for the first packet of a
-                        flow alone, between conntrack and NAT: in a hand-over no new flow; the
-                        mark of a flow that comes by a virtual MAC device
-forward                 before the rules: which events of a flow become messages
-                        (`hafw.policy.tables.event_masks`); what is established goes on; untracked,
-                        invalid, and first packets that came another way than by a virtual MAC
-                        device drop
-to_own_mac              before what is established: packets of another gateway's flows drop
-input                   before the rules, to a VIP: first by another way drops; what is invalid
-                        has its own chain (`hafw.policy.tables.vip_part`), because a stack without
-                        the entry would answer with a RST from the VIP. A flow that ends here is
-                        the node's own: its mark goes back to 0 (never replicated)
-output                  a flow of the node's own, too: like that one it is silent. But a host's
-                        flow may begin here: SYNPROXY answers the client itself, and its SYN to the
-                        server makes the entry. By where it leaves it gets its group's mark
-====================== ========================================================================
+=============== ==============================================================================
+first_packets   Drops new flows during a handover, and writes group and node into the ct mark.
+                Its type is nat, so the kernel calls it only for the first packet of a flow.
+forward         Before the policy's rules: selects conntrack events
+                (`hafw.policy.tables.event_masks`), accepts established flows, and drops packets
+                that are untracked, invalid, or new and not sent to a virtual MAC.
+to_own_mac      Drops packets of another gateway's flows, even established ones.
+input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
+                VIP go to `hafw.policy.tables.vip_part`. A flow that ends here is local: its
+                mark is cleared, so it is never replicated.
+output          Disables events for local flows. Marks flows that SYNPROXY opens for a client
+                with the group of the outgoing interface.
+=============== ==============================================================================
 
-Every drop has a named counter. What is before connection tracking is in
-`hafw.policy.tables.sources`.
+Every drop has a named counter. The rules before conntrack are in `hafw.policy.tables.sources`.
 """
 
 from __future__ import annotations
@@ -69,31 +63,36 @@ COUNTERS = {
 
 
 def cluster_part(table: TableWriter, site: Site) -> None:
-    """First rules of chains input and output, and the chain of first packets."""
+    """Add the chain first_packets and the cluster's own leading rules of input and output."""
     for name in COUNTERS:
         table.counter(name)
     virtual = sorted({d for segment in site.segments for d in site.virtual_devices(segment)})
     table.set("virtual", "ifname", virtual)
     own = [site.device(segment) for segment in site.segments]
     links = [config.device for config in site.node.links.values()]
-    table.set("unforwarded", "ifname", sorted({*own, *links} - set(site.judged)))
+    table.set("unforwarded", "ifname", sorted({*own, *links} - set(site.marked_devices)))
     # nf_nat_core.c, nf_nat_inet_fn: once a nat chain has translated, later ones are not called.
-    # So it comes before anybody's (nft takes none at or before conntrack, -200).
+    # This chain must therefore come first; nft allows no priority at or before conntrack (-200).
     table.base_chain(FIRST_PACKETS, "prerouting", FIRST_PACKETS_PRIORITY, of="nat")
-    _first_packets(table, site)
-    _input(table, site)
-    _proxied(table, site)
+    _add_first_packet_rules(table, site)
+    _add_input_rules(table, site)
+    _mark_synproxy_flows(table, site)
     table.rule("output", *silence())
 
 
-def _first_packets(table: TableWriter, site: Site) -> None:
-    # A replica of one-way UDP may come here again and again (always `new`): it has an entry.
+def _add_first_packet_rules(table: TableWriter, site: Site) -> None:
+    """Add the rules that drop new flows during a handover and mark other new flows with their
+    group and node.
+    """
+    # A replicated one-way UDP flow is always `new`, but it is confirmed, so it is not dropped.
     handover = [ct_state("new"), ct_not_confirmed(), meta("mark", GATE_HANDOVER_MARK)]
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)
         devices = sorted(group.device(s) for s in group.vips if s in site.node.segments)
-        devices += sorted(name for name, index in site.judged.items() if index == group.index)
+        devices += sorted(
+            name for name, index in site.marked_devices.items() if index == group.index
+        )
         # Only `new`: an ICMP error is `related` to a live flow and must never rewrite its mark.
         table.rule(
             FIRST_PACKETS,
@@ -106,15 +105,15 @@ def _first_packets(table: TableWriter, site: Site) -> None:
 
 
 def before_established(table: TableWriter, site: Site) -> None:
-    """Rules of chain forward that every packet meets."""
+    """Add the forward rules that every packet passes before established flows are accepted."""
     drop_shut(table, site, "forward")
-    _drop_strays(table, site)
-    mask_chain(table, *site.told)
+    _drop_other_gateways_flows(table, site)
+    mask_chain(table, *site.required_events)
     table.rule("forward", *at_ends())
     table.rule("forward", *at_tags())
 
 
-def _drop_strays(table: TableWriter, site: Site) -> None:
+def _drop_other_gateways_flows(table: TableWriter, site: Site) -> None:
     """Drop packets of another gateway's flows that were sent to this node's own MAC.
 
     A replica would let them pass as established. The ACTIVE node would then miss a part of the
@@ -132,20 +131,21 @@ def _drop_strays(table: TableWriter, site: Site) -> None:
 
 
 def not_established(table: TableWriter, site: Site) -> None:
-    """Rules of chain forward for what belongs to no flow that is known."""
-    # What an nft file does not want tracked meets the rules, packet by packet.
+    """Add the forward rules that drop untracked, invalid and misdirected new packets."""
+    # Packets that an nft file exempts from tracking go through the policy's rules one by one.
     way = iifname("@unforwarded") if site.policy.nft_text.says("notrack") else None
     table.rule("forward", ct_state("untracked"), way, count("untracked"), DROP)
-    # Another gateway answers hosts of its other segments itself, so that this one sees half of a
-    # connection: the rules judge each packet.
+    # Another gateway replies directly to hosts on its other segments, so this node sees only half
+    # of such a connection. The policy's rules decide about each of those packets.
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
         elsewhere = payload(protocol, "daddr", gateways, "!=")
         table.rule("forward", ct_state("invalid"), elsewhere, count("invalid"), DROP)
     table.rule("forward", iifname("@unforwarded"), ct_state("new"), count("other_way"), DROP)
-    table.rule("forward", *silence(*site.told))
+    table.rule("forward", *silence(*site.required_events))
 
 
-def _input(table: TableWriter, site: Site) -> None:
+def _add_input_rules(table: TableWriter, site: Site) -> None:
+    """Add the input rules that guard the VIPs and keep local flows from being replicated."""
     table.chain(UNKNOWN_TO_VIP)
     for protocol, vips in (("ip", "@vips4"), ("ip6", "@vips6")):
         to_vip = payload(protocol, "daddr", vips)
@@ -159,9 +159,12 @@ def _input(table: TableWriter, site: Site) -> None:
     table.rule("input", *silence())
 
 
-def _proxied(table: TableWriter, site: Site) -> None:
-    """First packets that this node sends for somebody else. Where several groups have VIPs on the
-    segment, nothing tells whose flow it is, and it is replicated by none."""
+def _mark_synproxy_flows(table: TableWriter, site: Site) -> None:
+    """Add output rules that mark flows opened by SYNPROXY for a client with their group.
+
+    If several groups have VIPs on the outgoing segment, the group is unknown and the flow is not
+    replicated.
+    """
     for group in site.groups.values():
         devices = [
             site.device(s) for s in site.segments if site.virtual_devices(s) == [group.device(s)]
@@ -175,5 +178,5 @@ def _proxied(table: TableWriter, site: Site) -> None:
                 oifname(one_of(sorted(devices))),
                 source_is_elsewhere(),
                 mark_set(USER_MARK_MASK, mark),
-                *first_mask(*site.told),
+                *first_mask(*site.required_events),
             )

@@ -1,39 +1,31 @@
-"""Which conntrack events of a flow become messages to syncd: `ct event set`, part of hafw_policy.
-Pure.
+"""Select the conntrack events that the kernel reports to hafw-syncd (`ct event set`). Pure.
 
-Every message costs the kernel and syncd 1 to 3 us, and a TCP connection without a mask makes seven
-or eight. Only a packet with SYN, FIN or RST changes the mask of a TCP flow; all others pass one
-comparison:
+Each event costs the kernel and syncd 1 to 3 us, and a TCP connection without a mask causes seven
+or eight. Only a packet with SYN, FIN or RST changes the mask of a TCP flow; other packets pass one
+comparison.
 
-================== ============================ ============================================
-packet             mask                         so that
-================== ============================ ============================================
-first              assured                      nothing is said before there is something to
-                                                replicate; a SYN without an answer says
-                                                nothing, ever
-SYN, ACK           `ESTABLISHED_EVENTS`         ASSURED (with the state and the windows) and the
-                                                end are said
-SYN, FIN or RST    and protoinfo                each closing state is said: else the replica of a
-of an assured flow                              closed flow would stay for days. And so is its
-                                                opening anew: a SYN after a RST of the other side,
-                                                or one that the server answers although the entry
-                                                is open, changes the old entry in place
-                                                (`nf_conntrack_tcp_packet`)
-================== ============================ ============================================
+================== ===================== ====================================================
+packet             mask                  effect
+================== ===================== ====================================================
+first              assured               An unanswered SYN causes no event.
+SYN, ACK           `ESTABLISHED_EVENTS`  Reports ASSURED (with state and windows) and the end.
+SYN, FIN or RST    adds protoinfo        Reports each closing state; otherwise the replica of
+of an assured flow                       a closed flow would stay for days. Also reports a
+                                         reopened connection, which changes the old entry in
+                                         place (`nf_conntrack_tcp_packet`).
+================== ===================== ====================================================
 
-An SCTP endpoint that restarts makes its association anew with other verification tags, and the
-kernel takes these into the old entry without a word (`nf_conntrack_sctp_packet`). So the packets
-that end such a change have the flow said once more: its mark is changed and is what it was, which
-is an event (`nft_ct_set_eval`), sent at the end of the packet's way.
+An SCTP endpoint that restarts uses new verification tags, and the kernel stores them in the old
+entry without an event (`nf_conntrack_sctp_packet`). The packets that complete such a change
+therefore flip a bit of the ct mark twice, which triggers an event (`nft_ct_set_eval`).
 
-UDP, ICMP and the rest keep the mask that the kernel gives (everything: new, reply, assured,
-destroy). So do entries that were made by ctnetlink: an adopted TCP flow is assured already, has no
-event left but the closing states, marks and its end, and so needs no mask. Flows of the node
-itself are silent. With `accounting` the end of every forwarded flow is `told`.
+UDP, ICMP and other protocols keep the kernel's default mask (all events). So do entries created
+through ctnetlink: an adopted TCP flow is already assured and has only its closing states, marks
+and end left to report. Local flows report nothing. With `accounting`, every forwarded flow reports
+its end; the `required` arguments carry such mandatory events.
 
-The mask belongs to this kernel's entry alone; it is not replicated. Related flows (data
-connections of helpers) begin `related`, not `new`. An ICMP error is `related` too, but to a
-confirmed flow.
+The mask is not replicated. Data connections of helpers begin as `related`, not `new`. An ICMP
+error is `related` too, but to a confirmed flow.
 """
 
 from __future__ import annotations
@@ -56,33 +48,33 @@ from hafw.policy.tables.expressions import (
 
 CHAIN, TAGS_CHAIN = "tcp_ends", "sctp_tags"
 ESTABLISHED_EVENTS = ("destroy", "reply", "assured", "helper", "mark", "seqadj", "label")
-"""What is said of a published flow at any time: its end, and what may change in its life."""
+"""The events reported for a replicated flow: its end, and whatever can change during its life."""
 
 _NEW_TAGS = (4, 5, 11)
-"""HEARTBEAT and its answer (another path of the association) and COOKIE ACK: RFC 9260, 3.2."""
+"""SCTP chunk types HEARTBEAT, HEARTBEAT ACK (a new path) and COOKIE ACK: RFC 9260, 3.2."""
 _TCP_ESTABLISHED = tuple(name for name in ESTABLISHED_EVENTS if name != "reply")
 
 
 def at_ends() -> list[Expression]:
-    """The rule of chain forward that every TCP packet meets."""
+    """Return the rule that sends TCP packets with SYN, FIN or RST to the event mask chain."""
     return [tcp_flags(("fin", "syn", "rst"), (), "!="), jump(CHAIN)]
 
 
-def first_mask(*told: str) -> list[Expression]:
-    """Of a TCP flow that does not begin in chain first_packets."""
-    return [meta("l4proto", "tcp"), event_set("assured", *told)]
+def first_mask(*required: str) -> list[Expression]:
+    """Return the rule that sets the initial event mask of a TCP flow that begins in output."""
+    return [meta("l4proto", "tcp"), event_set("assured", *required)]
 
 
 def at_tags() -> list[Expression]:
-    """The rule of chain forward for SCTP."""
+    """Return the rule that sends SCTP packets to the chain that reports changed tags."""
     return [meta("l4proto", "sctp"), jump(TAGS_CHAIN)]
 
 
-def mask_chain(table: TableWriter, *told: str) -> None:
-    """The chains for TCP packets with SYN, FIN or RST, and for SCTP."""
+def mask_chain(table: TableWriter, *required: str) -> None:
+    """Add the chains that set the conntrack event masks of TCP flows and report SCTP tags."""
     table.chain(CHAIN)
     ours = ct_mark_is(GROUP_MASK, 0, "!=")
-    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *told))
+    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *required))
     table.rule(
         CHAIN,
         tcp_flags(("syn", "ack"), ("syn", "ack")),
@@ -94,11 +86,12 @@ def mask_chain(table: TableWriter, *told: str) -> None:
 
     flipped = mark_flip(1 << CHOSEN_SHIFT)
     table.chain(TAGS_CHAIN)
-    for chunk in _NEW_TAGS:  # Always the first of its packet, behind a header of 12 bytes.
+    # These chunks always come first in their packet, after the 12-byte header.
+    for chunk in _NEW_TAGS:
         first = payload_bits("th", 96, 8, chunk)
         table.rule(TAGS_CHAIN, first, ct_status_has("assured"), ours, flipped, flipped)
 
 
-def silence(*told: str) -> list[Expression]:
-    """No event of a flow of the node itself."""
-    return [ct_state("new"), ct_mark_is(GROUP_MASK, 0), event_set(*told)]
+def silence(*required: str) -> list[Expression]:
+    """Return the rule that disables all events but `required` for new flows without a group."""
+    return [ct_state("new"), ct_mark_is(GROUP_MASK, 0), event_set(*required)]

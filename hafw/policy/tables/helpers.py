@@ -1,4 +1,4 @@
-"""Conntrack helpers. Part of table hafw_policy. Pure."""
+"""The rules of table hafw_policy that assign conntrack helpers. Pure."""
 
 from __future__ import annotations
 
@@ -18,40 +18,48 @@ from hafw.policy.tables.expressions import (
 from hafw.policy.tables.site import Site
 from hafw.policy.tables.ways import zone_set
 
-_OF_BROADCASTS = ("netbios-ns", "snmp")
-"""These expect the answers to what the node itself asks of a whole network."""
+_BROADCAST_HELPERS = ("netbios-ns", "snmp")
+"""Helpers that expect the replies to broadcasts sent by the node itself."""
 
 
 def helpers_part(table: TableWriter, site: Site) -> None:
+    """Add the rules that assign the policy's conntrack helpers to new flows by port."""
     for helper, ports in site.policy.helpers.items():
-        comment, came = f"helpers.{helper}", iifname(f"@{zone_set('any', 'in')}")
+        comment, ingress = f"helpers.{helper}", iifname(f"@{zone_set('any', 'in')}")
         for protocol in KERNEL_HELPERS[helper]:
-            assigned = [ports_in(protocol, "dport", ports), _assign(table, helper, protocol)]
-            table.rule(FIRST_PACKETS, ct_state("new"), came, *assigned, comment=comment)
-            if helper in _OF_BROADCASTS:
+            assigned = [
+                ports_in(protocol, "dport", ports),
+                _helper_statement(table, helper, protocol),
+            ]
+            table.rule(FIRST_PACKETS, ct_state("new"), ingress, *assigned, comment=comment)
+            if helper in _BROADCAST_HELPERS:
                 table.rule("output", ct_state("new"), *assigned, comment=comment)
 
 
-def _assign(table: TableWriter, helper: str, protocol: str) -> Expression:
-    """The statement; its object is declared."""
+def _helper_statement(table: TableWriter, helper: str, protocol: str) -> Expression:
+    """Declare a `ct helper` object in the table and return the statement that assigns it."""
     name = f"{helper}_{protocol}"
     table.helper(name, KERNEL_HELPERS[helper][protocol], protocol)
     return {"ct helper": name}
 
 
 def accept_known(table: TableWriter, site: Site, chain: str) -> None:
+    """Add the rules that accept established and related packets in a chain."""
     if "sip" in site.policy.helpers or any(rule.helper == "sip" for rule in site.policy.rules):
         table.rule(chain, ct_state("established"), ACCEPT)
-        _sip_signalling(table, chain)
+        _add_sip_signalling_rules(table, chain)
     table.rule(chain, ct_state("established", "related"), ACCEPT)
 
 
-def _sip_signalling(table: TableWriter, chain: str) -> None:
-    """A call to a telephone that has registered is expected, and must be looked into as well. The
-    kernel says so in its own expectations; one that ctnetlink made (a replica's) cannot, and then
-    these rules do. `ct helper` is that of the master. Media are expected too: RTP begins with the
-    bits 10, a SIP request with a capital letter. Not in first_packets: what is expected has its
-    translation from the beginning, and does not come there."""
+def _add_sip_signalling_rules(table: TableWriter, chain: str) -> None:
+    """Add rules that assign the SIP helper to expected signalling flows.
+
+    A call to a registered telephone is an expected flow that the helper must inspect too. The
+    kernel's own expectations say so, but a replicated one created through ctnetlink cannot. `ct
+    helper` matches the master's helper. Media flows are also expected: RTP begins with the bits
+    10, a SIP request with a capital letter. Expected flows skip chain first_packets, because they
+    are already translated.
+    """
     for protocol in KERNEL_HELPERS["sip"]:
         table.rule(
             chain,
@@ -59,13 +67,13 @@ def _sip_signalling(table: TableWriter, chain: str) -> None:
             meta("l4proto", protocol),
             ct("helper", "sip"),
             payload_bits("th", 64, 3, 0b010) if protocol == "udp" else None,
-            _assign(table, "sip", protocol),
+            _helper_statement(table, "sip", protocol),
             comment="helpers.sip: signalling of an expected flow",
         )
 
 
 def assign_helper(table: TableWriter, chain: str, helper: str, comment: str) -> None:
-    """For the flows of a rule, whose first packets come by this chain."""
+    """Add rules that assign a conntrack helper to every flow that passes through a chain."""
     for protocol in KERNEL_HELPERS[helper]:
-        assigned = _assign(table, helper, protocol)
+        assigned = _helper_statement(table, helper, protocol)
         table.rule(chain, meta("l4proto", protocol), assigned, comment=comment)

@@ -1,9 +1,10 @@
-"""Packets that are forwarded and come by no virtual MAC device. Part of table hafw_policy. Pure.
+"""The rules of table hafw_policy for interfaces on which the gate can only mark packets. Pure.
 
-Virtual MAC devices have the gate on them. Others cannot drop what comes, since some of it is for
-the node itself; so the gate marks what it would let in (`cluster.gate.open_mark_program`), and
-here the rest gets `SHUT_MARK`, with which nothing is forwarded and no VIP is reached. Where nobody
-marked anything, as on a device that was made a moment ago, all is shut.
+On a virtual MAC interface the gate drops packets itself. On other interfaces, such as tunnels, it
+cannot, because some packets are for the node itself. There the gate marks the packets that it
+would let in (`cluster.gate.open_mark_program`), and these rules give all others `SHUT_MARK`. A
+packet with that mark is not forwarded and reaches no VIP. An interface without the gate program,
+such as one just created, is therefore closed.
 
 These packets are dropped before connection tracking. Otherwise a replica would learn TCP windows
 from them, and the windows would be out of date when this node takes over. Only a packet to one of
@@ -31,11 +32,11 @@ from hafw.policy.tables.expressions import (
 from hafw.policy.tables.site import Site
 
 GATE_HANDOVER_MARK = 0x4841
-"""The skb mark of a packet let in while accept is open and announce is not; the gate program sets
-it (cluster/gate/attach.py has the same name; a test holds the two equal)."""
+"""The skb mark that the gate sets during a handover (accept is open, announce is closed). A test
+checks that the gate's own constant is equal.
+"""
 GATE_OPEN_MARK = 0x4843
-"""Of one that came by another device while its group is ACTIVE here, as above
-(cluster/gate/open_mark_program.py)."""
+"""The skb mark that the gate sets on a mark-only interface while its group is ACTIVE here."""
 SHUT_MARK = 0x4844
 
 COUNTERS = {"held_elsewhere": "packets by devices of a group that is not ACTIVE here"}
@@ -44,11 +45,13 @@ AS_VIP = "as_vip"
 
 
 def judge(table: TableWriter, site: Site) -> None:
-    """First of all in chain raw_prerouting."""
+    """Add the first rules of raw_prerouting, which drop traffic of groups that are not ACTIVE here
+    on interfaces where the gate only marks.
+    """
     for name in COUNTERS:
         table.counter(name)
-    table.device_set("judged", list(site.judged))
-    if site.judged:
+    table.device_set("judged", list(site.marked_devices))
+    if site.marked_devices:
         table.chain("judge")
         table.rule("raw_prerouting", iifname("@judged"), jump("judge"))
         table.rule("judge", meta("mark", GATE_HANDOVER_MARK), {"return": None})
@@ -60,27 +63,34 @@ def judge(table: TableWriter, site: Site) -> None:
 
 
 def drop_shut(table: TableWriter, site: Site, chain: str, *matches: Expression) -> None:
-    """Drop matching packets that the gate has not let in, whatever flow they belong to."""
-    if site.judged:
+    """Add a rule that drops matching packets which the gate has not let in, even of established
+    flows.
+    """
+    if site.marked_devices:
         table.rule(chain, meta("mark", SHUT_MARK), *matches, count("held_elsewhere"), DROP)
 
 
 def strangers(table: TableWriter, chain: str) -> None:
-    """For sources in a segment's networks, by a device that no segment and no link has: only what
-    is routed there, such as a caller who was given an address of the LAN (PPP with proxy ARP)."""
+    """Add a rule that drops packets failing the reverse path check, as spoofed.
+
+    The rule is for a segment's source addresses on an undeclared interface. They are legitimate if
+    routed there, such as a PPP client with a LAN address and proxy ARP.
+    """
     table.rule(chain, iifname("lo", "!="), not_routed_back(), count("spoofed"), DROP)
 
 
 def as_vip(table: TableWriter, site: Site) -> None:
-    """What a tunnel sends that cannot be bound to an address. Before conntrack, so that it is of
-    one flow with what comes to the VIP: NAT would give it another port where that flow is there
-    already, and no router on the way would let it in."""
-    told = [config for config in site.cluster.devices.values() if config.vip_port is not None]
-    if told:
-        # Before the gate for what a node sends itself (cluster/gate/own_packets.py), which is to
-        # see it.
+    """Add rules that rewrite a tunnel's source address to the VIP (`vip_port`).
+
+    This serves tunnels that cannot be bound to an address. It happens before conntrack, so that
+    both directions form one flow. NAT would choose another port if the incoming flow exists
+    already, and routers on the path would drop the packets.
+    """
+    tunnels = [config for config in site.cluster.devices.values() if config.vip_port is not None]
+    if tunnels:
+        # The chain runs before the gate for locally sent packets, which must see the VIP.
         table.base_chain(AS_VIP, "output", -450)
-    for config in told:
+    for config in tunnels:
         group = site.groups.get(config.group or "")
         for segment in group.vips if group else ():
             own = [a.ip for a in site.node.segments[segment].addresses if not a.ip.is_link_local]

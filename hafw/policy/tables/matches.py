@@ -1,4 +1,4 @@
-"""What addresses, services and source ports become. Pure."""
+"""Compile the addresses, services and source ports of a rule to nft matches. Pure."""
 
 from __future__ import annotations
 
@@ -21,18 +21,22 @@ TRANSPORTS = ("tcp", "udp", "sctp")
 _ICMP_PROTOCOLS = {4: 1, 6: 58}
 
 Matches = tuple[int | None, list[Expression]]
-"""Conditions of one nft rule, after the family that they imply (None: both)."""
+"""The IP version that the conditions of one nft rule imply (None for both), and the conditions."""
 
 
 def rule_matches(site: Site, rule: Conditions) -> Iterator[Matches]:
-    """One for each nft rule that it takes. No packet meets two."""
-    for family, addresses in _addresses(site, rule):
+    """Yield the address and service conditions of each nft rule that a policy rule needs.
+
+    No packet matches more than one of them.
+    """
+    for family, addresses in _address_matches(site, rule):
         for service_family, service in service_matches(site, rule.services, rule.source_ports):
             if family is None or service_family is None or family == service_family:
                 yield family or service_family, [*addresses, *service]
 
 
-def _addresses(site: Site, rule: Conditions) -> Iterator[Matches]:
+def _address_matches(site: Site, rule: Conditions) -> Iterator[Matches]:
+    """Yield the source and destination conditions of a rule, once per possible IP version."""
     if not (rule.source or rule.destination or rule.except_source or rule.except_destination):
         yield None, []
         return
@@ -48,6 +52,7 @@ def _addresses(site: Site, rule: Conditions) -> Iterator[Matches]:
 def service_matches(
     site: Site, names: Sequence[str] | None, source_ports: list[tuple[int, int]] | None = None
 ) -> Iterator[Matches]:
+    """Yield alternative sets of conditions that together match the services and source ports."""
     if names is None and source_ports is None:
         yield None, []
         return

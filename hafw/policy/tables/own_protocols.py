@@ -1,4 +1,4 @@
-"""hafw's own packets between nodes: who may send which of them where. Pure.
+"""The rules that admit hafw's own traffic between the nodes of a cluster. Pure.
 
 ====================== =================== ================================================
 heartbeats              UDP `lease.port`    links and segments: sets `peers4`, `peers6`
@@ -9,11 +9,10 @@ Raft                    UDP `raft.port`     links: set `peers4`, to a link's add
 policies, live lists    TCP `raft.port`     between gateways: links
 ====================== =================== ================================================
 
-A segment is shared with strangers, and any of them can take a peer's address there. So nothing is
-let in from a segment but what is authenticated, to one port each: heartbeats, and replication from
-the address that stands in where links are cut (`hafw.config.segments`; the port of snapshots is
-open only then). An answer of a snapshot server may not open a connection: else its port as a
-source would reach every service of the node.
+Any host on a segment can spoof a peer's address. From a segment, only authenticated protocols are
+therefore admitted: heartbeats, and replication from the fallback address used while the links are
+down (`hafw.config.segments`; the snapshot port is open only then). A packet from the snapshot port
+must not open a connection, or that source port would reach every local service.
 """
 
 from __future__ import annotations
@@ -37,15 +36,22 @@ from hafw.policy.tables.expressions import (
 from hafw.policy.tables.site import Peers, Site
 
 SNAPSHOT_LIMIT: Expression = {"limit": {"rate": 4, "per": "second", "burst": 16}}
-"""New snapshot connections from one peer on one link. A gateway needs one at a time; what asks
-for more would hold as many descriptors as ZeroMQ waits for handshakes (30 s each)."""
+"""The rate limit for new snapshot connections from one peer on one link. A gateway needs one at a
+time, and each attempt holds a descriptor for ZeroMQ's handshake timeout of 30 s.
+"""
 
 Matches = list[Expression]
 
 
 def peer_sets(table: TableWriter, site: Site) -> None:
-    """Sets of (device, address): `peers` send heartbeats, `links` and `segments` replicate."""
-    kinds = (("peers", site.peers()), ("links", site.replicas()), ("segments", site.stand_ins()))
+    """Add the (interface, address) sets of peers: `peers` for heartbeats, `links` and `segments`
+    for replication.
+    """
+    kinds = (
+        ("peers", site.peers()),
+        ("links", site.replicas()),
+        ("segments", site.fallback_peers()),
+    )
     for name, found in kinds:
         for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
             pairs = [
@@ -59,29 +65,34 @@ def peer_sets(table: TableWriter, site: Site) -> None:
 
 
 def arriving(site: Site) -> list[Matches]:
-    """Conditions of what peers send to this node. Addressed to it: what is to be forwarded is
-    tracked, whatever its ports."""
-    pairs = [*_snapshots(site), _policies(site)]
-    return [*_datagrams(site), *(matches for pair in pairs for matches in pair)]
+    """Return the conditions for each kind of cluster packet that peers send to this node.
+
+    All require a destination on this node, so that forwarded packets are always tracked.
+    """
+    pairs = [*_snapshot_matches(site), _policy_exchange_matches(site)]
+    return [*_datagram_matches(site), *(matches for pair in pairs for matches in pair)]
 
 
-def _policies(site: Site) -> tuple[Matches, Matches]:
-    """Conditions of what asks our hafwd, and of what answers it."""
-    way, port = _linked(site), site.cluster.raft.port
+def _policy_exchange_matches(site: Site) -> tuple[Matches, Matches]:
+    """Return the conditions for incoming requests and replies on hafwd's policy exchange port."""
+    way, port = _link_matches(site), site.cluster.raft.port
     return [*way, payload("tcp", "dport", port)], [*way, payload("tcp", "sport", port), syn("!=")]
 
 
-def _datagrams(site: Site) -> list[Matches]:
+def _datagram_matches(site: Site) -> list[Matches]:
+    """Return the conditions for incoming heartbeat, replication and Raft datagrams."""
     lease, sync = site.cluster.lease, site.cluster.sync
     found: list[Matches] = []
     for family in (4, 6):
-        own = _own(site.peers())
+        own = _own_addresses(site.peers())
         to_us = address_in("daddr", [*own, lease.multicast], family)
         if to_us is not None:
             heartbeat = payload("udp", "dport", lease.port)
             found.append([peer(family, "in"), to_us, heartbeat])
     delta = payload("udp", "dport", sync.port)
-    found += [[*way, delta] for way in (_linked(site, [sync.multicast]), *_over_segments(site))]
+    found += [
+        [*way, delta] for way in (_link_matches(site, [sync.multicast]), *_segment_matches(site))
+    ]
     raft = payload("udp", "dport", site.cluster.raft.port)
     for link in site.node.links.values():  # No witness is in `links4`.
         to_link = payload("ip", "daddr", str(link.address.ip))
@@ -89,21 +100,21 @@ def _datagrams(site: Site) -> list[Matches]:
     return found
 
 
-def _snapshots(site: Site) -> list[tuple[Matches, Matches]]:
-    """Conditions of what asks our snapshot server and of what answers our client, by way."""
+def _snapshot_matches(site: Site) -> list[tuple[Matches, Matches]]:
+    """Return the conditions for incoming snapshot requests and replies, one pair per path."""
     port = site.cluster.sync.snapshot_port
     return [
         (
             [*way, payload("tcp", "dport", port)],
             [*way, payload("tcp", "sport", port), syn("!=")],
         )
-        for way in (_linked(site), *_over_segments(site))
+        for way in (_link_matches(site), *_segment_matches(site))
     ]
 
 
-def _over_segments(site: Site) -> list[Matches]:
-    """From a gateway's address on a segment that may stand in, to ours."""
-    own = _own(site.stand_ins())
+def _segment_matches(site: Site) -> list[Matches]:
+    """Return the conditions for packets from a gateway on a fallback replication segment."""
+    own = _own_addresses(site.fallback_peers())
     found = []
     for family in (4, 6):
         to_us = address_in("daddr", own, family)
@@ -113,7 +124,7 @@ def _over_segments(site: Site) -> list[Matches]:
 
 
 def leaving(site: Site) -> list[Matches]:
-    """Conditions of what this node sends to its peers."""
+    """Return the conditions for each kind of cluster packet that this node sends to its peers."""
     lease, sync = site.cluster.lease, site.cluster.sync
     heartbeat = payload("udp", "dport", lease.port)
     delta = payload("udp", "dport", sync.port)
@@ -138,15 +149,21 @@ def leaving(site: Site) -> list[Matches]:
 
 
 def accept_own(table: TableWriter, site: Site) -> None:
-    """Rules of chain input. New snapshot connections are bounded, each peer for itself: what is
-    over the limit meets `drop_strangers`."""
-    snapshots = _snapshots(site)
-    for matches in (*_datagrams(site), *_policies(site), *(answers for _, answers in snapshots)):
+    """Add the input rules that accept cluster traffic from peers.
+
+    New snapshot connections are rate-limited per peer; `protect_cluster_ports` drops the excess.
+    """
+    snapshots = _snapshot_matches(site)
+    for matches in (
+        *_datagram_matches(site),
+        *_policy_exchange_matches(site),
+        *(answers for _, answers in snapshots),
+    ):
         table.rule("input", *matches, ACCEPT)
-    for asked, _ in snapshots:
-        table.rule("input", *asked, syn("!="), ACCEPT)
+    for request, _ in snapshots:
+        table.rule("input", *request, syn("!="), ACCEPT)
     port = payload("tcp", "dport", site.cluster.sync.snapshot_port)
-    for way in (*site.replicas(), *site.stand_ins()):
+    for way in (*site.replicas(), *site.fallback_peers()):
         for address in way.others:
             protocol = "ip" if address.version == 4 else "ip6"
             to_us = payload(protocol, "daddr", str(way.own[0]))
@@ -155,7 +172,9 @@ def accept_own(table: TableWriter, site: Site) -> None:
 
 
 def drop_strangers(table: TableWriter, site: Site) -> None:
-    """Write the rules of chain input that follow `accept_own` and precede the policy's rules.
+    """Add the input rules that close link addresses and hafw's TCP ports to everyone but peers.
+
+    They follow `accept_cluster_traffic` and precede the policy's rules.
 
     Linux accepts a packet for any of its addresses on any device, so `from: lan, to: self` would
     otherwise open the link addresses. ZeroMQ parses a greeting before it authenticates, and idle
@@ -164,25 +183,30 @@ def drop_strangers(table: TableWriter, site: Site) -> None:
     links = site.node.links.values()
     addresses = [link.address.ip for link in links]
     refuse = count("input_refused"), DROP
-    # An address that a segment has too is the segment's.
+    # An address that is also used on a segment must stay reachable from that segment.
     shared = {at.ip for port in site.node.segments.values() for at in port.addresses}
     if to_link := address_in("daddr", [at for at in addresses if at not in shared], 4):
         elsewhere = iifname(one_of(sorted({link.device for link in links})), "!=")
         table.rule("input", to_link, elsewhere, *refuse, comment="link addresses are for links")
     ports = sorted({site.cluster.sync.snapshot_port, site.cluster.raft.port})
     for family in (4, 6):
-        if to_us := address_in("daddr", [*addresses, *_own(site.stand_ins())], family):
+        if to_us := address_in(
+            "daddr", [*addresses, *_own_addresses(site.fallback_peers())], family
+        ):
             for port in ports:
                 own = payload("tcp", "dport", port)
                 table.rule("input", to_us, own, *refuse, comment="hafw's ports are for gateways")
 
 
-def _own(found: Sequence[Peers]) -> list[Ip]:
+def _own_addresses(found: Sequence[Peers]) -> list[Ip]:
+    """Return this node's own addresses on the given interfaces."""
     return [address for peers in found for address in peers.own]
 
 
-def _linked(site: Site, groups: Sequence[Ip] = ()) -> Matches:
-    """From a gateway's link address, to ours or to a multicast group."""
-    to_us = address_in("daddr", [*_own(site.replicas()), *groups], 4)
+def _link_matches(site: Site, groups: Sequence[Ip] = ()) -> Matches:
+    """Return the conditions for packets from a gateway's link address to ours or to one of the
+    multicast `groups`.
+    """
+    to_us = address_in("daddr", [*_own_addresses(site.replicas()), *groups], 4)
     assert to_us is not None, "a node has at least one link"
     return [peer(4, "in", "links"), to_us]

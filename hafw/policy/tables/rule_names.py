@@ -1,14 +1,13 @@
-"""For `accounting`: a flow carries the number of the rule that accepted it. Part of table
-hafw_policy. Pure.
+"""Record in each flow's ct mark which rule accepted it, for `accounting`. Pure.
 
-The number is in bits of the user's half of the ct mark that the policy leaves free: nothing else
-is both replicated at no cost and told when an entry ends (ADR 0029). It comes from a hash of the
-rule's name, so that it mostly stays when other rules come and go.
+The rule's number is stored in user bits of the ct mark that the policy leaves free. No other field
+is both replicated at no cost and reported when an entry ends (ADR 0029). The number is a hash of
+the rule's name, so it usually survives changes to other rules.
 
 =========== ===============================================================================
-named_N...  in the place of a rule's verdict: the number, then the verdict. In one rule, a
-            packet without an entry would get neither
-rule_names  a set that no rule asks: hafw-acctd reads it (`hafw.accounting.terms`)
+named_N...  Replaces a rule's verdict: one rule sets the number, the next gives the verdict.
+            In a single rule, a packet without a conntrack entry would get neither.
+rule_names  A set that no rule uses. hafw-acctd reads it (`hafw.accounting.terms`).
 =========== ===============================================================================
 """
 
@@ -33,42 +32,49 @@ from hafw.policy.tables.expressions import (
 )
 
 _UPLINK, _NO_UPLINK = UPLINK_ID_MAX << UPLINK_SHIFT, 0x8000
-"""A number that lies where an uplink's would has the highest bit, too: or a later policy with
-uplinks would send the flow by one of them."""
+"""A rule number that overlaps the uplink bits also has the highest bit set. Otherwise a later
+policy with uplinks would route the flow through one of them.
+"""
 
 
-def _allowed(policy: Policy, cluster: ClusterConfig) -> int:
+def _allowed_bits(policy: Policy, cluster: ClusterConfig) -> int:
+    """Return the mask of ct mark bits that may hold rule numbers, or 0 if none may."""
     if cluster.accounting is None or not cluster.accounting.flows:
         return 0
     if cluster.accounting.rule_mask is not None:
         return cluster.accounting.rule_mask
-    words = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
-    if policy.asked or re.search(r"\bct\W+(?:key\W+)?mark\b", words):
+    nft_source = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
+    if policy.asked or re.search(r"\bct\W+(?:key\W+)?mark\b", nft_source):
         return 0
-    return USER_MARK_MASK if policy.uplinks else 0xFFF0  # Room for marks to come.
+    return USER_MARK_MASK if policy.uplinks else 0xFFF0  # Leave room for marks added later.
 
 
 class RuleNames:
-    """Without `accounting` it changes nothing."""
+    """The numbers and names by which flow accounting identifies the rules of a policy.
+
+    Without `accounting`, the ruleset is left unchanged.
+    """
 
     def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
         self._accounting = cluster.accounting
-        allowed = _allowed(policy, cluster)
+        allowed = _allowed_bits(policy, cluster)
         self.mask = allowed & mark_mask(policy)
         for items in (policy.marks, policy.rules) if allowed else ():
             self.mask &= -1 << max((item.mark or 0 for item in items), default=0).bit_length()
         self.mark_mask = mark_mask(policy) & ~self.mask
-        """The bits that `mark` speaks of."""
+        """The ct mark bits that remain for the policy's `mark` keys."""
         self.uplink_mask = _UPLINK | allowed & _NO_UPLINK
         self._numbers: dict[str, int] = {}
         self._chains: set[str] = set()
         self._logs: dict[int, set[str]] = {}
         self._unnumbered = 0
         if self._accounting and self._accounting.flows and self._accounting.rule_mask != 0:
-            self._give_numbers(policy)
+            self._assign_numbers(policy)
 
-    def _give_numbers(self, policy: Policy) -> None:
-        """Rules with a comment first."""
+    def _assign_numbers(self, policy: Policy) -> None:
+        """Assign a free number to each accepting rule by the hash of its name, commented rules
+        first.
+        """
         named = [(dnat.comment, path) for path, dnat in policy.nat.destinations]
         named += [
             (rule.comment, f"rules.{number}")
@@ -86,7 +92,11 @@ class RuleNames:
             self._numbers[name], free[at] = free[at], 0
 
     def accepting(self, table: TableWriter, name: str, verdict: Expression) -> Expression:
-        """What a rule of this name does in the place of its accepting verdict."""
+        """Return a verdict that stores the rule's number in the ct mark and then applies
+        `verdict`.
+
+        The chain for this is added on first use. A rule without a number keeps its verdict.
+        """
         if (number := self._numbers.get(name)) is None:
             return verdict
         chain = f"named_{number:x}" + (
@@ -100,13 +110,19 @@ class RuleNames:
         return goto(chain)
 
     def logging(self, name: str, statements: list[Expression]) -> list[Expression]:
-        """Notes whose they are."""
+        """Record which rule uses the NFLOG group and prefix in `statements`, and return them
+        unchanged.
+        """
         if "group" in (log := statements[-1]["log"]):
             self._logs.setdefault(log_key(log["group"], log["prefix"]), set()).add(name)
         return statements
 
     def declare(self, table: TableWriter) -> None:
-        """After all rules. A prefix that several rules have names none."""
+        """Add the set that maps rule numbers and log prefixes to rule names. Call it after all
+        rules.
+
+        A log prefix that several rules share is left out.
+        """
         if self._accounting is None:
             return
         names = {number: name for name, number in self._numbers.items()}

@@ -1,10 +1,10 @@
-"""A large ruleset does without anonymous sets. Pure.
+"""Replace the anonymous sets of a large ruleset, so that it loads quickly. Pure.
 
-nf_tables names each anonymous set by looking through all sets of the table
-(nf_tables_api.c: nf_tables_set_alloc_name), and libnftables lists them no better: 20,000 rules
-with a set each took a minute here, without sets 1.2 s. So what many rules repeat becomes one named
-set, and the few elements that a single rule has are written out as a rule each. Small rulesets
-keep their sets in the rules, where they are read more easily.
+nf_tables searches all sets of a table to name each anonymous set (nf_tables_api.c:
+nf_tables_set_alloc_name), and libnftables is as slow to list them. 20,000 rules with a set each
+took a minute to load, and 1.2 s without sets. A set that several rules use therefore becomes a
+named set, and a small set used once becomes one rule per element. Small rulesets keep their
+anonymous sets, which are easier to read.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from collections import Counter
 from typing import Any
 
 FEW = 64
-"""A table with so many anonymous sets or fewer is left as it is."""
+"""A table with at most this many anonymous sets is left unchanged."""
 WRITTEN_MAX = 4
-"""Rules that one rule may become."""
+"""Maximum number of rules into which one rule is expanded."""
 
 Rule = dict[str, Any]
 _META = {"iifname": "ifname", "oifname": "ifname", "l4proto": "inet_proto"}
@@ -35,37 +35,45 @@ _PAYLOAD = {
 
 
 def share_sets(rules: list[Rule]) -> tuple[dict[str, Rule], list[Rule]]:
-    """Named sets (type, flags and elem by name) and the rules that use them."""
-    keys = [key for rule in rules for part in rule["expr"] if (key := _key(part))]
+    """Replace anonymous sets in the rules if there are many; return the new named sets and
+    rules.
+    """
+    keys = [key for rule in rules for part in rule["expr"] if (key := _anonymous_set(part))]
     if len(keys) <= FEW:
         return {}, rules
     repeated = {key for key, uses in Counter(keys).items() if uses > 1}
     sets: dict[str, Rule] = {}
-    made = []
+    rewritten = []
     for rule in rules:
-        for written in _written_out(rule, repeated):
-            expr = [_named(part, sets) for part in written["expr"]]
-            made.append({**written, "expr": expr})
-    return sets, made
+        for written in _expand_rule(rule, repeated):
+            expr = [_with_named_set(part, sets) for part in written["expr"]]
+            rewritten.append({**written, "expr": expr})
+    return sets, rewritten
 
 
-def _written_out(rule: Rule, repeated: set[tuple[str, str]]) -> list[Rule]:
-    """A rule for each element of its own small sets; the rule itself if that would be many, or if
-    each copy would count for itself."""
+def _expand_rule(rule: Rule, repeated: set[tuple[str, str]]) -> list[Rule]:
+    """Expand a rule into one rule per element of the small anonymous sets that only it uses.
+
+    A rule is not expanded beyond the limit, or if it has state (a limit or a set update).
+    """
     if any("limit" in part or "set" in part for part in rule["expr"]):
         return [rule]
     found = [rule]
     for place, part in enumerate(rule["expr"]):
-        key = _key(part)
+        key = _anonymous_set(part)
         if key is None or key in repeated or part["match"]["op"] != "==":
-            continue  # "None of them" is no choice between rules.
+            continue  # A negated set cannot be split into alternative rules.
         elements = part["match"]["right"]["set"]
         if len(found) * len(elements) > WRITTEN_MAX:
             continue
         found = [
             {
                 **one,
-                "expr": [*one["expr"][:place], _equal(part, element), *one["expr"][place + 1 :]],
+                "expr": [
+                    *one["expr"][:place],
+                    _match_element(part, element),
+                    *one["expr"][place + 1 :],
+                ],
             }
             for one in found
             for element in elements
@@ -73,12 +81,15 @@ def _written_out(rule: Rule, repeated: set[tuple[str, str]]) -> list[Rule]:
     return found
 
 
-def _equal(part: Rule, element: Any) -> Rule:
+def _match_element(part: Rule, element: Any) -> Rule:
+    """Return a copy of a match that compares with a single element instead of a set."""
     return {"match": {**part["match"], "right": element}}
 
 
-def _key(part: Rule) -> tuple[str, str] | None:
-    """Type and elements of the anonymous set that a condition matches against."""
+def _anonymous_set(part: Rule) -> tuple[str, str] | None:
+    """Return the type and JSON elements of the anonymous set in a match, or None if it has
+    none.
+    """
     match = part.get("match", {})
     right = match.get("right")
     if not isinstance(right, dict) or "set" not in right:
@@ -91,8 +102,11 @@ def _key(part: Rule) -> tuple[str, str] | None:
     return None if of is None else (of, json.dumps(right["set"]))
 
 
-def _named(part: Rule, sets: dict[str, Rule]) -> Rule:
-    key = _key(part)
+def _with_named_set(part: Rule, sets: dict[str, Rule]) -> Rule:
+    """Return the match with its anonymous set replaced by a named one, which is added to
+    `sets`.
+    """
+    key = _anonymous_set(part)
     if key is None:
         return part
     of, elements = key

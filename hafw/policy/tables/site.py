@@ -1,4 +1,4 @@
-"""A cluster as one gateway's ruleset sees it: devices, VIPs, peers, networks. Pure."""
+"""The compiler's view of a cluster from one gateway: interfaces, VIPs, peers, networks. Pure."""
 
 from __future__ import annotations
 
@@ -21,13 +21,15 @@ Net = IPv4Network | IPv6Network
 
 
 def virtual_link_local(vrid: int) -> IPv6Address:
-    """fe80::200:5eff:fe00:1VV, the modified EUI-64 of 00:00:5e:00:01:VV."""
+    """Return the IPv6 link-local address of the virtual MAC 00:00:5e:00:01:VRID (modified
+    EUI-64).
+    """
     return IPv6Address(f"fe80::200:5eff:fe00:1{vrid:02x}")
 
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """Who may speak hafw's protocols to this node on one of its devices."""
+    """This node's addresses on one interface, and those of the cluster peers reachable there."""
 
     device: str
     own: tuple[Ip, ...]
@@ -35,7 +37,12 @@ class Peers:
 
 
 class Site:
-    """Raises RefusedError for a node that has no ruleset."""
+    """The policy and cluster configuration as seen from one gateway, with lookups for the
+    compiler.
+
+    A "place" is a segment or an entry of `devices`. Raises RefusedError if the node is unknown or
+    is not a gateway.
+    """
 
     def __init__(self, policy: Policy, cluster: ClusterConfig, node_name: str) -> None:
         if node_name not in cluster.nodes:
@@ -53,48 +60,57 @@ class Site:
         self._services: dict[str, Service] = {}
         self.lists = AddressSets(policy)
         self.names = RuleNames(policy, cluster)
-        self.told = ("destroy",) if cluster.accounting and cluster.accounting.flows else ()
-        """Events that no forwarded flow is without."""
-        self.judged: dict[str, int] = judged_devices(cluster, node_name)
-        """Devices beside the virtual ones that forward for a group, and its index."""
+        self.required_events = (
+            ("destroy",) if cluster.accounting and cluster.accounting.flows else ()
+        )
+        """The conntrack events that every forwarded flow must report."""
+        self.marked_devices: dict[str, int] = judged_devices(cluster, node_name)
+        """The interfaces on which the gate only marks packets, each with the index of its
+        group.
+        """
 
     @property
     def segments(self) -> list[str]:
+        """The names of this node's segments."""
         return list(self.node.segments)
 
     def device(self, segment: str) -> str:
-        """Where packets to a segment leave, and where the node's own packets come in."""
+        """Return the name of this node's physical interface on a segment."""
         return self.node.segments[segment].device
 
     def virtual_devices(self, segment: str) -> list[str]:
-        """The virtual MAC devices of this node's groups on a segment: forwarded packets come in
-        by these."""
+        """Return the virtual MAC interfaces on a segment, where packets to be forwarded arrive."""
         return [g.device(segment) for g in self.groups.values() if segment in g.vips]
 
-    def ways_in(self, places: Iterable[str]) -> list[str]:
-        """Devices by which packets from some segments or devices come in to be forwarded for a
-        group."""
+    def ingress_devices(self, places: Iterable[str]) -> list[str]:
+        """Return the interfaces on which packets from these places arrive to be forwarded for a
+        group.
+        """
         found = set()
         for place in places:
             if place in self.node.segments:
-                found |= {*self.virtual_devices(place), *({self.device(place)} & set(self.judged))}
-            elif self.has(place) and self.way_out(place) in self.judged:
-                found.add(self.way_out(place))
+                found |= {
+                    *self.virtual_devices(place),
+                    *({self.device(place)} & set(self.marked_devices)),
+                }
+            elif self.has(place) and self.egress_device(place) in self.marked_devices:
+                found.add(self.egress_device(place))
         return sorted(found)
 
     def has(self, place: str) -> bool:
-        """Whether this node has the segment, or the device is declared."""
+        """Return True if the name is a segment of this node or an entry of `devices`."""
         return place in self.node.segments or place in self.cluster.devices
 
-    def way_out(self, place: str) -> str:
-        """The device by which packets to a segment or a device leave; one of `devices` may end in
-        ``*``."""
+    def egress_device(self, place: str) -> str:
+        """Return the outgoing interface for a segment or an entry of `devices`, which may end in
+        ``*``.
+        """
         if place in self.node.segments:
             return self.device(place)
         return self.cluster.devices[place].on(self.name)
 
-    def families_by(self, place: str, group: str) -> set[int]:
-        """Of what comes from a segment or a device by a group."""
+    def forwarded_families(self, place: str, group: str) -> set[int]:
+        """Return the IP versions that a group forwards for a segment or an entry of `devices`."""
         if place in self.cluster.devices:
             return {4, 6} if self.cluster.devices[place].group == group else set()
         if place in self.groups[group].own_next_hop:
@@ -102,52 +118,56 @@ class Site:
         return {vip.version for vip in self.groups[group].vips.get(place, [])}
 
     def segment_of(self, address: Ip) -> str | None:
-        """The segment that has an address in its networks."""
+        """Return the segment whose networks contain an address, or None."""
         for segment in self.segments:
             if any(address in network for network in self.networks(segment)):
                 return segment
         return None
 
     def zone_segments(self, zone: str) -> list[str]:
-        """`any` is every segment of the node. A segment the node does not have is left out."""
+        """Return the segments of a zone that this node has. The zone `any` has all of them."""
         if zone == "any":
             return self.segments
         return [s for s in self.policy.zones[zone] if s in self.node.segments]
 
     def service(self, name: str) -> Service:
-        """The policy's own, or the built-in one."""
+        """Return the service of this name from the policy, or else the built-in one."""
         if name not in self._services:
             own = self.policy.services.get(name)
             self._services[name] = own or Service.model_validate(BUILT_IN[name])
         return self._services[name]
 
     def zone_places(self, zone: str) -> list[str]:
-        """A zone's segments, then its devices that are on no segment; `any` is all that are
-        declared."""
+        """Return a zone's segments followed by its entries of `devices`. The zone `any` has
+        all.
+        """
         devices = self.cluster.devices
         named = [d for d in devices if zone == "any" or d in self.policy.zones[zone]]
         return [*self.zone_segments(zone), *named]
 
     def incoming(self, zone: str) -> list[str]:
-        """Devices by which a zone's packets come in."""
+        """Return the interfaces on which packets from a zone arrive, physical and virtual."""
         virtual = [d for s in self.zone_segments(zone) for d in self.virtual_devices(s)]
         return [*self.outgoing(zone), *virtual]
 
     def outgoing(self, zone: str) -> list[str]:
-        """Devices by which packets to a zone leave."""
-        return [self.way_out(place) for place in self.zone_places(zone)]
+        """Return the interfaces through which packets to a zone leave."""
+        return [self.egress_device(place) for place in self.zone_places(zone)]
 
     def vips(self, group: GroupConfig, segment: str, family: int) -> list[Ip]:
+        """Return a group's VIPs of one IP version on a segment."""
         return [vip for vip in group.vips.get(segment, []) if vip.version == family]
 
     def vips_on(self, segments: Iterable[str]) -> list[Ip]:
-        """Every group's VIPs on some segments, other nodes' groups too."""
+        """Return the VIPs on these segments, including those of groups that this node is not
+        in.
+        """
         groups = self.cluster.groups.values()
         return [vip for group in groups for s in segments for vip in group.vips.get(s, [])]
 
     @cached_property
     def group_of_vip(self) -> dict[Ip, str]:
-        """Every VIP of the cluster and its group."""
+        """A mapping from every VIP of the cluster to the name of its group."""
         return {
             vip: name
             for name, group in self.cluster.groups.items()
@@ -156,7 +176,9 @@ class Site:
         }
 
     def all_vips(self, family: int) -> list[Ip]:
-        """Every VIP of this node's groups, the virtual link-local addresses included."""
+        """Return all VIPs of one IP version in this node's groups, with virtual link-local
+        addresses.
+        """
         found: list[Ip] = [
             vip
             for group in self.groups.values()
@@ -168,7 +190,7 @@ class Site:
         return sorted(set(found), key=int)
 
     def networks(self, segment: str) -> list[Net]:
-        """The networks of a segment, without link-local ones."""
+        """Return the networks of a segment, except link-local ones."""
         return [
             address.network
             for address in self.node.segments[segment].addresses
@@ -176,7 +198,7 @@ class Site:
         ]
 
     def other_gateways(self, family: int) -> list[Ip]:
-        """Their own addresses on segments."""
+        """Return the other gateways' own segment addresses of one IP version."""
         return sorted(
             (
                 address.ip
@@ -190,19 +212,21 @@ class Site:
         )
 
     def replicas(self) -> list[Peers]:
-        """The other gateways by link: who replicates with this node."""
-        return self._linked(frozenset({"gateway"}))
+        """Return the other gateways on each link, with which this node replicates."""
+        return self._link_peers(frozenset({"gateway"}))
 
-    def stand_ins(self) -> list[Peers]:
-        """The other gateways by segment, where one may carry replication while links are cut."""
+    def fallback_peers(self) -> list[Peers]:
+        """Return the other gateways on each segment that carries replication while the links are
+        down.
+        """
         return [
             Peers(way.device, (way.own,), tuple(way.peers.values()))
             for way in segment_ways(self.cluster, self.name)
         ]
 
     def peers(self) -> list[Peers]:
-        """By device: links first, then segments, which heartbeats go over too."""
-        found = self._linked(frozenset({"gateway", "witness"}))
+        """Return the heartbeat peers on each interface: links first, then segments."""
+        found = self._link_peers(frozenset({"gateway", "witness"}))
         for segment, port in self.node.segments.items():
             own = [address.ip for address in port.addresses]
             others_on = [
@@ -214,7 +238,8 @@ class Site:
             found.append(Peers(port.device, tuple(own), tuple(others_on)))
         return found
 
-    def _linked(self, roles: frozenset[str]) -> list[Peers]:
+    def _link_peers(self, roles: frozenset[str]) -> list[Peers]:
+        """Return the other nodes with one of these roles on each of this node's links."""
         found: list[Peers] = []
         for link, config in self.node.links.items():
             others = [

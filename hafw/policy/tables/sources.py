@@ -1,22 +1,22 @@
-"""Before connection tracking: whose source address a packet has, and whether it may come that way.
-Part of table hafw_policy. Pure.
+"""The rules of table hafw_policy that run before conntrack: anti-spoofing and notrack. Pure.
 
-Every packet that is forwarded passes here, so the questions are asked in the order that answers
-most packets soonest, and their number does not grow with the number of segments:
+Every forwarded packet passes here. The checks are ordered to finish most packets early, and their
+number does not grow with the number of segments. One lookup finds the segment whose network
+contains the source address. The incoming interface then decides:
 
-    in whose network is the source?     one look-up by network, then the chain of that segment
-    by its virtual MAC device?          done: that is forwarded traffic
-    by its physical device?             may be a peer: see below
-    by another, to our address there?   routed: a standby is reached through the ACTIVE node
-    by any other device that we know?   spoofed
-    by another one?                     spoofed, unless it is routed there
+    the segment's virtual MAC interface    accept: this is forwarded traffic
+    the segment's physical interface       accept, and check for cluster traffic
+    another, to our own address there      accept: a standby is reached via the ACTIVE node
+    any other configured interface         drop as spoofed
+    an undeclared interface                drop, unless the source is routed there
 
-A source outside all segments (the Internet) has had its one look-up, and goes on. Not by `fib
-saddr . iif`: routes are by the physical device, packets come by the virtual one. Connection
-tracking must not see what is spoofed, even of a flow that is established: a RST would end it.
+A source outside all segments (the Internet) continues after the one lookup. `fib saddr . iif`
+cannot do this job, because routes use the physical interface while packets arrive on the virtual
+one. Conntrack must never see spoofed packets: a spoofed RST would end an established flow.
 
-hafw's own packets between nodes are not tracked (`hafw.policy.tables.own_protocols`): a full table
-must not stop heartbeats. Nor is what syncd asks in a host's name (`sync.groups.ask_hosts`).
+Cluster traffic is not tracked (`hafw.policy.tables.own_protocols`), so that a full table cannot
+stop heartbeats. Neither are the probes that syncd sends in a host's name
+(`sync.groups.ask_hosts`).
 """
 
 from __future__ import annotations
@@ -49,31 +49,34 @@ COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 _NOTRACK: Expression = {"notrack": None}
 _PEERS = "from_peers"
 _NETWORKS_FEW = 2
-"""That are compared with one after the other: quicker than a look-up."""
+"""Up to this many networks are compared one by one, which is faster than a lookup."""
 _LENGTHS_FEW = 2
-"""Prefix lengths that are looked up one after the other; with more, intervals are quicker."""
+"""Up to this many prefix lengths get one hash lookup each. With more, intervals are faster."""
 
 
 def sources_part(table: TableWriter, site: Site) -> None:
+    """Add the raw chains, which drop spoofed packets and exempt cluster traffic from conntrack."""
     for name in COUNTERS:
         table.counter(name)
     table.base_chain("raw_prerouting", "prerouting", -300)
     table.base_chain("raw_output", "output", -300)
     table.chain(_PEERS)
-    table.set("ways", "ifname", _ways(site))
+    table.set("ways", "ifname", _known_devices(site))
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
-        table.set(f"own{family}", ["ifname", of], _own(site, family))
+        table.set(f"own{family}", ["ifname", of], _own_address_elements(site, family))
     judge(table, site)
     as_vip(table, site)
     networks: dict[Net, str] = {}
     for segment in site.segments:
-        table.chain(_chain(segment))
-        _from_segment(table, site, segment)
-        networks |= dict.fromkeys(site.networks(segment), _chain(segment))
+        table.chain(_chain_name(segment))
+        _add_segment_rules(table, site, segment)
+        networks |= dict.fromkeys(site.networks(segment), _chain_name(segment))
     for family in (4, 6):
-        _by_network(table, {net: to for net, to in networks.items() if net.version == family})
+        _add_network_dispatch(
+            table, {net: to for net, to in networks.items() if net.version == family}
+        )
     for family in (4, 6):
-        if peers := _peers_elsewhere(site, list(networks), family):
+        if peers := _peers_outside(site, list(networks), family):
             name, of = f"linked{family}", {4: "ipv4_addr", 6: "ipv6_addr"}[family]
             table.set(name, of, [str(address) for address in peers])
             protocol = "ip" if family == 4 else "ip6"
@@ -85,18 +88,19 @@ def sources_part(table: TableWriter, site: Site) -> None:
         table.rule("raw_output", *matches, _NOTRACK)
 
 
-def _chain(segment: str) -> str:
+def _chain_name(segment: str) -> str:
+    """Return the name of the chain that checks packets with a source in a segment's networks."""
     return f"from_{segment}_network"
 
 
-def _ways(site: Site) -> list[str]:
-    """Every device that a segment or a link has."""
+def _known_devices(site: Site) -> list[str]:
+    """Return the names of all interfaces of this node's segments and links."""
     links = {config.device for config in site.node.links.values()}
-    return sorted(links.union(*(_devices(site, segment) for segment in site.segments)))
+    return sorted(links.union(*(_segment_devices(site, segment) for segment in site.segments)))
 
 
-def _own(site: Site, family: int) -> list[Expression]:
-    """This node's own addresses with their devices."""
+def _own_address_elements(site: Site, family: int) -> list[Expression]:
+    """Return (interface, address) set elements for this node's own segment addresses."""
     return [
         {"concat": [port.device, str(address.ip)]}
         for port in site.node.segments.values()
@@ -105,13 +109,14 @@ def _own(site: Site, family: int) -> list[Expression]:
     ]
 
 
-def _devices(site: Site, segment: str) -> list[str]:
+def _segment_devices(site: Site, segment: str) -> list[str]:
+    """Return the physical and virtual MAC interfaces of a segment."""
     return [site.device(segment), *site.virtual_devices(segment)]
 
 
-def _from_segment(table: TableWriter, site: Site, segment: str) -> None:
-    """What has a source in the segment's networks."""
-    chain = _chain(segment)
+def _add_segment_rules(table: TableWriter, site: Site, segment: str) -> None:
+    """Add the anti-spoofing rules for packets with a source in one segment's networks."""
+    chain = _chain_name(segment)
     if virtual := sorted(site.virtual_devices(segment)):
         table.rule(chain, iifname(one_of(virtual)), ACCEPT)
     table.rule(chain, iifname(site.device(segment)), goto(_PEERS))
@@ -121,8 +126,11 @@ def _from_segment(table: TableWriter, site: Site, segment: str) -> None:
     strangers(table, chain)
 
 
-def _by_network(table: TableWriter, chains: Mapping[Net, str]) -> None:
-    """Compared; or hashed, which needs a look-up for each prefix length; or by intervals."""
+def _add_network_dispatch(table: TableWriter, chains: Mapping[Net, str]) -> None:
+    """Add the rules that send a packet to the chain for its source network.
+
+    They use comparisons, hash lookups or an interval map, whichever is fastest.
+    """
     if len(chains) <= _NETWORKS_FEW:
         for net, chain in chains.items():
             table.rule("raw_prerouting", address_in("saddr", [net], net.version), goto(chain))
@@ -133,7 +141,7 @@ def _by_network(table: TableWriter, chains: Mapping[Net, str]) -> None:
         table.rule("raw_prerouting", verdict_by_network("saddr", {n: chains[n] for n in nets}))
 
 
-def _peers_elsewhere(site: Site, networks: Sequence[Net], family: int) -> list[Ip]:
-    """Addresses of peers that are in no segment's network: those of the links."""
+def _peers_outside(site: Site, networks: Sequence[Net], family: int) -> list[Ip]:
+    """Return the peer addresses that lie outside the given segment networks, that is, on links."""
     found = {a for peers in site.peers() for a in peers.others if a.version == family}
     return sorted((a for a in found if not any(a in net for net in networks)), key=int)

@@ -1,28 +1,25 @@
-"""`sync: delayed | never` of a rule: which flows syncd does not see, or not yet. Part of table
-hafw_policy. Pure.
+"""The rules of table hafw_policy for `sync: delayed` and `sync: never`. Pure.
 
-The class is the ct mark's place for a group: syncd, its dumps and snapshots look for flows by
-group, and 0 there is "not replicated", as for the node's own flows. So such a flow can not be
-half-replicated, and syncd knows nothing of classes. The group is taken away at the end of the
-first packet's way, because translation asks for it (`hafw.policy.tables.nat`); and the flow is
-silent (`hafw.policy.tables.event_masks`), until it is given back.
+syncd finds flows by the group in their ct mark, and group 0 means "not replicated". These rules
+clear the group, so syncd needs no knowledge of sync classes and a flow is never half replicated.
+The group is cleared after the first packet has passed NAT, which needs it
+(`hafw.policy.tables.nat`). The flow reports no events (`hafw.policy.tables.event_masks`) until its
+group is restored.
 
-======================= ====================================================================
-sync_never              accepts `never`; first packet: `hafw.flow.NEVER_MARK` beside the group
-sync_delayed            accepts `delayed`; first packet: the group is kept once more in the
-                        place of the owner chosen, and the flow is in the set delayed4 (6)
-                        for `sync.delay_s`
-sync_ungrouped (110)    postrouting after translation: the group goes
-sync_ready              called by chain forward for flows that wait: once a packet finds its
-                        flow no longer in the set, the mark is what it would have been from
-                        the start, which is the event that syncd hears
-======================= ====================================================================
+===================== ======================================================================
+sync_never            Accepts, and adds `hafw.flow.NEVER_MARK` on the first packet.
+sync_delayed          Accepts. The first packet saves the group in the chosen-owner bits and
+                      puts the flow into set delayed4 or delayed6 for `sync.delay_s`.
+sync_ungrouped (110)  Postrouting, after NAT: clears the group.
+sync_ready            Called from forward for delayed flows. Once a flow has left the set,
+                      restores its normal mark, which triggers the event for syncd.
+===================== ======================================================================
 
-TCP and UDP alone can wait: other flows of a delayed rule are published at once, and so is every
-flow while the set is full. A waiting flow is looked up with each of its packets in the original
-direction (a TCP flow once it is assured, and not at its end); others meet one comparison of the
-mark. The sets are keyed by what the packet says in chain forward (destination translated, source
-not yet), because nft 1.0.6 has no name for the type of `ct id` in JSON.
+Only TCP and UDP flows can be delayed. Others are replicated at once, and so is every flow while
+the set is full. A delayed flow is looked up for each packet in the original direction (TCP only
+while assured and not closing); other flows pass one comparison of the mark. The set key is the
+tuple as seen in chain forward (after DNAT, before SNAT), because nft 1.0.6 has no JSON type name
+for `ct id`.
 """
 
 from __future__ import annotations
@@ -63,21 +60,23 @@ from hafw.policy.tables.site import Site
 NEVER, DELAYED, READY, UNGROUPED = "sync_never", "sync_delayed", "sync_ready", "sync_ungrouped"
 DELAYED_SETS = {4: "delayed4", 6: "delayed6"}
 WAITING_MAX = 131_072
-"""Flows of a family in the set; what does not fit is published at once."""
+"""Maximum number of delayed flows per IP version. Further flows are replicated at once."""
 _KEY_TYPES = {4: "ipv4_addr", 6: "ipv6_addr"}
 
 
 def accept_as(sync: str) -> Expression:
-    """The verdict of an accepting rule of chain forward."""
+    """Return the verdict that accepts a forwarded flow in the given sync class."""
     return ACCEPT if sync == "always" else goto({"never": NEVER, "delayed": DELAYED}[sync])
 
 
 def class_chains(table: TableWriter, site: Site) -> None:
-    """Before any rule of chain forward."""
+    """Add the chains for the sync classes that the policy uses. Call it before adding the policy's
+    rules.
+    """
     given = {rule.sync for rule in site.policy.rules}
     given |= {rule.sync for _, rule in site.policy.nat.destinations}
     used = given - {"always"}
-    _ready(table, site, delayed="delayed" in used)
+    _add_ready_chain(table, site, delayed="delayed" in used)
     if not used:
         return
     grouped = ct_mark_is(GROUP_MASK, 0, "!=")
@@ -89,30 +88,34 @@ def class_chains(table: TableWriter, site: Site) -> None:
         class_rules(table, site, NEVER, "never")
         table.rule(NEVER, ACCEPT)
     if "delayed" in used:
-        _delayed(table, site)
+        _add_delayed_chain(table, site)
 
 
 def class_rules(table: TableWriter, site: Site, chain: str, sync: str) -> None:
-    """Rules without a verdict that give a flow its class."""
+    """Add rules to a chain that put a flow into a sync class, without giving a verdict."""
     if sync == "never":
         never = mark_set(GROUP_MASK | USER_MARK_MASK, NEVER_MARK)
-        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(*site.told), never)
+        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(*site.required_events), never)
     elif sync == "delayed":
-        _wait(table, site, chain)
+        _add_delay_rules(table, site, chain)
 
 
-def _delayed(table: TableWriter, site: Site) -> None:
+def _add_delayed_chain(table: TableWriter, site: Site) -> None:
+    """Add the sets of delayed flows and the chain that accepts a flow with `sync: delayed`."""
     for family, name in DELAYED_SETS.items():
         address = _KEY_TYPES[family]
         of = ["inet_proto", address, address, "inet_service", "inet_service"]
         table.set(name, of, [], flags=["timeout"], size=WAITING_MAX)
     table.chain(DELAYED)
-    _wait(table, site, DELAYED)
+    _add_delay_rules(table, site, DELAYED)
     table.rule(DELAYED, ACCEPT)
 
 
-def _ready(table: TableWriter, site: Site, *, delayed: bool) -> None:
-    """Without a delayed rule, too: flows may be waiting since a policy that had one."""
+def _add_ready_chain(table: TableWriter, site: Site, *, delayed: bool) -> None:
+    """Add the chain that starts replicating a delayed flow once its delay has passed.
+
+    The chain exists even without a delayed rule, for flows delayed by an earlier policy.
+    """
     table.chain(READY)
     waiting = [ct_mark_is(MARK_MASK & ~(0xF << CHOSEN_SHIFT), 0), ct_mark_is(MARK_MASK, 0, "!=")]
     table.rule("forward", *waiting, jump(READY))
@@ -121,7 +124,7 @@ def _ready(table: TableWriter, site: Site, *, delayed: bool) -> None:
     table.rule(READY, meta("l4proto", "tcp"), ct_status_lacks("assured"), RETURN)
     if delayed:
         for family, name in DELAYED_SETS.items():
-            table.rule(READY, family_is(family), in_set(_key(family), name), RETURN)
+            table.rule(READY, family_is(family), in_set(_flow_key(family), name), RETURN)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)
         table.rule(
@@ -132,7 +135,8 @@ def _ready(table: TableWriter, site: Site, *, delayed: bool) -> None:
         )
 
 
-def _wait(table: TableWriter, site: Site, chain: str) -> None:
+def _add_delay_rules(table: TableWriter, site: Site, chain: str) -> None:
+    """Add rules that put a new TCP or UDP flow into the set of delayed flows and mark it so."""
     keep = GROUP_MASK | USER_MARK_MASK
     for group in site.groups.values():
         of_group = ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)
@@ -143,13 +147,14 @@ def _wait(table: TableWriter, site: Site, chain: str) -> None:
                 family_is(family),
                 meta("l4proto", one_of(["tcp", "udp"])),
                 # A full set ends the rule here.
-                set_add(_key(family), name, timeout_s=site.cluster.sync.delay_s),
-                event_set(*site.told),
+                set_add(_flow_key(family), name, timeout_s=site.cluster.sync.delay_s),
+                event_set(*site.required_events),
                 mark_set(keep, delayed_mark(group.index)),
             )
 
 
-def _key(family: int) -> Expression:
+def _flow_key(family: int) -> Expression:
+    """Return the 5-tuple expression that is the key of the sets of delayed flows."""
     protocol = "ip" if family == 4 else "ip6"
     fields = [(protocol, "saddr"), (protocol, "daddr"), ("th", "sport"), ("th", "dport")]
     parts = [{"payload": {"protocol": of, "field": field}} for of, field in fields]

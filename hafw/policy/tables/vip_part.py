@@ -1,19 +1,15 @@
-"""What a VIP says of TCP packets that belong to no flow. Part of table hafw_policy. Pure.
+"""The rules of table hafw_policy for TCP packets to a VIP that belong to no known flow. Pure.
 
-A client whose connection to a service of the gateway began at the other node speaks to a stack
-that has never heard of it. The stack answers with a reset, and the client connects anew; silence
-would leave it hanging for a quarter of an hour. (First packets are another matter: a VIP does not
-say that a port is closed, `hafw.policy.rules.filter`.)
+After a failover, a client of a service on the gateway talks to a TCP stack that does not know its
+connection. A reset makes the client reconnect, whereas silence would leave it hanging for a
+quarter of an hour. (First packets differ: a VIP never reports a closed port, see
+`hafw.policy.rules.filter`.)
 
-But the same packet may belong to a flow that is translated: its entry can be on its way from the
-other node, or be there and find the packet out of its window. A reset would then kill a live
-connection. So a VIP answers where no such flow can be:
+But such a packet may also belong to a translated flow whose entry is still being replicated, or
+finds the packet outside its window. A reset would then kill a live connection. Therefore:
 
-=============================== ===============================================================
-VIP that no translation uses    answers as any address does, within the rules of the policy
-VIP that some translation uses  silent, but for connections to ports that somebody on this node
-                                listens to and that lead nowhere else
-=============================== ===============================================================
+- A VIP that no NAT rule uses replies like any address, subject to the policy.
+- A VIP that NAT uses drops the packet, unless its port has a local listener and no port forward.
 """
 
 from __future__ import annotations
@@ -37,16 +33,18 @@ from hafw.policy.tables.site import Site
 
 
 def vip_part(table: TableWriter, site: Site) -> None:
-    """After all translations."""
-    translated = _translated(table, site)
+    """Add the rules that handle invalid packets to a VIP. Call it after adding all NAT rules."""
+    translated = _nat_addresses(table, site)
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         vips = [str(vip) for vip in site.all_vips(family) if str(vip) in translated]
         table.set(f"translated{family}", of, vips)
-    _unknown(table)
+    _add_invalid_packet_rules(table)
 
 
-def _translated(table: TableWriter, site: Site) -> set[str]:
-    """VIPs that flows through this gateway have as an end."""
+def _nat_addresses(table: TableWriter, site: Site) -> set[str]:
+    """Return addresses that NAT uses as a new source or an original destination, including all
+    such VIPs.
+    """
     vips = [*site.all_vips(4), *site.all_vips(6)]
     if site.policy.nft_text.says("snat|dnat|redirect|masquerade"):
         return set(map(str, vips))  # A map or a variable may stand for any of them.
@@ -54,20 +52,22 @@ def _translated(table: TableWriter, site: Site) -> set[str]:
     pools = [pool for snat in site.policy.nat.snat for pool in snat.address if pool.size > 1]
     pools += [Pool.of(rule.outside) for _, rule in site.policy.nat.maps]
     new |= {str(vip) for vip in vips if any(vip in pool for pool in pools)}
-    asked = {
+    forwarded = {
         str(vip)
         for dnat in site.policy.nat.dnat
         for part in destination_parts(site, dnat)
         for vip in part.vips
     }
-    return new | asked
+    return new | forwarded
 
 
-def _unknown(table: TableWriter) -> None:
-    """The chain that conntrack's invalid packets to a VIP come to. What returns goes on to the
-    rules, and to the stack if one accepts it."""
+def _add_invalid_packet_rules(table: TableWriter) -> None:
+    """Fill the chain that drops invalid packets to a VIP if they may belong to a NAT flow.
+
+    Packets that return from the chain continue to the policy's rules.
+    """
     tcp = meta("l4proto", "tcp")
-    for matches in _led_elsewhere(table):
+    for matches in _dnat_matches(table):
         table.rule(UNKNOWN_TO_VIP, *matches, count("vip_invalid"), DROP)
     for protocol, vips in (("ip", "@translated4"), ("ip6", "@translated6")):
         table.rule(UNKNOWN_TO_VIP, tcp, payload(protocol, "daddr", vips, "!="), RETURN)
@@ -75,7 +75,7 @@ def _unknown(table: TableWriter) -> None:
     table.rule(UNKNOWN_TO_VIP, count("vip_invalid"), DROP)
 
 
-def _led_elsewhere(table: TableWriter) -> Iterator[list[Expression]]:
-    """Conditions of what the policy translates."""
+def _dnat_matches(table: TableWriter) -> Iterator[list[Expression]]:
+    """Yield the match conditions of each DNAT rule in the table."""
     for rule in table.rules_with("nat_prerouting", "dnat"):
         yield [part for part in rule if "match" in part]

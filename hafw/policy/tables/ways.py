@@ -1,8 +1,8 @@
-"""By which devices the packets of a rule come and leave. Part of table hafw_policy. Pure.
+"""Compile the zones of a rule to a chain and interface matches. Pure.
 
-Each zone has two sets of device names. `any` is wider where nothing narrows it down: a rule from
-`any` to `any` or `self` speaks of devices that no configuration names, too. Not so `from: lan, to:
-any`, or a network that nobody has declared would be open to the LAN.
+Each zone has two sets of interface names. In a rule from `any` to `any` or `self`, `any` also
+covers undeclared interfaces. In `from: lan, to: any` it does not, so that an undeclared network is
+not opened to the LAN.
 """
 
 from __future__ import annotations
@@ -22,50 +22,60 @@ from hafw.policy.tables.expressions import (
 from hafw.policy.tables.site import Site
 
 ROUTED = "input_routed"
-"""The chain for what comes to a standby through the ACTIVE node."""
+"""The chain for packets that reach a standby gateway through the ACTIVE node."""
 
 Way = tuple[str, list[Expression], int | None]
-"""A chain, a rule's conditions there, and the family they imply (None: both)."""
+"""A chain, the interface conditions of a rule there, and the IP version they imply (None:
+both).
+"""
 
 
 def zone_set(zone: str, way: str) -> str:
-    """Name of the set of devices by which a zone's packets come (`in`) or leave (`out`)."""
+    """Return the name of the set of a zone's incoming (`way` "in") or outgoing ("out")
+    interfaces.
+    """
     return f"zone_{zone}_{way}"
 
 
 def zone_sets(table: TableWriter, site: Site) -> None:
+    """Add the sets of incoming and outgoing interfaces for every zone."""
     for zone in ["any", *site.policy.zones]:
         table.device_set(zone_set(zone, "in"), site.incoming(zone))
         table.device_set(zone_set(zone, "out"), site.outgoing(zone))
 
 
 def rule_ways(site: Site, rule: Rule) -> Iterator[Way]:
-    """Where a rule belongs."""
+    """Yield each chain in which a rule belongs, with the conditions for its `from` and `to`
+    zones.
+    """
     ingress = [zone for zone in rule.from_ if zone != "self"]
     egress = [zone for zone in rule.to if zone != "self"]
     if "any" in ingress and "any" in egress:
-        # Nothing new comes by links so far: `not_established` has dropped it.
-        yield "forward", _but_links(site, "out"), None
+        # New flows from links need no check here: `add_unknown_flow_rules` has dropped them.
+        yield "forward", _except_links(site, "out"), None
     elif ingress and egress:
         yield "forward", [*by_zones(site, ingress, "in"), *by_zones(site, egress, "out")], None
     if ingress and "self" in rule.to:
-        yield "input", _by_any(site, ingress, "in"), None
+        yield "input", _zones_or_any(site, ingress, "in"), None
         yield from _to_all_gateways(site, ingress)
     if "self" in rule.from_ and egress:
-        yield "output", _by_any(site, egress, "out"), None
+        yield "output", _zones_or_any(site, egress, "out"), None
 
 
 def to_gateway(family: int) -> Expression:
-    """To another gateway's own address."""
+    """Return a match for packets addressed to another gateway's own address."""
     return payload("ip" if family == 4 else "ip6", "daddr", f"@gateways{family}")
 
 
 def _to_all_gateways(site: Site, zones: Sequence[str]) -> Iterator[Way]:
-    """`self` is every gateway of the cluster: the ACTIVE node has the others' packets to forward,
-    and a standby gets them from there."""
+    """Yield the extra placements that make a rule to `self` apply to every gateway.
+
+    The ACTIVE node forwards the packets for the other gateways, and a standby receives them
+    routed.
+    """
     for family in (4, 6):
         if site.other_gateways(family):
-            yield "forward", [*_by_any(site, zones, "in"), to_gateway(family)], family
+            yield "forward", [*_zones_or_any(site, zones, "in"), to_gateway(family)], family
     if "any" in zones:
         yield ROUTED, [], None
         return
@@ -75,12 +85,13 @@ def _to_all_gateways(site: Site, zones: Sequence[str]) -> Iterator[Way]:
             yield ROUTED, [sources], family
 
 
-def _by_any(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
-    return _but_links(site, way) if "any" in zones else by_zones(site, zones, way)
+def _zones_or_any(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
+    """Return the interface match for zones, where `any` means every interface except the links."""
+    return _except_links(site, way) if "any" in zones else by_zones(site, zones, way)
 
 
 def by_zones(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
-    """Devices of some zones: a named set for one, an anonymous one for several."""
+    """Return the match for the incoming or outgoing interfaces of the given zones."""
     match = iifname if way == "in" else oifname
     found = site.incoming if way == "in" else site.outgoing
     devices = sorted({device for zone in zones for device in found(zone)})
@@ -90,6 +101,7 @@ def by_zones(site: Site, zones: Sequence[str], way: str) -> list[Expression]:
     return [match(one_of(devices))]
 
 
-def _but_links(site: Site, way: str) -> list[Expression]:
+def _except_links(site: Site, way: str) -> list[Expression]:
+    """Return a match for every incoming or outgoing interface except the cluster links."""
     links = sorted(config.device for config in site.node.links.values())
     return [(iifname if way == "in" else oifname)(one_of(links), "!=")]

@@ -1,17 +1,18 @@
-"""`owner`, `handoff` and `ask`: what a rule wishes for a flow, and whom it asks about it. Part of
-table hafw_policy. Pure.
+"""The rules of table hafw_policy for hand-off hints (`owner`, `handoff`) and `ask`. Pure.
 
-=================== ===========================================================================
-wish_N              writes the wish into the ct mark (`hafw.flow`), if this is the first packet
-                    of a flow of a balanced group
-accept_...          what a rule with these keys does in the place of `accept`
-ask_NAME            drops, until `hafw.kernel.nft_queue` has put the queue in its place
-answers             of type nat, so that first packets alone come by: copies a classifier's
-                    answer from the packet's mark to the ct mark
-=================== ===========================================================================
+A hand-off hint is a number in the ct mark (`hafw.flow`) that says which gateway should own a flow,
+or after how many packets the flow is handed off.
 
-A packet that a classifier accepts goes on behind chain forward, so all else is done before it is
-queued. No mark lets a packet pass: others' rules can set marks, too.
+=========== ===============================================================================
+wish_N      Writes hint N into the ct mark on the first packet of a balanced group's flow.
+accept_...  Replaces the `accept` verdict of a rule that has one of these keys.
+ask_NAME    Drops, until `hafw.kernel.nft_queue` replaces the rule with a queue statement.
+answers     Copies a classifier's answer from the packet mark to the ct mark. Its type is
+            nat, so it sees only first packets.
+=========== ===============================================================================
+
+A packet that a classifier accepts resumes after chain forward, so everything else is done before
+it is queued. No mark ever accepts a packet, because foreign rules can set marks too.
 """
 
 from __future__ import annotations
@@ -51,37 +52,48 @@ from hafw.policy.tables.expressions import (
 from hafw.policy.tables.site import Site
 from hafw.policy.tables.sync_classes import accept_as, class_rules
 
-_WHOSE = GROUP_MASK | OWNER_MASK
+_GROUP_AND_OWNER = GROUP_MASK | OWNER_MASK
 
 
 def candidates(cluster: ClusterConfig) -> dict[str, int]:
+    """Return the node id of each gateway that can own flows, by node name."""
     return {name: cluster.nodes[name].id for g in cluster.groups.values() for name in g.order}
 
 
 def wish(rule: Rule | Dnat, cluster: ClusterConfig) -> int:
-    """Raises ValueError, as `wish_of` does."""
+    """Return the encoded hand-off hint of a rule. Raises ValueError for an invalid `owner` or
+    `handoff`.
+    """
     return wish_of(rule.owner, rule.handoff, candidates(cluster) if rule.owner else {})
 
 
 def least_packets(policy: Policy, cluster: ClusterConfig) -> int | None:
-    """The fewest after which a rule or a classifier may have a flow handed off."""
+    """Return the smallest packet count after which a rule or classifier may hand a flow off.
+
+    Returns None if nothing in the policy asks for a hand-off.
+    """
     if any(rule.ask and rule.sync == "always" for rule in policy.rules):
         return 1
-    wishes = {wish(rule, cluster) for _, rule in policy.wishing} - {WISH_DIRECTOR}
-    return min((wished_packets(each, 1) for each in wishes), default=None)
+    hints = {wish(rule, cluster) for _, rule in policy.wishing} - {WISH_DIRECTOR}
+    return min((wished_packets(each, 1) for each in hints), default=None)
 
 
 def queue_number(name: str) -> int:
-    """By the name, not by its place: rules and hafw-classd do not change at the same moment."""
+    """Return the NFQUEUE number of a classifier.
+
+    It is a hash of the name, not a position, because the rules and hafw-classd are not updated at
+    the same moment.
+    """
     return 0x8000 | crc32(name.encode()) & 0x7FFF
 
 
 def queues(policy: Policy) -> dict[str, tuple[int, bool]]:
-    """For `write_queues`."""
+    """Return the NFQUEUE number and bypass flag of each classifier, by the name of its chain."""
     return {f"ask_{n}": (queue_number(n), c.fail == "accept") for n, c in policy.asked.items()}
 
 
 def orders(policy: Policy, cluster: ClusterConfig) -> tuple[Order, ...]:
+    """Return the settings that hafw-classd needs for each classifier that the policy uses."""
     ids = candidates(cluster)
     return tuple(
         Order(name, queue_number(name), code=asked.code, candidates=ids, **asked.model_dump())
@@ -90,32 +102,37 @@ def orders(policy: Policy, cluster: ClusterConfig) -> tuple[Order, ...]:
 
 
 def write_wish(site: Site, rule: Rule | Dnat) -> Expression | None:
-    """A jump that comes back; None if the rule wishes nothing."""
-    return jump(f"wish_{wished}") if (wished := wish(rule, site.cluster)) else None
+    """Return a jump to the chain that writes a rule's hand-off hint, or None if it has no hint."""
+    return jump(f"wish_{hint}") if (hint := wish(rule, site.cluster)) else None
 
 
 def accept_by(rule: Rule) -> Expression:
-    """The verdict of an accepting rule of chain forward."""
+    """Return the verdict of an accepting forward rule, applying its hint, classifier and sync
+    class.
+    """
     return goto(name) if (name := _accepting_chain(rule)) else accept_as(rule.sync)
 
 
 def _accepting_chain(rule: Rule) -> str | None:
+    """Return the name of the accept chain for a rule with `owner`, `handoff` or `ask`, else
+    None.
+    """
     keys = (rule.owner, rule.handoff, rule.ask)
     return "_".join(["accept", rule.sync, *(str(k or "") for k in keys)]) if any(keys) else None
 
 
 def wish_chains(table: TableWriter, site: Site) -> None:
-    """Nothing for a policy without these keys."""
-    for wished in sorted({wish(rule, site.cluster) for _, rule in site.policy.wishing}):
-        table.chain(f"wish_{wished}")
-        for ours in _balanced(site):
-            table.rule(f"wish_{wished}", ct_not_confirmed(), ours, _set_wish(site, wished))
+    """Add the chains for the hand-off hints and classifiers that the policy uses, if any."""
+    for hint in sorted({wish(rule, site.cluster) for _, rule in site.policy.wishing}):
+        table.chain(f"wish_{hint}")
+        for ours in _balanced_flow_matches(site):
+            table.rule(f"wish_{hint}", ct_not_confirmed(), ours, _set_hint(site, hint))
     for name, rule in {n: r for r in site.policy.rules if (n := _accepting_chain(r))}.items():
         table.chain(name)
         if written := write_wish(site, rule):
             table.rule(name, written)
         class_rules(table, site, name, rule.sync)
-        # A flow is `new` until it is answered, but has an entry once it was accepted.
+        # A flow stays `new` until a reply is seen, but it is confirmed once it has been accepted.
         table.rule(name, ct_status_has("confirmed") if rule.ask else None, ACCEPT)
         if rule.ask:
             table.rule(name, goto(f"ask_{rule.ask}"))
@@ -123,30 +140,37 @@ def wish_chains(table: TableWriter, site: Site) -> None:
         table.chain(name)
         table.rule(name, DROP, comment=f"for queue {number}" + ", bypass" * bypass)
     if site.policy.asked:
-        _answers(table, site)
+        _add_answer_chains(table, site)
 
 
-def _balanced(site: Site) -> Iterator[Expression]:
-    """Conditions of replicated flows that begin here, one for each balanced group."""
+def _balanced_flow_matches(site: Site) -> Iterator[Expression]:
+    """Yield, for each balanced group, a match for the flows that this node directs and owns."""
     for group in site.groups.values():
         if group.is_balanced:
-            yield ct_mark_is(_WHOSE, hafw_mark(group.index, site.node.id, site.node.id) & _WHOSE)
+            yield ct_mark_is(
+                _GROUP_AND_OWNER,
+                hafw_mark(group.index, site.node.id, site.node.id) & _GROUP_AND_OWNER,
+            )
 
 
-def _set_wish(site: Site, wished: int) -> Expression:
-    return mark_set(_WHOSE | USER_MARK_MASK, (site.node.id ^ wished) << CHOSEN_SHIFT)
+def _set_hint(site: Site, hint: int) -> Expression:
+    """Return the statement that writes a hand-off hint into the ct mark."""
+    return mark_set(_GROUP_AND_OWNER | USER_MARK_MASK, (site.node.id ^ hint) << CHOSEN_SHIFT)
 
 
-def _answers(table: TableWriter, site: Site) -> None:
-    """Bit by bit: nft computes with constants only."""
+def _add_answer_chains(table: TableWriter, site: Site) -> None:
+    """Add the chains that copy a classifier's answer from the packet mark to the ct mark.
+
+    They copy bit by bit, because nft can only compute with constants.
+    """
     table.base_chain("answers", "postrouting", -190, of="nat")
     table.rule("answers", meta_mark_is(ANSWER_TAG_MASK, ANSWER_TAG), jump("answer"))
     table.chain("answer")
     for bit in (1 << at for at in range(CHOSEN_SHIFT)):
         table.rule("answer", meta_mark_is(bit, bit), mark_set(0xFFFFFFFF ^ bit, bit))
-    wishes = meta_mark_is(0x3F << CHOSEN_SHIFT, 0, "!=")
-    for ours in _balanced(site):
-        table.rule("answer", wishes, ours, _set_wish(site, WISH_NONE), jump("answer_wish"))
+    hints = meta_mark_is(0x3F << CHOSEN_SHIFT, 0, "!=")
+    for ours in _balanced_flow_matches(site):
+        table.rule("answer", hints, ours, _set_hint(site, WISH_NONE), jump("answer_wish"))
     table.rule("answer", meta_set("mark", 0))
     table.chain("answer_wish")
     for bit in (1 << at for at in range(CHOSEN_SHIFT, OWNER_SHIFT)):
