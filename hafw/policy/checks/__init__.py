@@ -1,1 +1,1 @@
-"""What a right policy says that most likely nobody means: it is warned of. Pure."""
+"""Warnings about policies that are valid but probably not what the author meant. Pure."""

@@ -1,10 +1,8 @@
-"""Which rule drops what a dnat lets in: rules are tried first. Pure.
+"""Warn of filter rules that block a port forward completely. Pure.
 
-A dnat accepts what it translated, after all rules. So a last line such as "drop the rest from
-the WAN" silently closes every published port. Legal, for a rule may be meant to stand before; but
-where one refuses all that a dnat leads to, `hafwctl check` says so.
-
-A rule that refuses some sources first does not count: that is what the order is for.
+A DNAT rule accepts its translated flows only after all filter rules. A final "drop the rest from
+the WAN" therefore silently closes every forwarded port. That is valid, but `hafwctl check` warns
+of it. A rule that refuses only some sources does not count.
 """
 
 from __future__ import annotations
@@ -20,15 +18,14 @@ from hafw.policy.tables.matches import TRANSPORTS
 from hafw.policy.tables.site import Ip, Site
 
 STEPS_MAX = 1_000_000
-"""Rules looked at in all, half a second's work. What is beyond is not told."""
+"""Maximum number of rules examined, about half a second's work. Later findings are omitted."""
 
 
 def refused_translations(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """One line for each dnat and the rule that refuses it; `log_refused` is what most of those
-    rules are for."""
+    """Return a warning for each port forward that a drop or reject rule blocks completely."""
     if not policy.nat.destinations:
         return []
-    # What comes after the last rule that refuses everybody changes nothing.
+    # Rules after the last unconditional refusal cannot change the result.
     backwards = range(len(policy.rules) - 1, -1, -1)
     last = next((place for place in backwards if _refuses(policy.rules[place])), -1)
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
@@ -41,34 +38,38 @@ def refused_translations(policy: Policy, cluster: ClusterConfig) -> list[str]:
                 if segment not in rules:
                     rules[segment] = _RulesFrom(site, segment, last)
                 for target in dnat.to:
-                    place = _first(site, rules[segment], dnat, target, steps)
+                    place = _deciding_rule(site, rules[segment], dnat, target, steps)
                     if place is not None and policy.rules[place].action != "accept":
-                        found[_words(place, policy.rules[place], path, target)] = None
+                        found[_warning(place, policy.rules[place], path, target)] = None
     return list(found)
 
 
 def _refuses(rule: Rule) -> bool:
+    """Return True if a rule does not accept and has no source or other narrowing condition."""
     return rule.action != "accept" and rule.source is None and not rule.is_narrowed
 
 
-def _first(
+def _deciding_rule(
     site: Site,
     rules: _RulesFrom,
     dnat: Dnat | Redirect,
     target: TargetAddress,
     steps: Iterator[int],
 ) -> int | None:
-    """The rule that decides about all that goes to a target."""
-    for place, _ in zip(rules.before(target.address), steps, strict=False):
+    """Return the index of the first rule that decides about all traffic to a DNAT target, or
+    None.
+    """
+    for place, _ in zip(rules.candidates(target.address), steps, strict=False):
         if _decides(site, site.policy.rules[place], dnat, target):
             return place
     return None
 
 
-def _words(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
-    does = {"drop": "drops", "reject": "rejects"}[rule.action]
+def _warning(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
+    """Return the warning text for a rule that blocks a DNAT target."""
+    verb = {"drop": "drops", "reject": "rejects"}[rule.action]
     return (
-        f"rules.{place} {does} what {path} translates to {target}: accept it in a rule "
+        f"rules.{place} {verb} what {path} translates to {target}: accept it in a rule "
         "before, or take this one out, which opens all published ports "
         "(what no rule accepts is dropped, and `log_refused: true` "
         "logs it)"
@@ -76,14 +77,14 @@ def _words(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
 
 
 class _RulesFrom:
-    """The rules that every packet of one segment may meet, by destination."""
+    """An index, by destination, of the rules that any packet from one segment may match."""
 
     def __init__(self, site: Site, segment: str, last: int) -> None:
         self._open: list[int] = []
         self._to: dict[IPv4Network | IPv6Network, list[int]] = {}
         zones = {"any", *(z for z, segments in site.policy.zones.items() if segment in segments)}
         for place, rule in enumerate(site.policy.rules[: last + 1]):
-            # Who accepts some sources means to refuse the others, and needs the rule that does.
+            # A rule that accepts some sources shows that refusing the others is intended.
             if (rule.source is not None and rule.action != "accept") or zones.isdisjoint(
                 rule.from_
             ):
@@ -96,8 +97,8 @@ class _RulesFrom:
                 self._to.setdefault(network, []).append(place)
         self._lengths = sorted({(network.version, network.prefixlen) for network in self._to})
 
-    def before(self, address: Ip) -> Iterator[int]:
-        """Places of the rules that an address may meet, in order."""
+    def candidates(self, address: Ip) -> Iterator[int]:
+        """Yield, in order, the indexes of the rules that may match a destination address."""
         kind = IPv4Network if address.version == 4 else IPv6Network
         networks = [
             kind((int(address), length), strict=False)
@@ -108,8 +109,10 @@ class _RulesFrom:
 
 
 def _decides(site: Site, rule: Rule, dnat: Dnat | Redirect, target: TargetAddress) -> bool:
-    """Whether a rule matches all that goes to a target, wherever it comes from. One that
-    accepts counts with any further condition: it is there to say what of it passes."""
+    """Return True if a rule matches all traffic to a DNAT target, whatever its source.
+
+    An accepting rule counts even with further conditions, because it states what may pass.
+    """
     if rule.action != "accept" and rule.is_narrowed:
         return False
     if target.address in site.all_vips(target.address.version):
@@ -120,8 +123,12 @@ def _decides(site: Site, rule: Rule, dnat: Dnat | Redirect, target: TargetAddres
         zones = {"any", *(zone for zone, segments in named if segment in segments)}
     if zones.isdisjoint(rule.to):
         return False
-    there = rule.destination
-    if there and site.lists.is_set(there) and target.address not in site.lists.resolved(there):
+    destination = rule.destination
+    if (
+        destination
+        and site.lists.is_set(destination)
+        and target.address not in site.lists.resolved(destination)
+    ):
         return False
     if rule.services is None or (dnat.ports is None and rule.action == "accept"):
         return True

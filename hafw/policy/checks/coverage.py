@@ -1,14 +1,13 @@
-"""Whether a policy's translations do what they say, on every gateway of a cluster. Pure.
+"""Check that the NAT rules of a policy take effect on every gateway of a cluster. Pure.
 
-What a rule says is a product: each segment or zone, each group that packets come by, each family,
-each address. The compiler makes an nft rule of each part that exists. Here the parts that were
-made are compared with those that were said:
+A NAT rule stands for many cases: one per segment or zone, group, IP version and address. The
+compiler writes an nft rule for each case that can occur. This module compares the two:
 
-- what is written in the file and has no part at all is a problem, and refused;
-- so are IPv4 flows that would leave with their own source although the rule names their way;
-- other parts that are missing are `gaps`: legal, and told by `hafwctl check`.
+- An entry in the file that yields no case at all is an error.
+- So are IPv4 flows that would leave untranslated although the rule names their outgoing zone.
+- Other missing cases are valid, and `hafwctl check` reports them as gaps.
 
-Conditions (`source`, `destination`) only narrow a rule down; they may come to nothing in part.
+Conditions (`source`, `destination`) only narrow a rule, so parts of them may match nothing.
 """
 
 from __future__ import annotations
@@ -34,45 +33,53 @@ from hafw.policy.file.nat import Pool
 from hafw.policy.tables.nat import SourcePart, destination_parts, source_parts
 from hafw.policy.tables.site import Site
 
-_NOBODY = "no group has a VIP or a device in zone {}: nothing comes from there for one"
+_UNSERVED_ZONE = "no group has a VIP or a device in zone {}: nothing comes from there for one"
 
 
 def disagreements(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """What keeps a policy from being loaded by this cluster; each begins with its dotted path."""
+    """Return the errors that prevent a cluster from loading a policy, each starting with its
+    path.
+    """
     sites = _sites(policy, cluster)
     found = site_problems(policy, cluster) or [
-        *(p for path, rule in policy.nat.destinations for p in _destination(path, rule, sites)),
-        *(p for path, rule in policy.nat.sources for p in _unused(path, rule, sites)),
-        *(p for path, rule in policy.nat.maps for p in _unasked(path, rule.on, sites)),
+        *(p for path, rule in policy.nat.destinations for p in _dnat_errors(path, rule, sites)),
+        *(p for path, rule in policy.nat.sources for p in _snat_errors(path, rule, sites)),
+        *(p for path, rule in policy.nat.maps for p in _unserved_segments(path, rule.on, sites)),
     ]
     found += impossible_wishes(policy, cluster)
     if found:
         return found
     gaps = _untranslated(policy, sites)
-    return list(dict.fromkeys(f"{gap.path}.to: {gap.words}" for gap in gaps if gap.refused))
+    return list(dict.fromkeys(f"{gap.path}.to: {gap.message}" for gap in gaps if gap.refused))
 
 
 def gaps(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """What a policy that is right leaves out, in words."""
+    """Return notes about traffic that a valid policy leaves untranslated or never matches."""
     sites = _sites(policy, cluster)
     found = _untranslated(policy, sites)
-    told = [f"{gap.path}: {gap.words}" for gap in found if not gap.refused]
-    silent = [*_silent_zones(policy, sites), *_no_partner(policy, sites[0])]
-    return list(dict.fromkeys([*silent, *told, *_one_family(policy)]))
+    notes = [f"{gap.path}: {gap.message}" for gap in found if not gap.refused]
+    unmatched = [*_unserved_zones(policy, sites), *_unmatched_families(policy, sites[0])]
+    return list(dict.fromkeys([*unmatched, *notes, *_one_family(policy)]))
 
 
 def unanswered(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """Warnings of translated flows whose answers will most likely not come back. Not refused:
-    hafw does not know the routes of others."""
+    """Return warnings about NAT rules whose replies will probably not reach the gateway.
+
+    These are not errors, because hafw does not know the routes of other hosts.
+    """
     found: list[str] = []
     for site in _sites(policy, cluster):
-        routed = [use for use in _outside(site) if use.pool.first not in site.group_of_vip]
-        found += [*_unresolved(site, routed), *_shared(routed), *_bare_uplinks(site)]
+        routed = [use for use in _outside_pools(site) if use.pool.first not in site.group_of_vip]
+        found += [
+            *_unanswered_neighbours(site, routed),
+            *_shared_between_groups(routed),
+            *_untranslated_uplinks(site),
+        ]
     return list(dict.fromkeys(found))
 
 
-class _Use(NamedTuple):
-    """Addresses that the far side sends to, and whose flows have them as their source."""
+class _OutsidePool(NamedTuple):
+    """An address pool that a NAT rule exposes to the outside, with its group and segments."""
 
     path: str
     pool: Pool
@@ -80,9 +87,12 @@ class _Use(NamedTuple):
     on: list[str]
 
 
-def _outside(site: Site) -> Iterator[_Use]:
+def _outside_pools(site: Site) -> Iterator[_OutsidePool]:
+    """Yield the outside addresses of a gateway's SNAT, netmap and DNAT rules."""
     for path, rule in site.policy.nat.sources:
-        yield from (_Use(path, p.address, p.group, [p.segment]) for p in source_parts(site, rule))
+        yield from (
+            _OutsidePool(path, p.address, p.group, [p.segment]) for p in source_parts(site, rule)
+        )
     for path, netmap in site.policy.nat.maps:
         near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]
         inner = near or [place for place in site.zone_places("any") if place not in netmap.on]
@@ -90,14 +100,15 @@ def _outside(site: Site) -> Iterator[_Use]:
             if any(
                 netmap.inside.version in site.forwarded_families(place, group) for place in inner
             ):
-                yield _Use(path, Pool.of(netmap.outside), group, netmap.on)
+                yield _OutsidePool(path, Pool.of(netmap.outside), group, netmap.on)
     for number, dnat in enumerate(site.policy.nat.dnat):
         for entry in dnat.destination or ():
             if not isinstance(entry, str) and site.segment_of(entry[0]) in dnat.on:
-                yield _Use(f"nat.dnat.{number}", Pool.of(entry), None, dnat.on)
+                yield _OutsidePool(f"nat.dnat.{number}", Pool.of(entry), None, dnat.on)
 
 
-def _unresolved(site: Site, routed: list[_Use]) -> Iterator[str]:
+def _unanswered_neighbours(site: Site, routed: list[_OutsidePool]) -> Iterator[str]:
+    """Yield warnings about on-link NAT addresses for which no node answers ARP or NDP."""
     for segment in site.segments:
         networks = [Pool.of(network) for network in site.networks(segment)]
         for path, pool, _, on in routed:
@@ -109,9 +120,11 @@ def _unresolved(site: Site, routed: list[_Use]) -> Iterator[str]:
                 )
 
 
-def _shared(routed: list[_Use]) -> Iterator[str]:
-    """A route leads to one group."""
-    farthest: _Use | None = None
+def _shared_between_groups(routed: list[_OutsidePool]) -> Iterator[str]:
+    """Yield warnings about routed NAT addresses that two groups share; a route leads to only
+    one.
+    """
+    farthest: _OutsidePool | None = None
     for use in sorted(
         (use for use in routed if use.group), key=lambda u: (u.pool.version, int(u.pool.first))
     ):
@@ -124,8 +137,8 @@ def _shared(routed: list[_Use]) -> Iterator[str]:
             farthest = use
 
 
-def _bare_uplinks(site: Site) -> Iterator[str]:
-    """A zone that is translated on one way out most likely must be on the other."""
+def _untranslated_uplinks(site: Site) -> Iterator[str]:
+    """Yield warnings about uplinks without source NAT for a zone that is translated elsewhere."""
     policy = site.policy
     if not policy.uplinks or policy.nft_text.says("snat|masquerade"):
         return
@@ -143,21 +156,25 @@ def _bare_uplinks(site: Site) -> Iterator[str]:
                     )
 
 
-def _silent_zones(policy: Policy, sites: list[Site]) -> Iterator[str]:
-    """First packets are forwarded only if they come by a group."""
-    silent = {
+def _unserved_zones(policy: Policy, sites: list[Site]) -> Iterator[str]:
+    """Yield notes about rules that forward from a zone in which no group has a VIP or
+    interface.
+    """
+    unmatched = {
         zone
         for zone in policy.zones
         if not any(site.ingress_devices(site.zone_places(zone)) for site in sites)
     }
-    for number, rule in enumerate(policy.rules if silent else []):
-        for zone in silent.intersection(rule.from_ if set(rule.to) != {"self"} else ()):
+    for number, rule in enumerate(policy.rules if unmatched else []):
+        for zone in unmatched.intersection(rule.from_ if set(rule.to) != {"self"} else ()):
             why = "no group has a VIP or a device there"
             yield f"rules.{number}.from: nothing is forwarded from {zone}: {why}"
 
 
-def _no_partner(policy: Policy, site: Site) -> Iterator[str]:
-    """Empty lists, and addresses of a family that the other conditions of a rule have none of."""
+def _unmatched_families(policy: Policy, site: Site) -> Iterator[str]:
+    """Yield notes about empty lists, and addresses whose IP version the rest of a rule
+    excludes.
+    """
     items: list[tuple[str, Conditions | Dnat | Redirect, set[int]]] = [
         *((f"rules.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.rules)),
         *((f"marks.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.marks)),
@@ -185,33 +202,39 @@ def _no_partner(policy: Policy, site: Site) -> Iterator[str]:
 
 
 def _sites(policy: Policy, cluster: ClusterConfig) -> list[Site]:
+    """Return the compiler's view of each gateway of the cluster."""
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
     return [Site(policy, cluster, name) for name in gateways]
 
 
-def _unasked(path: str, places: list[str], sites: list[Site]) -> Iterator[str]:
+def _unserved_segments(path: str, places: list[str], sites: list[Site]) -> Iterator[str]:
+    """Yield an error for each segment in a NAT rule's `on` where no group receives traffic."""
     for number, place in enumerate(places):
         if not any(site.ingress_devices([place]) for site in sites):
             yield f"{path}.on.{number}: no group has a VIP on segment {place}: nobody asks there"
 
 
-def _destination(path: str, rule: Dnat | Redirect, sites: list[Site]) -> Iterator[str]:
+def _dnat_errors(path: str, rule: Dnat | Redirect, sites: list[Site]) -> Iterator[str]:
+    """Yield errors for the segments and VIPs of a DNAT or redirect rule that have no effect."""
     parts = [part for site in sites for part in destination_parts(site, rule)]
-    yield from _unasked(path, rule.on, sites)
+    yield from _unserved_segments(path, rule.on, sites)
     for place, vip in enumerate((rule.vip or []) if isinstance(rule, Dnat) else []):
         if not any(vip in part.vips for part in parts):
             yield f"{path}.vip.{place}: it leads nowhere: `to` has no IPv{vip.version} address"
 
 
 def _one_family(policy: Policy) -> Iterator[str]:
-    """Who asks in the other family is not redirected: most often forgotten."""
+    """Yield notes about redirects that cover only one IP version, which is usually an
+    oversight.
+    """
     for path, rule in policy.nat.destinations:
         families = {target.address.version for target in rule.to}
         if isinstance(rule, Redirect) and len(families) == 1:
             yield f"{path}: only IPv{min(families)} is redirected; `to` may have one a family"
 
 
-def _unused(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
+def _snat_errors(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
+    """Yield errors for the addresses and zones of a source NAT rule that have no effect."""
     parts = [part for site in sites for part in source_parts(site, rule)]
     if isinstance(rule, Snat):
         for place, address in enumerate(rule.address):
@@ -219,7 +242,7 @@ def _unused(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
                 yield f"{path}.address.{place}: {_why_unused(rule, place, sites)}"
     for place, zone in enumerate(rule.from_):
         if not any(site.ingress_devices(site.zone_places(zone)) for site in sites):
-            yield f"{path}.from.{place}: {_NOBODY.format(zone)}"
+            yield f"{path}.from.{place}: {_UNSERVED_ZONE.format(zone)}"
         elif parts and not any(part.zone == zone for part in parts):
             yield f"{path}.from.{place}: what comes from {zone} is not translated: the VIPs differ"
     for place, zone in enumerate(rule.to if parts else []):
@@ -229,11 +252,12 @@ def _unused(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
 
 
 def _why_unused(rule: Snat, place: int, sites: list[Site]) -> str:
+    """Return the error text that explains why an SNAT rule never uses one of its addresses."""
     address = rule.address[place]
     group = sites[0].group_of_vip.get(address.first)
     zones = " and ".join(rule.from_)
     if group is None:
-        return _NOBODY.format(zones)
+        return _UNSERVED_ZONE.format(zones)
     return (
         f"{address} is a VIP of group {group}, and nothing comes from {zones} by that group: the "
         "answers would reach another node; use a VIP of the group that does, or an address that "
@@ -243,49 +267,58 @@ def _why_unused(rule: Snat, place: int, sites: list[Site]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Gap:
+    """A finding about flows that a source NAT rule names but does not translate; an error if
+    `refused`.
+    """
+
     path: str
-    words: str
+    message: str
     refused: bool
 
 
 def _untranslated(policy: Policy, sites: list[Site]) -> Iterator[_Gap]:
-    """Flows that a rule's zones name and that it does not translate."""
+    """Yield a finding for the flows that each source NAT rule names but does not translate."""
     rules = policy.nat.sources
     for site in sites:
         parts = {path: set(source_parts(site, rule)) for path, rule in rules}
         every = {(p.group, p.segment, p.family) for found in parts.values() for p in found}
         for path, rule in rules:
-            for missing, named in _missing(site, rule, parts[path]):
+            for missing, named in _missing_cases(site, rule, parts[path]):
                 group, segment, family = missing
                 flows = f"IPv{family} flows by group {group}"
                 if missing not in every:
                     why = "this address is" if isinstance(rule, Snat) else "the VIPs there are"
-                    words = f"{flows} leave {segment} untranslated: {why} another group's"
-                    yield _Gap(path, words, refused=named and family == 4)
+                    message = f"{flows} leave {segment} untranslated: {why} another group's"
+                    yield _Gap(path, message, refused=named and family == 4)
                 elif isinstance(rule, Snat):
                     yield _Gap(
                         path, f"{flows} leave {segment} with another address", refused=False
                     )
 
 
-def _translated(site: Site, rule: Masquerade, zone: str) -> list[str]:
-    """Where a rule may say so: devices have no VIP to masquerade as."""
+def _translatable_places(site: Site, rule: Masquerade, zone: str) -> list[str]:
+    """Return the places of an outgoing zone where a rule can translate. Masquerade needs a
+    segment's VIP.
+    """
     return site.zone_places(zone) if isinstance(rule, Snat) else site.zone_segments(zone)
 
 
-def _missing(
+def _missing_cases(
     site: Site, rule: Masquerade, parts: set[SourcePart]
 ) -> Iterator[tuple[tuple[str, str, int], bool]]:
-    """(group, segment, family), and whether the segment's zone is named, not `any`."""
-    made = {(part.zone, part.group, part.segment, part.family) for part in parts}
+    """Yield each (group, segment, family) that a source NAT rule names but has no case for.
+
+    The accompanying flag is True if the segment's zone is named explicitly rather than by `any`.
+    """
+    cases = {(part.zone, part.group, part.segment, part.family) for part in parts}
     families = {a.version for a in rule.address} if isinstance(rule, Snat) else {4, 6}
     for zone in rule.from_:
         for name in site.groups:
-            comes = {
+            arriving = {
                 f for place in site.zone_places(zone) for f in site.forwarded_families(place, name)
             }
             for way in rule.to:
-                for segment in _translated(site, rule, way):
-                    for family in sorted(families & comes):
-                        if (zone, name, segment, family) not in made:
+                for segment in _translatable_places(site, rule, way):
+                    for family in sorted(families & arriving):
+                        if (zone, name, segment, family) not in cases:
                             yield (name, segment, family), way != "any"

@@ -1,10 +1,10 @@
-"""Rules of nft files that would treat a flow differently on its owner than on the director. Pure.
+"""Find rules in nft files that would treat a flow differently on its owner and the director. Pure.
 
-An owner receives a packet with other MAC addresses, and by the segment's own device instead of the
-virtual MAC device. It never sees a first packet, so only rules that later packets meet count. The
-rules of policy.yaml, and the chains that they jump to, meet first packets alone.
+An owner receives packets with other MAC addresses, and on the segment's physical interface instead
+of the virtual MAC interface. It never sees a first packet, so only rules that later packets reach
+matter. The rules of policy.yaml, and the chains they jump to, see only first packets.
 
-The text is judged, so that `hafwctl check` needs no kernel. In doubt a rule counts.
+The check reads the text, so that `hafwctl check` needs no kernel. A doubtful rule is reported.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ class _Statement(NamedTuple):
 
 
 class _Files:
-    """The statements of the nft files, by the chain or the set that they belong to."""
+    """A rough parse of the nft files, with statements grouped by their chain or set."""
 
     def __init__(self, files: NftText) -> None:
         self.chains: defaultdict[tuple[str, str, str], list[_Statement]] = defaultdict(list)
-        """By family, table and name."""
+        """The statements of each chain, keyed by family, table and chain name."""
         self.values: defaultdict[str, str] = defaultdict(str)
         """The text of each ``$variable`` and ``@set``."""
         self._blocks: list[tuple[str, ...]] = []
@@ -75,6 +75,7 @@ class _Files:
                     text += " " if token == ";" else token
 
     def _add(self, statement: _Statement) -> None:
+        """Record a statement under the variable, set or chain that it belongs to."""
         text = re.sub(r'\b(?:comment|prefix)\s+"[^"]*"', "", statement.text)
         kind = self._blocks[-1][0] if self._blocks else ""
         if defined := re.match(rf"(?:re)?define\s+({_NAME})\s*=(.*)", text):
@@ -105,7 +106,7 @@ class _Files:
     def later_packets(self) -> Iterator[_Statement]:
         """Yield the statements that a forwarded packet of an established flow may meet."""
         reached = [key for key, rules in self.chains.items() if _sees_forwarded(key[0], rules)]
-        for family, table, chain in reached:  # The list grows.
+        for family, table, chain in reached:  # The list grows during the loop.
             for rule in self.chains.get((family, table, chain), ()):
                 states = re.search(rf"{_STATES}(?!\s*\.)", rule.text)
                 if states and _excludes_established(states[1]):
@@ -127,6 +128,7 @@ def _sees_forwarded(family: str, rules: list[_Statement]) -> bool:
 
 
 def _excludes_established(states: str) -> bool:
+    """Return True if a `ct state` list cannot match established packets."""
     return set(re.findall(r"\w+", states)) <= {"new", "invalid", "related", "untracked"}
 
 
@@ -175,7 +177,9 @@ def _differences(files: _Files, site: Site, group_name: str) -> Iterator[tuple[L
 
 
 def _blocking_rules(policy: Policy, cluster: ClusterConfig) -> dict[str, tuple[Line, str]]:
-    """Return the first such rule for each balanced group that has one, with what the rule does."""
+    """Return, per balanced group, the first nft file rule that prevents hand-off, and the
+    reason.
+    """
     balanced = {name: group for name, group in cluster.groups.items() if group.is_balanced}
     if not balanced or not policy.nft_text.lines:
         return {}
@@ -196,7 +200,9 @@ def why_flows_stay(policy: Policy, cluster: ClusterConfig) -> dict[str, str]:
 
 
 def handoff_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield what `balance` and the nft files do to each other."""
+    """Yield warnings about nft file rules that prevent hand-off or count per gateway under
+    `balance`.
+    """
     for group, (line, reason) in _blocking_rules(policy, cluster).items():
         remedy = "" if reason == _MAC_REASON else ", or write iifname $SEGMENT_in"
         yield (

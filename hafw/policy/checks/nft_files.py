@@ -1,4 +1,4 @@
-"""What an nft file says as on a single router, and a cluster needs otherwise. Pure."""
+"""Warn of rules in nft files that work on a single router but not in a cluster. Pure."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from hafw.policy.file.nft_text import Line
 from hafw.policy.tables.site import Site
 
 NO_VIP = "where there is no VIP"
-"""The comment of a `masquerade` that follows the rules for all segments with a VIP."""
+"""The comment that marks a deliberate `masquerade` after the rules for all segments with a VIP."""
 
 
 def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """The first line of each kind."""
+    """Yield warnings about the policy's nft files, such as `masquerade`, wrong interface names and
+    unused chains.
+    """
     files = policy.nft_text
     site = Site(policy, cluster, next(iter(cluster.groups.values())).order[0])
     segments = "|".join(("any", *policy.zones, *site.segments)).replace("-", "_")
@@ -36,10 +38,10 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for pattern, words in kinds.items():
         if found := files.find(pattern):
             yield f"{found[0].file}:{found[0].number}: {words}"
-    said = [(line, line.text.partition("#")[0]) for line in files.lines]
+    uncommented = [(line, line.text.partition("#")[0]) for line in files.lines]
     links = [link.device for link in site.node.links.values()]
     known = ["lo", *links, *site.incoming("any")]
-    for line, words in said:
+    for line, words in uncommented:
         for name in re.findall(r'\b[io]ifname\s+(?:!=\s*)?"([^"*]+)"', words):
             if not any(fnmatchcase(name, device) for device in known):
                 known.append(name)
@@ -48,12 +50,15 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for segment in filter(site.virtual_devices, site.segments):
         device, virtual = site.device(segment), site.virtual_devices(segment)[0]
         defined = re.compile(rf"define\s+(\w+)\s*=(?!.*{virtual}).*\b{re.escape(device)}\b")
-        names = [re.escape(device), *(m[1] for _, words in said if (m := defined.search(words)))]
-        comes = re.compile(
+        names = [
+            re.escape(device),
+            *(m[1] for _, words in uncommented if (m := defined.search(words))),
+        ]
+        incoming = re.compile(
             rf'\biif(?:name)?\s+(?:!=\s*|vmap\s*)?(?:{{[^}}]*)?["$]?\b(?:{"|".join(names)})(?![\w.])'
         )
-        for line, words in said:
-            if comes.search(words) and virtual not in words:
+        for line, words in uncommented:
+            if incoming.search(words) and virtual not in words:
                 yield (
                     f"{line.file}:{line.number}: what is forwarded or for a VIP comes in by "
                     f"{virtual}, not {device}; write iifname ${segment}_in"
@@ -62,7 +67,10 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
 
 
 def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
-    """Return whether the line may do so. A tunnel or bridge of `devices` has no VIP to take."""
+    """Return True if a line may masquerade on a segment, where it should use SNAT to the VIP.
+
+    A tunnel or bridge from `devices` has no VIP, so masquerading there is fine.
+    """
     if not re.search(r"\bmasquerade\b", line.code) or f'comment "{NO_VIP}"' in line.text:
         return False
     ways = re.findall(r"\boifname\s+(\{[^}]*\}|[^\s!]+)", line.text.partition("#")[0])
@@ -72,6 +80,9 @@ def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
 
 
 def _unused_chains(policy: Policy) -> Iterator[str]:
+    """Yield a warning for each non-empty chain in the nft files that has no hook and is never
+    jumped to.
+    """
     files = policy.nft_text
     called = {*re.findall(r"\b(?:jump|goto)\s+([\w./-]+)", files.code)}
     called |= {rule.jump for rule in policy.rules} if files.lines else set()

@@ -1,4 +1,4 @@
-"""The addresses that a cluster depends on, and whether a block list covers them. Pure.
+"""Check whether a block list covers addresses that the cluster depends on. Pure.
 
 Public block lists often contain the private and other special networks, and with them the LAN.
 """
@@ -21,13 +21,13 @@ Network = IPv4Network | IPv6Network
 
 
 class OwnNetwork(NamedTuple):
-    """A network or single address that must stay reachable."""
+    """A network or address of the cluster that a block list must not cut off."""
 
     network: Network
     what: str
-    """What it is, such as "segment lan"."""
+    """A description, such as "segment lan"."""
     segment: str = ""
-    """The segment that it lies on or behind, if that is known."""
+    """The segment that the network lies on or behind, if known."""
 
     def __str__(self) -> str:
         is_host = self.network.num_addresses == 1
@@ -35,6 +35,7 @@ class OwnNetwork(NamedTuple):
 
 
 def own_host(address: IPv4Address | IPv6Address, what: str, segment: str = "") -> OwnNetwork:
+    """Return an `OwnNetwork` for a single address."""
     return OwnNetwork(ip_network(address.packed), what, segment)
 
 
@@ -42,9 +43,11 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
     """List what cluster.yaml names: segments, links, next hops and the nodes' addresses."""
     networks, routers, nodes = [], [], []
     for name, node in cluster.nodes.items():
-        seats = [(a, f"segment {s}", s) for s, p in node.segments.items() for a in p.addresses]
-        seats += [(link.address, f"link {key}", "") for key, link in node.links.items()]
-        for address, what, segment in seats:
+        interfaces = [
+            (a, f"segment {s}", s) for s, p in node.segments.items() for a in p.addresses
+        ]
+        interfaces += [(link.address, f"link {key}", "") for key, link in node.links.items()]
+        for address, what, segment in interfaces:
             networks.append(OwnNetwork(address.network, what, segment))
             nodes.append(own_host(address.ip, f"node {name}", segment))
     for group in cluster.groups.values():
@@ -54,7 +57,7 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
 
 
 def _overlap(addresses: AddressList, network: Network) -> int:
-    """Count the addresses of the network that are in the list."""
+    """Return how many addresses of the network are in the list."""
     first, last = int(network.network_address), int(network.broadcast_address)
     ranges, count = addresses.of(network.version), 0
     for place in range(bisect_left(ranges, first, key=itemgetter(1)), len(ranges)):
@@ -68,11 +71,11 @@ def _overlap(addresses: AddressList, network: Network) -> int:
 def cut_off(
     own: Iterable[OwnNetwork], added: AddressList, present: AddressList | None = None
 ) -> list[OwnNetwork]:
-    """Return those that `added` touches and of which, with `present`, more than half is listed.
+    """Return the cluster's networks that adding addresses to a block list would cut off.
 
-    Single hosts of a segment may be blocked. Half is the bound so that a list cannot pass by
-    leaving out a few addresses, such as the first and the last. What lies within a network of
-    the result is not named again.
+    A network counts if `added` touches it and, together with `present`, covers more than half of
+    it. Single hosts may thus be blocked, but a list cannot pass by omitting a few addresses.
+    Anything inside a network of the result is not listed again.
     """
     touched = [one for one in own if _overlap(added, one.network)]
     whole = union_of([added, present]) if touched and present else added
@@ -85,9 +88,10 @@ def cut_off(
 
 
 def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Warn of what was doubtful in a list file, and of a feed that a rule turns against a segment.
+    """Yield warnings about doubtful lines in list files, and rules whose block list covers a
+    segment.
 
-    A file with nothing but the cluster's own networks is no feed, and is taken to be meant.
+    A file that contains only the cluster's own networks is assumed to be deliberate.
     """
     files = {name: listed for name, listed in policy.addresses.items() if listed.file}
     if not files:
@@ -119,7 +123,9 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
 
 
 def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], list[Entry]]]:
-    """Yield key, zones, addresses and exceptions of a rule that refuses by one end alone."""
+    """Yield (key, zones, addresses, exceptions) if a rule blocks by source or destination
+    alone.
+    """
     is_partial = rule.services or rule.source_ports or rule.mark or rule.limit or rule.nft
     if rule.action not in ("drop", "reject") or is_partial:
         return
@@ -130,5 +136,6 @@ def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], li
 
 
 def _resolved(policy: Policy, entries: list[Entry]) -> AddressList:
+    """Return all addresses of a rule's list, including those of the named lists in it."""
     named = [policy.addresses[entry] for entry in entries if isinstance(entry, str)]
     return union_of([*named, list_of(entry for entry in entries if not isinstance(entry, str))])

@@ -1,9 +1,8 @@
-"""Rules and translations that come too late: one before them takes all that they say. Pure.
+"""Warn of rules that are shadowed: an earlier rule matches all of their traffic. Pure.
 
-The first that matches decides. So a block list after "accept all" blocks nobody, and a second
-port forward of the same port leads nowhere. `hafwctl check` and `policy apply` warn of such a part
-where it would have done something else than the one before it. What only several together take is
-not looked for.
+The first match decides. A block list after "accept all" therefore blocks nobody, and a second port
+forward for the same port has no effect. A rule is reported only if its action differs from the
+earlier one's. Shadowing by several rules together is not detected.
 """
 
 from __future__ import annotations
@@ -16,27 +15,31 @@ from hafw.config.model import ClusterConfig
 from hafw.policy.file.model import Dnat, Policy, Redirect, Snat
 
 STEPS_MAX = 300_000
-"""Pairs compared in all, half a second's work. What is beyond is not told."""
+"""Maximum number of pairs compared, about half a second's work. Later findings are omitted."""
 
 Part = frozenset[object] | None
-"""What one key says; None: everything."""
+"""The values that one key of a rule matches, or None for all values."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Said:
-    """Only what is said under one of the keys `beside` can take all of this; the first is its
-    own."""
+class _RuleSummary:
+    """The match conditions and action of a filter, NAT or mark rule, in a form that can be
+    compared.
+
+    Only rules indexed under one of `index_keys` can shadow this one. The first key is its own.
+    """
 
     path: str
     parts: tuple[Part, ...]
-    beside: tuple[Hashable, ...]
-    does: Hashable
+    index_keys: tuple[Hashable, ...]
+    action: Hashable
     has_more: bool
-    """Conditions that are not in `parts`."""
+    """True if the rule has conditions that are not in `parts`."""
     ports: str = ""
-    """Of a new destination, in words."""
+    """The protocol and ports of a DNAT rule, as text for the warning."""
 
-    def takes(self, other: _Said) -> bool:
+    def covers(self, other: _RuleSummary) -> bool:
+        """Return True if this rule's conditions match everything that the other rule's match."""
         return all(
             mine is None or (its is not None and its <= mine)
             for mine, its in zip(self.parts, other.parts, strict=True)
@@ -44,66 +47,72 @@ class _Said:
 
 
 def late_parts(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """One line each, with its dotted path."""
-    for said in (_rules(policy), _new_sources(policy, cluster), _marks(policy)):
-        for late, first in _late(said):
+    """Yield a warning for each filter, NAT or mark rule that an earlier one shadows."""
+    for summaries in (_rules(policy), _snat_rules(policy, cluster), _marks(policy)):
+        for late, first in _shadowed(summaries):
             yield f"{late.path} does nothing: {first.path} comes first and takes all that it says"
-    for late, first in _late(_new_destinations(policy, cluster)):
+    for late, first in _shadowed(_dnat_rules(policy, cluster)):
         yield f"{late.path} does nothing for {late.ports}: {first.path} comes first"
 
 
-def _late(said: Iterable[_Said]) -> Iterator[tuple[_Said, _Said]]:
-    """Those that do nothing, each with what is done instead."""
-    before: dict[Hashable, list[_Said]] = {}
+def _shadowed(summaries: Iterable[_RuleSummary]) -> Iterator[tuple[_RuleSummary, _RuleSummary]]:
+    """Yield each shadowed rule together with the earlier rule that acts differently instead."""
+    before: dict[Hashable, list[_RuleSummary]] = {}
     steps = iter(range(STEPS_MAX))
-    for item in said:
-        earlier = (one for key in item.beside for one in before.get(key, ()))
-        taken = (one for one, _ in zip(earlier, steps, strict=False) if one.takes(item))
+    for item in summaries:
+        earlier = (one for key in item.index_keys for one in before.get(key, ()))
+        taken = (one for one, _ in zip(earlier, steps, strict=False) if one.covers(item))
         if first := next(taken, None):
-            if first.does != item.does:
+            if first.action != item.action:
                 yield item, first
         elif not item.has_more:
-            before.setdefault(item.beside[0], []).append(item)
+            before.setdefault(item.index_keys[0], []).append(item)
 
 
 def _part(entries: Iterable[object] | None) -> Part:
+    """Return the values of a rule's key as a set, or None if the key is not given."""
     return None if entries is None else frozenset(entries)
 
 
 def _zones(policy: Policy, names: Sequence[str]) -> Part:
+    """Return zone names as a set, adding all of the policy's zones if `any` is among them."""
     return frozenset([*names, *(policy.zones if "any" in names else ())])
 
 
-def _addresses(
+def _index_keys(
     source: Iterable[object] | None, destination: Iterable[object] | None
 ) -> tuple[Hashable, ...]:
-    """Whoever asks for the same addresses or for none may come first."""
+    """Return the index keys of the rules that could shadow these addresses: the same ones, or
+    none.
+    """
     return tuple(
         product(dict.fromkeys((_part(source), None)), dict.fromkeys((_part(destination), None)))
     )
 
 
-def _rules(policy: Policy) -> Iterator[_Said]:
+def _rules(policy: Policy) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each filter rule."""
     for number, rule in enumerate(policy.rules):
         accepts = rule.action == "accept"
-        yield _Said(
+        yield _RuleSummary(
             f"rules.{number}",
             (_zones(policy, rule.from_), _zones(policy, rule.to), _part(rule.services)),
-            _addresses(rule.source, rule.destination),
+            _index_keys(rule.source, rule.destination),
             (accepts, rule.sync, str(rule.limit_per_source), rule.owner, rule.handoff, rule.ask),
             has_more=rule.is_narrowed,
         )
 
 
-def _new_sources(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]:
+def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each masquerade and SNAT rule."""
     vips = {
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
     for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
-        # A VIP is for flows of its own group: those of others go on.
+        # A VIP translates only its own group's flows. Other flows reach the later rules.
         one_group = len(cluster.groups) > 1 and not vips.isdisjoint(pool.first for pool in new)
-        yield _Said(
+        yield _RuleSummary(
             path,
             (
                 _zones(policy, rule.from_),
@@ -111,36 +120,38 @@ def _new_sources(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]:
                 frozenset({address.version for address in new} or {4, 6}),
                 _part(rule.services),
             ),
-            _addresses(rule.source, rule.destination),
+            _index_keys(rule.source, rule.destination),
             (*new, rule.ports),
             has_more=one_group or _has_more(rule),
         )
 
 
-def _marks(policy: Policy) -> Iterator[_Said]:
+def _marks(policy: Policy) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each entry of `marks`."""
     for number, item in enumerate(policy.marks):
-        yield _Said(
+        yield _RuleSummary(
             f"marks.{number}",
             (_zones(policy, item.from_), _part(item.services)),
-            _addresses(item.source, item.destination),
+            _index_keys(item.source, item.destination),
             (item.mark, str(item.uplink)),
             has_more=_has_more(item),
         )
 
 
 def _has_more(rule: object) -> bool:
+    """Return True if a rule has address exceptions or source ports."""
     keys = ("except_source", "except_destination", "source_ports")
     return any(getattr(rule, key, None) for key in keys)
 
 
-def _new_destinations(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]:
-    """Each port of each protocol for itself."""
+def _dnat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each DNAT and redirect rule, per protocol and port range."""
     for path, rule in policy.nat.destinations:
         for protocol, (first, last) in product(rule.protocol, rule.ports or [(0, 0)]):
             ports = str(first) if first == last else f"{first}-{last}"
-            yield _Said(
+            yield _RuleSummary(
                 path,
-                (frozenset(rule.on), _asked(rule, cluster), _part(rule.source)),
+                (frozenset(rule.on), _matched_destinations(rule, cluster), _part(rule.source)),
                 tuple(
                     (type(rule), *k) for k in ((protocol, ports), (protocol, "0"), ("any", "0"))
                 ),
@@ -150,12 +161,12 @@ def _new_destinations(policy: Policy, cluster: ClusterConfig) -> Iterator[_Said]
             )
 
 
-def _asked(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part:
-    """VIPs of the families that the rule leads to; of a redirect the families."""
+def _matched_destinations(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part:
+    """Return the destinations that a DNAT rule matches, or the IP versions of a redirect."""
     families = {target.address.version for target in rule.to}
     if isinstance(rule, Redirect):
         return frozenset(families)
     if rule.destination:
         return frozenset(product(families, rule.destination))
-    there = [v for g in cluster.groups.values() for on in rule.on for v in g.vips.get(on, [])]
-    return frozenset(vip for vip in rule.vip or there if vip.version in families)
+    vips = [v for g in cluster.groups.values() for on in rule.on for v in g.vips.get(on, [])]
+    return frozenset(vip for vip in rule.vip or vips if vip.version in families)

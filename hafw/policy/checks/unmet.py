@@ -1,9 +1,8 @@
-"""Conditions of a policy that no packet meets. Pure.
+"""Warn of conditions in a policy that no packet can meet. Pure.
 
-All of them are legal, and silent in the kernel, but mean something else than they seem to: a VIP
-as `destination` where `to` leaves the node out, a source that belongs to another segment, one
-address where a network was meant, a port by TCP that is asked by UDP. `hafwctl check` and `policy
-apply` warn of them. Named lists are left alone: several rules share them.
+Examples are a VIP as `destination` without `to: self`, a source that belongs to another segment, a
+single address where a network was meant, and a TCP port forward for a UDP service. Named lists are
+not checked, because several rules share them.
 """
 
 from __future__ import annotations
@@ -23,36 +22,39 @@ _BY_UDP: dict[int | str, str] = {
     if name == "dns" or "tcp" not in service
     for port in service.get("udp", ())
 }
-"""Ports that are asked by UDP, or by that first, and whose."""
+"""The names of the built-in services that use UDP only or first, by port."""
 
 
 def unmet_conditions(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """One line each, with its dotted path."""
-    places = _Places(policy, cluster)
+    """Yield a warning, starting with its path, for each address or port that can never match."""
+    index = _AddressIndex(policy, cluster)
     items: list[tuple[str, Rule | Masquerade]] = [
         *((f"rules.{number}", rule) for number, rule in enumerate(policy.rules)),
         *((f"nat.snat.{number}", rule) for number, rule in enumerate(policy.nat.snat)),
         *((f"nat.masquerade.{number}", rule) for number, rule in enumerate(policy.nat.masquerade)),
     ]
     for path, rule in items:
-        for place, net in _written(rule.source):
-            if words := _no_source(places, rule, net):
-                yield f"{path}.source.{place}: {words}"
-        for place, net in _written(rule.destination):
-            if words := _no_destination(places, rule, net):
-                yield f"{path}.destination.{place}: {words}"
+        for place, net in _literal_entries(rule.source):
+            if warning := _source_warning(index, rule, net):
+                yield f"{path}.source.{place}: {warning}"
+        for place, net in _literal_entries(rule.destination):
+            if warning := _destination_warning(index, rule, net):
+                yield f"{path}.destination.{place}: {warning}"
     for path, destination in policy.nat.destinations:
-        yield from _by_udp(path, destination)
+        yield from _udp_warnings(path, destination)
 
 
-def _written(entries: Sequence[Entry] | None) -> Iterator[tuple[int, Net]]:
+def _literal_entries(entries: Sequence[Entry] | None) -> Iterator[tuple[int, Net]]:
+    """Yield the index and network of each literal entry of an address list, skipping list
+    names.
+    """
     for place, entry in enumerate(entries or ()):
         if not isinstance(entry, str):
             yield place, entry
 
 
-class _Places:
-    """Where the addresses of a cluster are."""
+class _AddressIndex:
+    """An index of the cluster's segment networks, node addresses and VIPs."""
 
     def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
         self._zones = policy.zones
@@ -70,7 +72,7 @@ class _Places:
         self._names = {net.network_address: net for net in self._segments}
         self._nodes = {address.ip for _, port in ports for address in port.addresses}
         self.vips = set()
-        """What every gateway takes for its own. A VIP of some is forwarded by the others."""
+        """The VIPs that are local on every gateway. Other VIPs are forwarded by some gateways."""
         for group in cluster.groups.values():
             vips = {vip for vips in group.vips.values() for vip in vips}
             self._nodes |= vips
@@ -78,7 +80,9 @@ class _Places:
                 self.vips |= vips
 
     def segment(self, net: Net) -> str | None:
-        """The segment whose network has all of this one. None of its broadcasts."""
+        """Return the segment whose network contains `net`, or None. A broadcast address gives
+        None.
+        """
         for version, length in self._lengths:
             if version != net.version or length > net.prefixlen:
                 continue
@@ -88,16 +92,19 @@ class _Places:
                     return self._segments[around]
         return None
 
-    def of(self, zones: Sequence[str]) -> set[str] | None:
-        """The segments of some zones; None if others are meant, too."""
+    def zone_segments(self, zones: Sequence[str]) -> set[str] | None:
+        """Return the segments of the zones, or None if the zones include more than segments."""
         found = {place for zone in zones for place in self._zones.get(zone, ())}
         return None if {"any", "self"} & {*zones} or found & self._devices else found
 
     def has_a_node(self, net: Net) -> bool:
+        """Return True if the network contains an address of a gateway or a VIP."""
         return any(address in net for address in self._nodes)
 
-    def not_one(self, net: Net) -> str | None:
-        """What is wrong with an address that no host has."""
+    def missing_prefix_warning(self, net: Net) -> str | None:
+        """Return a warning if `net` is an all-zero or network address without a prefix length,
+        else None.
+        """
         if net.prefixlen < net.max_prefixlen:
             return None
         if int(net.network_address) == 0:
@@ -108,31 +115,33 @@ class _Places:
         return f"this is one address that no host has; write {whole} for the network"
 
 
-def _no_source(places: _Places, rule: Rule | Masquerade, net: Net) -> str | None:
+def _source_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
+    """Return a warning if no packet matching the rule can have this source, else None."""
     if isinstance(rule, Rule) and "dhcp" in (rule.services or ()):
-        return None  # Who has no address yet asks as 0.0.0.0.
-    if words := places.not_one(net):
-        return words
-    segment = places.segment(net)
-    if segment is None or (zones := places.of(rule.from_)) is None or segment in zones:
+        return None  # A DHCP client without an address sends from 0.0.0.0.
+    if warning := index.missing_prefix_warning(net):
+        return warning
+    segment = index.segment(net)
+    if segment is None or (zones := index.zone_segments(rule.from_)) is None or segment in zones:
         return None
     return f"{net} is on segment {segment}: what says so and comes from elsewhere is spoofed"
 
 
-def _no_destination(places: _Places, rule: Rule | Masquerade, net: Net) -> str | None:
+def _destination_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
+    """Return a warning if no packet matching the rule can have this destination, else None."""
     if "self" in rule.from_:
         return None
-    if words := places.not_one(net):
-        return words
-    if net.prefixlen == net.max_prefixlen and net.network_address in places.vips:
+    if warning := index.missing_prefix_warning(net):
+        return warning
+    if net.prefixlen == net.max_prefixlen and net.network_address in index.vips:
         if isinstance(rule, Masquerade):
             return "what is for a VIP is not forwarded"
         return None if "self" in rule.to else "this is a VIP: what is for it is `to: self`"
-    segment, zones = places.segment(net), places.of(rule.to)
+    segment, zones = index.segment(net), index.zone_segments(rule.to)
     if segment is None:
         return None
     if {*rule.to} == {"self"}:
-        if places.has_a_node(net):
+        if index.has_a_node(net):
             return None
         return f"no gateway has an address in {net}: `to: self` is the gateways alone"
     if zones is None or segment in zones:
@@ -140,7 +149,10 @@ def _no_destination(places: _Places, rule: Rule | Masquerade, net: Net) -> str |
     return f"{net} is on segment {segment}, which `to` does not name"
 
 
-def _by_udp(path: str, rule: Dnat | Redirect) -> Iterator[str]:
+def _udp_warnings(path: str, rule: Dnat | Redirect) -> Iterator[str]:
+    """Yield a warning for each port of a well-known UDP service that a port forward omits UDP
+    for.
+    """
     for first, last in rule.ports if rule.ports and "udp" not in rule.protocol else ():
         if first == last and first in _BY_UDP:
             name, wanted = _BY_UDP[first], "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"

@@ -1,5 +1,4 @@
-"""What `hafwctl check` and `policy apply` warn of: a policy that is right, and most likely means
-something else than it says. Pure."""
+"""Collect the warnings that `hafwctl check` and `hafwctl policy apply` print. Pure."""
 
 from __future__ import annotations
 
@@ -20,6 +19,7 @@ WARNINGS_MAX = 20
 
 
 def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
+    """Run all lint checks on a valid policy and return the first `WARNINGS_MAX` warnings."""
     found = chain(
         list_warnings(policy, cluster),
         refused_translations(policy, cluster),

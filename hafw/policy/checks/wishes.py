@@ -1,4 +1,4 @@
-"""`owner`, `handoff` and `ask` beside the cluster: what cannot be, and what does nothing. Pure."""
+"""Check a policy's `owner`, `handoff` and `ask` keys against the cluster configuration. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from hafw.policy.tables.wishes import queue_number, wish
 
 
 def impossible_wishes(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Problems, each with its dotted path."""
+    """Yield errors, each with its path, for invalid hand-off hints and colliding classifier
+    queues.
+    """
     vips = {vip for g in cluster.groups.values() for vips in g.vips.values() for vip in vips}
     for path, rule in policy.wishing:
         try:
@@ -27,7 +29,7 @@ def impossible_wishes(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
 
 
 def idle_wishes(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Warnings."""
+    """Yield warnings about hand-off hints and classifiers that have no effect."""
     balanced = {name for g in cluster.groups.values() if g.is_balanced for name in g.order}
     for path, rule in policy.wishing:
         if not balanced:

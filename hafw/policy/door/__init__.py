@@ -1,6 +1,6 @@
-"""The policy's second door: files and conditions in nftables' own language.
+"""Support for the parts of a policy that are written in nft syntax: files and rule conditions.
 
-nft reads them itself, in the empty namespace that has hafw's tables already (`entry`), with the
-cluster's facts as `variables`. What the kernel has of them then is judged (`guards`), and copied
-with the rest in one transaction (ADR 0023).
+nft parses them in an empty namespace that already has hafw's tables, with the cluster's facts
+defined as variables. The result in the kernel is checked, then copied to the node with the rest of
+the ruleset in one transaction (ADR 0023).
 """

@@ -1,4 +1,4 @@
-"""A policy's nft files and worded conditions, into the namespace where it is tried. Shell."""
+"""Load a policy's nft files and nft-syntax conditions into the dry-run namespace. Shell."""
 
 from __future__ import annotations
 
@@ -24,50 +24,55 @@ from hafw.policy.tables.names import POLICY_TABLE, TABLES
 from hafw.policy.tables.site import Site
 
 PROBLEMS_MAX = 10
-_WORDED = ""
-"""Stands for a file's name in the line of a rule's words; the number is the rule's."""
-_WAYS = {"netdev": ("in", "out"), "arp": ("in", "out", None)}
-_IP_WAYS = ("in", "in", None, "out", "out", "in")
-"""By the number of a hook, which of a node's own packets pass it."""
+_INLINE = ""
+"""The file name given to lines made from a rule's `nft` key. Their line number is the rule's."""
+_DIRECTIONS = {"netdev": ("in", "out"), "arp": ("in", "out", None)}
+_IP_DIRECTIONS = ("in", "in", None, "out", "out", "in")
+"""The direction of the node's own packets at each netfilter hook, indexed by hook number."""
 
 Blame = Callable[[int, str, str], ConfigError]
-"""Makes the error of a rule: its number, the key, the message."""
+"""A function that builds the error for a rule from its number, the key and a message."""
 
 
 def is_used(policy: Policy) -> bool:
+    """Return True if the policy has nft files, a `jump`, or conditions in nft syntax."""
     rules = (rule for rule in policy.rules if rule.jump or rule.nft)
     return bool(policy.nft) or any(rule.jump or in_words(0, rule) for rule in rules)
 
 
 def enter(nft: Nftables, apart: Path, site: Site, blame: Blame) -> TableContents:
-    """All that the policy has then. `nft` loads into `apart`, where hafw's own tables are. Raises
-    ConfigError, KernelError."""
+    """Load and check the policy's nft-syntax parts in a scratch namespace; return all resulting
+    tables.
+
+    `nft` must load into the namespace `apart`, which already has hafw's own tables. Raises
+    ConfigError or KernelError.
+    """
     rules = list(enumerate(site.policy.rules))
-    worded = {
-        number: said for number, rule in rules if rule.nft and (said := in_words(number, rule))
+    inline = {
+        number: parts for number, rule in rules if rule.nft and (parts := in_words(number, rule))
     }
     lines = [
         Line(
-            _WORDED,
+            _INLINE,
             n,
             f'add rule inet {POLICY_TABLE} {chain} {words} jump {then} comment "rules.{n}"',
         )
-        for n, (chain, words, then) in worded.items()
+        for n, (chain, words, then) in inline.items()
     ]
     files = NftText((*site.policy.nft_text.lines, *lines))
     jumps = {rule.jump: number for number, rule in rules if rule.jump}
-    before = _read(apart)
+    before = _read_all_tables(apart)
     for chain in jumps.keys() & map(name_of, before.rules):
         raise blame(jumps[chain], "jump", "is a chain of hafw's own; take another name")
     try:
         guards.check_text(files)
-        _stand_ins(apart, files)
+        _copy_interfaces(apart, files)
         _load(nft, [*definitions(site, files), *files.lines])
-        after = _read(apart)
-        guards.check_ours(files, before, after, [*jumps, *(said[0] for said in worded.values())])
-        exempted = list(_judged(site, files, before, after))
+        after = _read_all_tables(apart)
+        guards.check_ours(files, before, after, [*jumps, *(parts[0] for parts in inline.values())])
+        exempted = list(_check_and_exempt(site, files, before, after))
     except ConfigError as error:
-        if error.file != _WORDED:
+        if error.file != _INLINE:
             raise
         first = error.problems[0]
         raise blame(
@@ -79,7 +84,7 @@ def enter(nft: Nftables, apart: Path, site: Site, blame: Blame) -> TableContents
         )
     if exempted:
         nft.text_cmd("\n".join(exempted), "the nft files' base chains")
-        after = _read(apart)
+        after = _read_all_tables(apart)
     beside = {
         (family, FILE_TABLE_PREFIX + name): made.renamed(FILE_TABLE_PREFIX + name)
         for (family, name), made in after.beside.items()
@@ -87,7 +92,8 @@ def enter(nft: Nftables, apart: Path, site: Site, blame: Blame) -> TableContents
     return replace(after, beside=beside)
 
 
-def _read(apart: Path) -> TableContents:
+def _read_all_tables(apart: Path) -> TableContents:
+    """Return the contents of all nftables tables in a network namespace."""
     with entered(apart):
         others = [table for table in all_tables() if table[0] != INET or table[1] not in TABLES]
         beside = {(family, name): read_tables([name], family) for family, name in others}
@@ -95,6 +101,9 @@ def _read(apart: Path) -> TableContents:
 
 
 def _load(nft: Nftables, lines: list[Line]) -> None:
+    """Load lines of nft syntax, and raise ConfigError with the file and line of anything nft
+    refuses.
+    """
     errors = nft.file_cmd("".join(f"{line.text}\n" for line in lines))
     if errors and errors[0][0] == 0:
         problem = ConfigProblem("", f"nft refuses the policy's files: {errors[0][2]}")
@@ -107,8 +116,10 @@ def _load(nft: Nftables, lines: list[Line]) -> None:
         raise ConfigError(found[0].file, [e.problems[0] for e in found if e.file == found[0].file])
 
 
-def _stand_ins(apart: Path, files: NftText) -> None:
-    """A chain at a device's ingress or egress needs a device of that name."""
+def _copy_interfaces(apart: Path, files: NftText) -> None:
+    """Create dummy copies of this node's interfaces in the namespace, if ingress or egress chains
+    need them.
+    """
     if not files.says("ingress|egress"):
         return
     from pyroute2 import IPRoute
@@ -120,10 +131,14 @@ def _stand_ins(apart: Path, files: NftText) -> None:
             routes.link("add", ifname=name, kind="veth", peer=f"hafw-peer{number}")
 
 
-def _judged(
+def _check_and_exempt(
     site: Site, files: NftText, before: TableContents, after: TableContents
 ) -> Iterator[str]:
-    """Commands by which hafw's own packets pass the files' base chains. Raises ConfigError."""
+    """Check the rules and base chains that the files added, and yield nft commands that exempt
+    cluster traffic from those chains.
+
+    Raises ConfigError.
+    """
     ours = {*before.chains, *before.rules}
     for (family, table), made in {(INET, POLICY_TABLE): after, **after.beside}.items():
         for rule in made.rules:
@@ -134,7 +149,7 @@ def _judged(
                 continue
             guards.check_chain(files, chain)
             word = FAMILIES[family]
-            way = _WAYS.get(word, _IP_WAYS)[int.from_bytes(attributes(fields[4])[1])]
+            way = _DIRECTIONS.get(word, _IP_DIRECTIONS)[int.from_bytes(attributes(fields[4])[1])]
             if way and name_of(chain, 7) != "nat":
                 insert = f"insert rule {word} {table} {name_of(chain, 3)}"
                 for own in _own_packets(site, word, way):
@@ -142,7 +157,11 @@ def _judged(
 
 
 def _own_packets(site: Site, family: str, way: str) -> Iterator[str]:
-    """So that no file costs the lease. They still meet `hafw.policy.tables.own_protocols`."""
+    """Yield nft matches for hafw's own packets in one direction, so that no file can block the
+    lease.
+
+    The packets still pass `hafw.policy.tables.own_protocols`.
+    """
     cluster = site.cluster
     ports = as_set([cluster.lease.port, cluster.sync.port, cluster.raft.port])
     streams = as_set([cluster.sync.snapshot_port, cluster.raft.port])

@@ -1,7 +1,7 @@
-"""What an nft file may not do. Pure.
+"""Refuse whatever in an nft file would break the cluster. Pure.
 
-A thing can be written in many ways, so what matters is judged by what the kernel has. The text
-then only tells where. Attributes are those of linux/netfilter/nf_tables.h.
+nft has many spellings for the same thing, so most checks examine what the kernel has loaded, and
+use the text only to locate the error. Attributes are those of linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ _CT_MARK = (3).to_bytes(4)
 
 
 def check_text(files: NftText) -> None:
-    """Raises ConfigError."""
+    """Raise ConfigError if the nft files flush the ruleset, or use flowtables, flags or an inline
+    include.
+    """
     for pattern, (message, hint) in _REFUSED.items():
         if found := files.find(pattern):
             raise found[0].error(found[1], message, hint)
@@ -47,7 +49,10 @@ def check_text(files: NftText) -> None:
 def check_ours(
     files: NftText, before: TableContents, after: TableContents, open_chains: Collection[str]
 ) -> None:
-    """Chains, sets and objects may be added to hafw_policy, and nothing else. ConfigError."""
+    """Raise ConfigError if the nft files changed hafw's own chains, sets or objects.
+
+    Files may add new ones to hafw_policy, and may add rules to `open_chains`.
+    """
     chains = {name_of(made, 3) for made in before.chains}
     named = {name_of(made) for made in (*before.sets, *before.objects)}
 
@@ -73,7 +78,7 @@ def check_ours(
 
 
 def check_chain(files: NftText, chain: bytes) -> None:
-    """Of a base chain. Raises ConfigError."""
+    """Raise ConfigError if a base chain would apply NAT before hafw has marked the flow."""
     fields = attributes(chain)
     hook, priority = (int.from_bytes(attributes(fields[4])[at], signed=True) for at in (1, 2))
     if text(fields[7]) == "nat" and hook == 0 and priority <= FIRST_PACKETS_PRIORITY:
@@ -86,7 +91,7 @@ def check_chain(files: NftText, chain: bytes) -> None:
 
 
 def check_rule(files: NftText, rule: bytes) -> None:
-    """Raises ConfigError."""
+    """Raise ConfigError if a rule overwrites hafw's upper 16 bits of the ct mark."""
     if not _keeps_our_mark(rule):
         setting = r"\bct\s+mark\s+set\b"
         raise _error(
@@ -99,17 +104,20 @@ def check_rule(files: NftText, rule: bytes) -> None:
 
 
 def _keeps_our_mark(rule: bytes) -> bool:
-    """What is stored was loaded from the mark, and has only met masks that leave our bits."""
+    """Return True if every write to the ct mark in a rule preserves hafw's bits.
+
+    The stored value must come from the ct mark and pass only masks that leave those bits alone.
+    """
     kept = False
     for _, expression in each_attribute(attributes(rule).get(4, b"")):
         parts = attributes(expression)
-        name, said = text(parts[1]), attributes(parts.get(2, b""))
-        if name == "ct" and said[2] == _CT_MARK:
-            if 4 in said and not kept:  # NFTA_CT_SREG
+        name, data = text(parts[1]), attributes(parts.get(2, b""))
+        if name == "ct" and data[2] == _CT_MARK:
+            if 4 in data and not kept:  # NFTA_CT_SREG
                 return False
             kept = True
-        elif name == "bitwise" and 4 in said:  # NFTA_BITWISE_MASK, then _XOR
-            mask, xor = (int.from_bytes(attributes(said[at])[1], sys.byteorder) for at in (4, 5))
+        elif name == "bitwise" and 4 in data:  # NFTA_BITWISE_MASK, then _XOR
+            mask, xor = (int.from_bytes(attributes(data[at])[1], sys.byteorder) for at in (4, 5))
             kept = kept and not (~mask | xor) & MARK_MASK
         else:
             kept = False
@@ -117,10 +125,17 @@ def _keeps_our_mark(rule: bytes) -> bool:
 
 
 def name_of(made: bytes, at: int = 2) -> str:
-    """Of a set or an object; of a rule, its chain's. That of a chain is `at` 3, of the table 1."""
+    """Return a name attribute from an nftables netlink message.
+
+    The default is a set's or object's name, or a rule's chain. A chain's name is at 3, the table's
+    at 1.
+    """
     return text(attributes(made)[at])
 
 
 def _error(files: NftText, patterns: Collection[str], message: str, hint: str) -> ConfigError:
+    """Return a ConfigError located at the first pattern that the files match, or at their first
+    line.
+    """
     line, column = next(filter(None, map(files.find, patterns)), (files.lines[0], 1))
     return line.error(column, message, hint)

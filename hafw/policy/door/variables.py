@@ -1,4 +1,4 @@
-"""The cluster's facts as nft variables. Pure."""
+"""The nft variables, such as ``$lan_in``, that hafw defines for a policy's nft files. Pure."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from hafw.policy.tables.site import Site
 
 
 def definitions(site: Site, text: NftText) -> Iterator[Line]:
-    """Of those that the text uses and does not define. Raises ConfigError for an unknown one."""
+    """Yield a `define` line for each hafw variable that the nft text uses but does not define.
+
+    Raises ConfigError for an unknown variable.
+    """
     own = set(re.findall(r"\b(?:re)?define\s+([\w./-]+)", text.code))
-    known = {name.replace("-", "_"): value for name, value in _facts(site, text.code)}
+    known = {name.replace("-", "_"): value for name, value in _variables(site, text.code)}
     for line in text.lines:
         for used in re.finditer(r"\$([\w./-]+)", line.code):
             if (name := used[1]) in own:
@@ -27,18 +30,25 @@ def definitions(site: Site, text: NftText) -> Iterator[Line]:
 
 
 def as_set(values: Iterable[object]) -> str:
-    """One value stands as itself, for where nft takes no set."""
+    """Format values as an nft set, or a single value by itself for places where nft takes no
+    set.
+    """
     words = sorted({str(value) for value in values})
     return words[0] if len(words) == 1 else f"{{ {', '.join(words)} }}"
 
 
 def _devices(names: Iterable[str]) -> str:
-    """nft takes no empty set, and no device has a slash in its name."""
+    """Format interface names as an nft set. nft has no empty set, so none becomes the impossible
+    name "/".
+    """
     return as_set([f'"{name}"' for name in names] or ['"/"'])
 
 
-def _facts(site: Site, code: str) -> Iterator[tuple[str, str]]:
-    """A zone comes after a segment of its name, and so counts."""
+def _variables(site: Site, code: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of every variable that hafw offers to nft files.
+
+    Zones come after segments, so a zone overrides a segment of the same name.
+    """
     for place in site.zone_places("any"):
         yield f"{place}_in", _devices([site.egress_device(place), *site.virtual_devices(place)])
         yield f"{place}_out", _devices([site.egress_device(place)])
