@@ -1,18 +1,18 @@
-"""The voter of one group: PaxosLease's acceptor (arXiv 1209.4187 §3), with epochs that only grow.
+"""The voter of one group: the PaxosLease acceptor (arXiv 1209.4187 §3), with growing epochs.
 
-Theory of operation
-    A ballot is an epoch (`hafw.human.make_epoch`: era, counter, node), so that ballots of two
-    nodes differ and compare as integers. The invariant, on which exclusivity rests:
+A ballot is an epoch (`hafw.human.make_epoch`: era, counter, node), so the ballots of two nodes
+differ and compare as integers. Mutual exclusion rests on this invariant:
 
-    *After this voter granted a lease of T, it grants and promises nothing to another node until
-    T(1+ε) later by its own clock, or until that very lease was released to that node.*
+*After this voter has granted a lease of T, it grants and promises nothing to another node until
+T(1+ε) later by its own clock, or until that lease is released to that node.*
 
-    A refused node does not raise the promise: a gateway that merely missed the holder's renewals
-    cannot disturb them by asking. The holder's own node may claim a higher epoch at any time.
+A refused request does not raise the promised epoch, so a gateway that merely missed the holder's
+renewals cannot disturb them. The holder's own node may claim a higher epoch at any time.
 
-    Nothing is kept over a restart. A restarted voter votes for nobody for M(1+ε), M at least the
-    longest lease, and raised its durable era, so that it refuses every epoch granted before.
-    Those two checks are the caller's (`LeaseCore`), because they are the node's, not a group's.
+The acceptor keeps nothing over a restart. A restarted voter votes for nobody for M(1+ε), where M
+is at least the longest lease. It has also raised its era on disk, so it refuses every epoch
+granted before. The caller enforces the wait and raises the era, because both apply to the whole
+node.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hafw.human import epoch_node
 
 
 class Acceptor:
-    """What this voter promised and granted in one group."""
+    """The Paxos acceptor of one group: what this voter has promised and granted."""
 
     def __init__(self, group: int, params: LeaseParams) -> None:
         self.group = group
@@ -33,20 +33,22 @@ class Acceptor:
         self.holder = 0
         self.opened = False
         self.in_set = False
-        """Whether what was accepted last was accepted in the voter set in force."""
+        """True if the last grant was made in the current voter set."""
         self.until_ns = 0
         self.released = False
         self.released_to = 0
         self.given: Release | None = None
-        """The last release to a node, until a later lease is known to have opened."""
+        """The last release to a specific node, kept until a later lease is known to have
+        opened.
+        """
         self._dead_epoch = 0
 
     def live(self, now_ns: int) -> bool:
-        """Whether a granted lease is running, released or not."""
+        """Return True if the granted lease has not expired yet, even if it was released."""
         return self.holder != 0 and now_ns < self.until_ns
 
     def blocks(self, node: int, now_ns: int) -> int:
-        """Nanoseconds for which a granted lease keeps `node` from this vote; 0: free for it."""
+        """Return for how many nanoseconds another node's lease still blocks `node`, or 0."""
         if not self.live(now_ns) or self.holder == node:
             return 0
         if self.released and self.released_to in (0, node):
@@ -54,11 +56,11 @@ class Acceptor:
         return self.until_ns - now_ns
 
     def running_for(self, now_ns: int) -> int:
-        """The node whose lease is running and not given up; 0: nobody's."""
+        """Return the node whose lease is neither expired nor released, or 0."""
         return self.holder if self.live(now_ns) and not self.released else 0
 
     def prepare(self, sender: int, ask: Prepare, *, era: int, now_ns: int) -> Promise | Nack:
-        """Promise, or say why not. Asking again for what was promised is answered again."""
+        """Answer a prepare request with a promise or a refusal. Repeats get the same answer."""
         if self._refuses(sender, ask.epoch, era=era, now_ns=now_ns):
             return self._nack(ask.epoch, era=era, now_ns=now_ns)
         self.promised = ask.epoch
@@ -74,10 +76,10 @@ class Acceptor:
         )
 
     def propose(self, sender: int, ask: Propose, *, era: int, now_ns: int) -> Accepted | Nack:
-        """Grant or renew, or say why not."""
+        """Answer a request for a lease or a renewal with a grant or a refusal."""
         if (
             self._refuses(sender, ask.epoch, era=era, now_ns=now_ns)
-            # A renewal that was under way when its lease was released.
+            # A renewal that was in flight when its lease was released.
             or ask.epoch <= self._dead_epoch
         ):
             return self._nack(ask.epoch, era=era, now_ns=now_ns)
@@ -98,7 +100,7 @@ class Acceptor:
         return Accepted(group=self.group, epoch=ask.epoch, request=ask.request)
 
     def refuse(self, epoch: int, *, era: int, now_ns: int) -> Nack:
-        """To another process of the holder: the lease runs, and not for it."""
+        """Return the refusal for a second process with the holder's id while the lease runs."""
         return Nack(
             group=self.group,
             epoch=epoch,
@@ -109,7 +111,7 @@ class Acceptor:
         )
 
     def release(self, sender: int, release: Release) -> bool:
-        """The holder gave its lease up, to one node or (0) to anybody."""
+        """Record that the sender gave up its lease. Return False if it is not the granted one."""
         epoch = release.epoch
         if epoch_node(epoch) != sender:
             return False
@@ -124,9 +126,11 @@ class Acceptor:
         return True
 
     def _refuses(self, sender: int, epoch: int, *, era: int, now_ns: int) -> bool:
+        """Return True if the epoch is outdated or another node's lease blocks the sender."""
         assert epoch_node(epoch) == sender, (epoch, sender)
-        # The era refuses what a process before this one may have granted. What this one granted
-        # is renewed in any era: a node that restarts elsewhere must not end a running lease.
+        # The era check refuses what an earlier process of this voter may have granted. This
+        # process renews its own grant in any era, so that a restart elsewhere does not end a
+        # running lease.
         old = epoch >> 40 < era and epoch != self.accepted_epoch
         return old or epoch < self.promised or self.blocks(sender, now_ns) > 0
 

@@ -1,12 +1,15 @@
-"""Who may claim a free group, and when: a node's rank delays its claim and never forbids it.
+"""Decide when this node may claim a free group. Rank delays a claim, but never forbids it.
 
-A synced candidate claims by its place in the group's order, one heartbeat apart, so that duels are
-rare and nobody waits for a node that does not answer. An unsynced one claims only after
-`UNSYNCED_LEASES` leases without a holder in which a majority of voters reports that it hears no
-synced candidate, and by its place too, a lease apart: a cold start never leaves nobody in charge,
-goes to the first of the order that is there, and a dead syncd never loses flows while another node
-has them. A synced candidate that does not claim all the same (deaf, or with a
-disk that hangs) is waited for `DESPAIR_LEASES` leases in which this node could have claimed.
+Synced candidates claim in the group's order, one heartbeat apart. Competing claims are therefore
+rare, and nobody waits for a node that does not answer.
+
+An unsynced candidate claims only after a majority of voters has reported neither a holder nor a
+synced candidate for `UNSYNCED_LEASES` leases. Such candidates also go in order, one lease apart.
+So a cold start always elects the first available node, and a dead hafw-syncd never loses flows
+while another node has them.
+
+A synced candidate may fail to claim, because it receives nothing or its disk hangs. An unsynced
+node waits for it until the group has been claimable for `DESPAIR_LEASES` leases.
 """
 
 from __future__ import annotations
@@ -31,11 +34,10 @@ def rank(
     sound: Collection[int] = (),
     damped: Collection[int] = (),
 ) -> int | None:
-    """Place of `node` among the candidates that are alive: synced ones first, of those the ones
-    that are not being drained (`last`), of those the `sound`, whose upstream answers, of those
-    the ones that are not `damped`; None: no candidate.
+    """Return the 0-based rank of `node` among the live candidates, or None if it is none.
 
-    `node` itself counts as alive.
+    The criteria, most important first: synced, not drained (`last`), upstream checks pass
+    (`sound`), not `damped`, and the group's `order`. `node` itself always counts as alive.
     """
     if node not in order:
         return None
@@ -47,7 +49,7 @@ def rank(
 
 
 def heirs(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
-    """Other nodes that could carry the group without losing flows, best first: as `rank` says."""
+    """Return the other nodes that could take the group without losing flows, best first."""
     index = group.index
     fit = [
         node
@@ -60,26 +62,26 @@ def heirs(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
 
 
 class Patience:
-    """How long something has been true without a break: that nobody holds the group and nobody
-    synced is there, or that this node could claim it and nobody else does."""
+    """A timer that expires once a condition has been true for `wait_ns` without a break."""
 
     def __init__(self, wait_ns: int) -> None:
         self._wait_ns = wait_ns
         self._since_ns: int | None = None
 
     def observe(self, true: bool, now_ns: int) -> None:
+        """Record the condition's current value: True starts the timer, and False resets it."""
         if not true:
             self._since_ns = None
         elif self._since_ns is None:
             self._since_ns = now_ns
 
     def ripe_ns(self) -> int | None:
-        """When an unsynced claim is due for that; None while it is not true."""
+        """Return when the timer expires, or None while the condition is false."""
         return None if self._since_ns is None else self._since_ns + self._wait_ns
 
 
 class Candidacy:
-    """When this node may claim one group. Asked at every tick; remembers since when it is free."""
+    """The timers that decide when this node may claim one free group. Polled at every tick."""
 
     def __init__(self, group: GroupParams, view: NodeView, acceptor: Acceptor) -> None:
         self._group = group
@@ -94,15 +96,21 @@ class Candidacy:
         """When a claim will be due if nothing changes."""
 
     def reset(self) -> None:
+        """Forget since when the group has been free, which restarts the delay by rank."""
         self._free_since_ns = None
 
     def force(self, until_ns: int) -> None:
-        """Until then claim the group as soon as it is free, synced or not, whoever ranks above:
-        an operator wants it here. Votes are needed like any other time."""
+        """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync.
+
+        This serves an operator's forced move. The claim still needs a majority.
+        """
         self._forced_until_ns = until_ns
 
     def due(self, now_ns: int, *, busy: bool, retry_ns: int) -> bool:
-        """Whether to claim now. `busy`: this node holds the group or is claiming it."""
+        """Return True if this node should claim the group now.
+
+        `busy` means that it already holds or claims the group. No claim starts before `retry_ns`.
+        """
         self.at_ns = None
         if self._own not in self._group.order or busy:
             self._free_since_ns = None
@@ -123,13 +131,14 @@ class Candidacy:
         return True
 
     def synced_seen(self, now_ns: int) -> bool:
-        """Whether a candidate (this node too) is alive and synced."""
+        """Return True if any candidate, including this node, is reachable and synced."""
         for node in self._group.order:
             if self._view.synced(node, self._group.index, now_ns):
                 return True
         return False
 
     def _due_ns(self, now_ns: int, free_since_ns: int, retry_ns: int) -> int | None:
+        """Return when our rank and sync state allow a claim, or None if no wait is running."""
         view, index = self._view, self._group.index
         order = view.order(self._group)
         alive = [node for node in order if view.can_carry(node, now_ns)]
@@ -150,15 +159,17 @@ class Candidacy:
             return at_ns
         hopeless_ns, despair_ns = self._patience.ripe_ns(), self._despair.ripe_ns()
         if hopeless_ns is not None:
-            # Each node's wait began when it heard the others: a heartbeat or a write of the
-            # disk apart, so that a heartbeat a place would not keep the order.
+            # The nodes' waits can start a heartbeat or a disk write apart, so spacing them by one
+            # heartbeat per rank would not preserve the order.
             hopeless_ns += place * view.params.lease_ns
         ripe_ns = min((due for due in (hopeless_ns, despair_ns) if due is not None), default=None)
         return None if ripe_ns is None else max(at_ns, ripe_ns)
 
     def _dead_for_all(self, alive: list[int], now_ns: int) -> bool:
-        """This node has the flows and lacks a carrier, and all others say that they cannot forward
-        either: a switch has died. The other segments still need a gateway."""
+        """Return True if we are synced but lack a carrier, and no other node can forward either.
+
+        That indicates a dead switch, and the other segments still need a gateway.
+        """
         view, index = self._view, self._group.index
         beats = (view.peers[node].groups.get(index) for node in alive if node != self._own)
         return (
@@ -168,6 +179,7 @@ class Candidacy:
         )
 
     def _claimable(self, now_ns: int) -> bool:
+        """Return True if the group is free for this node and enough voters are ready."""
         view, acceptor = self._view, self._acceptor
         if not view.able() or acceptor.blocks(self._own, now_ns):
             return False
@@ -176,13 +188,13 @@ class Candidacy:
             and acceptor.released
             and acceptor.released_to not in (0, self._own)
         ):
-            return False  # Given to another by this node: it has until the lease would have ended.
+            return False  # Released to another node, which has until the lease's end.
         if view.active_peer(self._group.index, now_ns)[0]:
             return False
         return view.voters_ready(self._group.index, now_ns)
 
     def _counted_for_us(self, now_ns: int) -> bool:
-        """Whether voters still count a lease of this node, which an earlier process held."""
+        """Return True if a voter still counts a lease of an earlier process of this node."""
         return any(
             peer.groups[self._group.index].holder == self._own
             for peer in self._view.alive_peers(now_ns)
@@ -190,7 +202,7 @@ class Candidacy:
         )
 
     def _hopeless(self, now_ns: int) -> bool:
-        """Whether a majority of voters reports no holder and no synced candidate."""
+        """Return True if a majority of voters reports no holder and no synced candidate."""
         view, index = self._view, self._group.index
         reports = 0
         for node, peer in view.peers.items():
@@ -198,7 +210,7 @@ class Candidacy:
             if beat is None or beat.holder or beat.active or beat.synced_seen:
                 continue
             reports += view.in_set(peer) and view.alive(node, now_ns)
-        # Of two nodes without a witness a silent one reports nothing, however late this loop is.
+        # In two-node mode a silent peer reports nothing, so our own report must be enough.
         unheard = view.pair is not None and not view.alive_peers(now_ns)
         needed = 1 if unheard else view.needed(index, now_ns, holding=False)
         if reports + 1 < needed:

@@ -1,23 +1,24 @@
 """The lease core of one node: PaxosLease for every group, in one pure state machine.
 
-Theory of operation (ADR 0005)
-    For every group at most one node is ACTIVE, because
+At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 
-    1. a voter that granted T grants to nobody else for T(1+ε) from its grant (`acceptor`),
-    2. a holder uses T(1-ε) from when the granted request was *sent* (`proposer`),
-    3. a voter that has started votes for nobody for M(1+ε), and refuses every epoch of an era
-       below its own, which it raised and made durable before (here),
-    4. the gate takes absolute deadlines, so effects that are carried out late can only end early,
-    5. a released lease is released by its holder, for its epoch, after announce was shut.
+1. A voter that granted a lease of T grants none to another node for T(1+ε) (`acceptor`).
+2. A holder uses T(1-ε), counted from when it *sent* the granted request (`proposer`).
+3. A voter votes for nobody for M(1+ε) after it starts. It also refuses every epoch of an era below
+   its own, which it raised and stored on disk first (this module).
+4. The gate takes absolute deadlines, so an effect that is carried out late can only end early.
+5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
 
-    `handle` takes one event, `tick` the passing of time; both give effects in the order in which
-    they are owed, `deadline` says when to tick at the latest. Everything goes out in envelopes
-    (`heartbeat`), and only what comes in a proven session (`session`) is acted on; if it names
-    another voter set, only its heartbeat, which tells how the sets follow each other (`voters`),
-    and its releases, which tell of the sender's own gate.
+`handle` applies one event and `tick` the passing of time. Both return effects in the order in
+which they must be carried out, and `deadline` says when to tick next.
 
-    Eras: an epoch of a higher era than ours is answered only after that era is durable here. It
-    is raised ahead when a heartbeat shows it, so a claim seldom waits for a disk.
+All messages travel in envelopes (`wire`), and only those from a verified session count
+(`session`). If an envelope names another voter set, only two kinds of message in it count: the
+heartbeat, which shows how the sets succeed each other (`voters`), and releases, which describe the
+sender's own gate.
+
+An epoch of a higher era than ours is answered only after that era is on our disk. The era is
+raised as soon as a heartbeat shows a higher one, so a claim seldom waits for a disk.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ SESSION_ID_BITS = 63
 
 
 class LeaseCore:
-    """Give it events and time; carry out what it returns, in order."""
+    """The pure state machine that elects the holder of every group on one node.
+
+    The caller feeds it events and the time, and carries out the returned effects in order.
+    """
 
     def __init__(
         self,
@@ -94,9 +98,12 @@ class LeaseCore:
         standing: Standing | None = None,
         record: VoterRecord | None = None,
     ) -> None:
-        """`era`: what the era file held when this process started, plus one once that is durable
-        (`era_durable`). `now_ns` is the start: voting begins M(1+ε) later. `record`: what the
-        voters file holds; None: the set that the cluster was founded with."""
+        """Create the core at the start of the process. Voting begins M(1+ε) after `now_ns`.
+
+        `era` is the value from the era file, plus one if the raised era is on disk
+        (`era_durable`). `record` is the content of the voters file, and defaults to the founding
+        set.
+        """
         assert params.lease_ns <= params.lease_ns_max <= params.restart_wait_ns
         sessions = SessionTable(
             params.node_id, lambda: rng.randrange((1 << SESSION_ID_BITS) - 1) + 1
@@ -119,11 +126,11 @@ class LeaseCore:
         acceptors = [group.acceptor for group in self.groups.values()]
         self.voters = VoterChange(record, self.view, acceptors)
         self.era_error = ""
-        """Why the era file could not be written; empty: it could."""
+        """Why the era file could not be written, or empty."""
         self.wrong_voters_ns: int | None = None
-        """When another set with the number of ours was last named."""
+        """When a peer last used a different voter set with the same id as ours."""
         self.twin_ns: int | None = None
-        """When another process with this node's id was last heard."""
+        """When another process with this node's id last sent a datagram."""
         self._persisting = False
         self._era_retry_ns = now_ns
         self._beats_sent: dict[int, int] = {}
@@ -133,13 +140,16 @@ class LeaseCore:
     # ---- the machine --------------------------------------------------------------------------
 
     def handle(self, event: Event, *, now_ns: int) -> list[Effect]:
-        """One event. `now_ns` is read after the event happened and before effects are done."""
+        """Apply one event and return the effects, in the order they must be carried out.
+
+        `now_ns` must be read after the event happened and before any effect is carried out.
+        """
         effects: list[Effect] = []
         self.view.turn(now_ns)
         for group in self.groups.values():
             effects += group.expire(now_ns)
         match event:
-            case Arrived():  # Most are: a pattern that names its fields takes four times as long.
+            case Arrived():  # The common case. A pattern with fields is four times slower.
                 effects += self._on_envelope(event.sender, event.envelope, now_ns)
             case SyncdSaid():
                 effects += self._on_syncd(event.message, now_ns)
@@ -172,7 +182,7 @@ class LeaseCore:
                 self.view.flaps.stand(standing.cleared)
             case HeavyUntil(until_ns):
                 self.view.heavy_until_ns = until_ns
-                self.view.beat_soon = True  # Renew now, by the lease that is wanted now.
+                self.view.beat_soon = True  # Renew now, with the new lease duration.
             case StopAsked():
                 self.view.stopping = True
                 for group in self.groups.values():
@@ -184,7 +194,7 @@ class LeaseCore:
         return effects + self.tick(now_ns=now_ns)
 
     def tick(self, *, now_ns: int) -> list[Effect]:
-        """Time passed. Cheap; safe to call at any moment."""
+        """Advance the timers and return the effects. This is cheap, and safe at any time."""
         view, pace = self.view, self.view.pace
         view.turn(now_ns)
         effects = self._change_voters(now_ns)
@@ -202,7 +212,7 @@ class LeaseCore:
         return effects + self._raise_era(now_ns)
 
     def deadline(self, *, now_ns: int) -> int:
-        """When to tick at the latest. Ask when all effects are carried out."""
+        """Return when `tick` must be called next. Call this after carrying out all effects."""
         first_ns = self.view.look_at_ns(now_ns, self.view.pace.next_ns)
         change_ns = self.voters.deadline()
         if change_ns is not None and change_ns > now_ns:
@@ -212,6 +222,7 @@ class LeaseCore:
         return first_ns
 
     def _change_voters(self, now_ns: int) -> list[Effect]:
+        """Advance a change of the voter set, and restart pending claims if the set switched."""
         if self.voters.idle:
             return []
         switched, effects = self.voters.tick(now_ns)
@@ -219,7 +230,7 @@ class LeaseCore:
             voters = self.view.voters
             self.view.pace.forget()
             for group in self.groups.values():
-                group.acceptor.in_set = False  # What was granted is kept, and no memory now.
+                group.acceptor.in_set = False  # The grant stays, but is from an old set.
                 effects += group.proposer.voters_changed(now_ns)
             self.view.beat_soon = True
             members = ",".join(map(str, voters.members))
@@ -229,7 +240,10 @@ class LeaseCore:
     # ---- heartbeats ---------------------------------------------------------------------------
 
     def _follows(self) -> bool:
-        """Whether this node may beat when a holder does: it keeps no lease of its own alive."""
+        """Return True if this node may align its heartbeats with a holder's.
+
+        It may unless it holds or claims a lease itself, or is in two-node mode.
+        """
         if self.view.pair is not None:
             return False
         for group in self.groups.values():
@@ -238,6 +252,7 @@ class LeaseCore:
         return True
 
     def _beat(self, now_ns: int) -> list[Effect]:
+        """Send a heartbeat with any grants, renewals and retransmissions, and do periodic work."""
         view = self.view
         riding = view.pace.begin(now_ns, follows=self._follows())
         view.compare_routes(now_ns)
@@ -268,6 +283,7 @@ class LeaseCore:
         return effects + self._asks.tick(now_ns)
 
     def _on_beat(self, sender: int, beat: Beat, seq: int, now_ns: int) -> None:
+        """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
         view, peer = self.view, self.view.peers[sender]
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
@@ -283,6 +299,7 @@ class LeaseCore:
     # ---- envelopes ----------------------------------------------------------------------------
 
     def _on_envelope(self, sender: int, envelope: Envelope, now_ns: int) -> list[Effect]:
+        """Check an envelope's sender, session and voter set, then handle its messages."""
         view = self.view
         if sender not in view.peers:
             self._on_stranger(sender, envelope.session, now_ns)
@@ -303,7 +320,7 @@ class LeaseCore:
             view.flaps.hear_anew(sender, now_ns)
             peer.forget(envelope.session)
             for group in self.groups.values():
-                group.answered.pop(sender, None)  # Request numbers begin anew.
+                group.answered.pop(sender, None)  # A new process restarts its request numbers.
             for key in [key for key in self._awaiting_era if key[0] == sender]:
                 del self._awaiting_era[key]
             effects.append(Note("peer_proven", (("peer_id", sender),)))
@@ -316,8 +333,11 @@ class LeaseCore:
         return effects
 
     def _on_stranger(self, sender: int, session: int, now_ns: int) -> None:
-        """An authenticated envelope of no peer: a node this cluster.yaml does not know, our own
-        datagram come back, or another machine that was given our id."""
+        """Count an authenticated envelope whose sender is not a peer.
+
+        The sender is a node that cluster.yaml does not list, this process itself, or another
+        machine with our id.
+        """
         view = self.view
         if sender != self.params.node_id:
             view.counters["unknown_sender"] += 1
@@ -329,13 +349,14 @@ class LeaseCore:
             view.doubt(now_ns)
 
     def _same_voters(self, envelope: Envelope) -> bool:
+        """Return True if the envelope names this node's current voter set."""
         return (
             envelope.voters_id == self.view.voters.id
             and envelope.voters_hash == self.view.voters_hash
         )
 
     def _hold_in_any_set(self, envelope: Envelope, now_ns: int) -> list[Message]:
-        """What is acted on although another voter set is named."""
+        """Return the messages that count although their envelope names another voter set."""
         held = [message for message in envelope.messages if self._holds_in_any_set(message)]
         rival = envelope.voters_id == self.view.voters.id
         if rival or len(held) < len(envelope.messages):
@@ -345,11 +366,15 @@ class LeaseCore:
         return held
 
     def _holds_in_any_set(self, message: Message) -> bool:
-        """A release says that a gate is shut for its epoch: true whoever counts the votes, and
-        needed by the target of a move that follows to a new set later than the holder."""
+        """Return True for heartbeats and releases, which are valid in any voter set.
+
+        A release states that a gate is closed for its epoch, whoever counts the votes. The target
+        of a move needs it even if it switches to a new set later than the holder.
+        """
         return isinstance(message, Beat | Release)
 
     def _on_message(self, sender: int, message: Message, seq: int, now_ns: int) -> list[Effect]:
+        """Dispatch one peer message. A vote request of a higher era waits until that is stored."""
         view = self.view
         match message:
             case Beat():
@@ -373,7 +398,7 @@ class LeaseCore:
                     self._awaiting_era[sender, message.group] = message
                     return []
                 if isinstance(message, Release):
-                    # Beats that were sent before it still call the sender active.
+                    # Ignore earlier heartbeats, which still show the sender as ACTIVE.
                     peer = view.peers[sender]
                     peer.beat_seq = max(peer.beat_seq, seq)
                     peer.groups.pop(message.group, None)
@@ -384,6 +409,7 @@ class LeaseCore:
     # ---- era ----------------------------------------------------------------------------------
 
     def _raise_era(self, now_ns: int) -> list[Effect]:
+        """Request a write of the era file if one is needed and none is in progress."""
         view = self.view
         if self._persisting or now_ns < self._era_retry_ns:
             return []
@@ -393,6 +419,7 @@ class LeaseCore:
         return [PersistEra(max(view.era_wanted, view.era))]
 
     def _on_era(self, era: int, now_ns: int) -> list[Effect]:
+        """Adopt an era that is now on disk, and answer the vote requests that waited for it."""
         view = self.view
         self._persisting = False
         view.era = max(view.era, era)

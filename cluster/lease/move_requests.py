@@ -1,11 +1,12 @@
-"""Requests to move a group: begun here, or forwarded to the holder until it has answered.
+"""Route requests to move a group to the group's holder.
 
-A move is asked of any node; the one that is not the holder forwards it and repeats that until the
-answer is there. While the group has no holder, the next one is waited for. A *forced* move is
-asked of its target: it claims the group as soon as it is free, whoever ranks above and synced or
-not, and has the holder, if there is one, give it up. What is never overridden: the votes of a
-majority, a running lease of a node that is not heard, and maintenance. A *dry run* asks whether
-the move would begin.
+Any node accepts a request. If it is not the holder, it forwards the request and repeats it until
+the holder answers. If the group has no holder, the request waits for the next one. A *dry run*
+only asks whether the move would start.
+
+A *forced* move is requested on its target. The target asks any holder to give the group up, and
+claims it as soon as it is free, regardless of rank and sync state. Force never overrides the need
+for a majority, the running lease of an unreachable node, or maintenance.
 """
 
 from __future__ import annotations
@@ -26,20 +27,20 @@ if TYPE_CHECKING:
 
 
 HOLDER_MS = 1000
-"""How long beyond a lease a move waits for a holder, if the group has none: a failover is under
-way, or the holder stood still for longer than its lease."""
+"""How long beyond one lease a move waits if the group has no holder, as during a failover."""
 ASK_GRACE_MS = 10_000
-"""A forwarded move is waited for this long beyond its own `wait_s`."""
+"""How long beyond its own `wait_s` the answer to a forwarded move is awaited."""
 DRY_RUN_MS = 1000
-"""A forwarded dry run is waited for so long. A holder of the release before does not answer it:
-then nothing is known against the move, and the holder decides once it is asked to move."""
+"""How long the answer to a forwarded dry run is awaited. An older holder never answers. The dry
+run then reports no objection, and the holder decides when it gets the real request.
+"""
 ASKS_MAX = 16
 FORCE_MS = 4000
-"""How long a forced claim may take: a restarted voter's silence (2 s) and some leases."""
+"""How long a forced claim may take: a restarted voter's wait (2 s) and a few leases."""
 
 
 class _Wanted(msgspec.Struct, frozen=True):
-    """A local request, and until when a holder is waited for."""
+    """A local move request, with the time until which it may wait for a holder."""
 
     token: str
     request: MoveRequest
@@ -47,6 +48,8 @@ class _Wanted(msgspec.Struct, frozen=True):
 
 
 class _Ask(msgspec.Struct, frozen=True):
+    """A move request that was forwarded to `holder` and awaits its answer."""
+
     wanted: _Wanted
     holder: int
     message: MoveAsk
@@ -54,18 +57,18 @@ class _Ask(msgspec.Struct, frozen=True):
 
 
 class Asks:
-    """Of one node, for all its groups."""
+    """The router of one node's move requests, which starts them or forwards them to the holder."""
 
     def __init__(self, view: NodeView, groups: Mapping[int, GroupCore]) -> None:
         self._view = view
         self._groups = groups
         self._waiting: list[_Wanted] = []
-        """For a holder."""
+        """Requests that wait for their group to have a holder."""
         self._asks: dict[int, _Ask] = {}
         self._forced: dict[int, tuple[str, int]] = {}
 
     def on_move(self, token: str, request: MoveRequest, now_ns: int) -> list[Effect]:
-        """A local request."""
+        """Validate a local client's move request, then start, forward or force the move."""
         group = self._groups.get(request.group)
         if group is None:
             return self._refuse(token, f"there is no group {request.group}")
@@ -80,7 +83,7 @@ class Asks:
         return self._to_holder(wanted, now_ns)
 
     def tick(self, now_ns: int) -> list[Effect]:
-        """With each heartbeat."""
+        """Retransmit, complete or time out the pending requests. Called at each heartbeat."""
         effects: list[Effect] = []
         for number, ask in list(self._asks.items()):
             if now_ns < ask.until_ns:
@@ -108,7 +111,7 @@ class Asks:
         return effects
 
     def on_ask(self, sender: int, ask: MoveAsk, now_ns: int) -> list[Effect]:
-        """Another node forwards."""
+        """Handle a move request or dry run that another node forwarded to this one."""
         group = self._groups.get(ask.group)
         if group is None or isinstance(ask, DryMoveAsk):
             reason = f"there is no group {ask.group}"
@@ -125,11 +128,12 @@ class Asks:
         return group.handover.start(origin, ask.target, ask.wait_ms, now_ns, force=force)
 
     def on_answer(self, sender: int, answer: MoveAnswer, now_ns: int) -> list[Effect]:
+        """Pass the holder's answer to a forwarded request on to the local client."""
         ask = self._asks.get(answer.request)
         if ask is None or ask.holder != sender:
             return []
         del self._asks[answer.request]
-        if answer.reason == NOT_HELD and not ask.message.force:  # Its lease has just run out.
+        if answer.reason == NOT_HELD and not ask.message.force:  # Its lease has just ended.
             return self._await_holder(ask.wanted, answer.reason, now_ns)
         if ask.message.force and not answer.moved and not answer.released:
             self._groups[ask.message.group].force(0)
@@ -144,7 +148,7 @@ class Asks:
     # ---- parts --------------------------------------------------------------------------------
 
     def _to_holder(self, wanted: _Wanted, now_ns: int) -> list[Effect]:
-        """Begin the move if this is the holder, else have the holder begin it."""
+        """Start the move if this node is the holder, else forward it or wait for a holder."""
         token, request = wanted.token, wanted.request
         group, wait_ms = self._groups[request.group], int(request.wait_s * 1000)
         if group.active and request.dry_run:
@@ -160,12 +164,14 @@ class Asks:
         return self._forward(wanted, holder, now_ns)
 
     def _await_holder(self, wanted: _Wanted, without: str, now_ns: int) -> list[Effect]:
+        """Queue the request until there is a holder. After its time, refuse it with `without`."""
         if now_ns >= wanted.until_ns:
             return self._refuse(wanted.token, without)
         self._waiting.append(wanted)
         return []
 
     def _on_force(self, wanted: _Wanted, group: GroupCore, now_ns: int) -> list[Effect]:
+        """Start a forced move to this node: ask any holder to release, and claim at once."""
         token, request = wanted.token, wanted.request
         view, own = self._view, self._view.params.node_id
         refusal = self._why_not(group.params.index, now_ns)
@@ -190,6 +196,7 @@ class Asks:
         return [note]
 
     def _forward(self, wanted: _Wanted, holder: int, now_ns: int) -> list[Effect]:
+        """Send the request to the holder, and keep it for retransmission."""
         token, request = wanted.token, wanted.request
         if not 0 <= request.target_id < 1 << 8:
             return self._refuse(token, f"there is no node {request.target_id}")
@@ -203,7 +210,7 @@ class Asks:
         return [self._view.send(holder, ask)]
 
     def _why_not(self, index: int, now_ns: int) -> str:
-        """Why this node could claim nothing, whatever is forced."""
+        """Return why this node cannot claim the group even by force, or "" if it can."""
         view = self._view
         if view.params.node_id in view.standing.out:
             return "this node is in maintenance or has left: hafwctl node online first"
@@ -223,13 +230,14 @@ class Asks:
         return ""
 
     def _refuse(self, token: str, reason: str) -> list[Effect]:
-        """Or, without a reason, say that nothing is against it: the answer to a dry run."""
+        """Reply to the client that nothing moved. An empty reason answers a successful dry run."""
         self._view.counters["moves_refused"] += reason != ""
         reply = MoveReply(moved=False, released=False, epoch=0, reason=reason)
         return [ReplyMove(token, reply)]
 
 
 def _not_won(group: GroupCore, now_ns: int) -> str:
+    """Return the reason why a forced claim did not win the lease in time."""
     running = group.acceptor.running_for(now_ns)
     if running:
         return f"the lease of node {running} is still running"

@@ -1,20 +1,22 @@
-r"""When the next heartbeat goes out, and which answers ride in it. Pure.
+r"""Schedule heartbeats, and piggyback grants on them. Pure.
 
-Theory of operation
-    A node's heartbeats are one interval apart. News brings one forward (`soon`), though never to
-    less than a quarter of the interval after the last. And a node that leads no group *follows*:
-    the grant of a renewal, owed to the holder at once anyway, brings forward a heartbeat that is
-    due within half an interval, and rides in it. So all nodes beat when the holder does, and what
-    were two datagrams over each path, two wake-ups and two answers is one::
+A node's heartbeats are one interval apart. A state change brings the next one forward (`soon`),
+but never closer than a quarter of the interval to the last.
 
-        holder    beat + ask            beat + ask            beat + ask
-        voter          \-> beat + grant      \-> beat + grant      \-> beat + grant
+A node that holds no group aligns itself with the holder (`follows`). It must grant a renewal at
+once anyway, so if its heartbeat is due within half an interval, it sends the heartbeat now with
+the grant in it. All nodes then send when the holder does, which halves the datagrams and
+wake-ups::
 
-    Nothing waits: a grant that cannot ride goes out alone, in the turn in which it was given, and
-    so does every answer to a claim, for which a gate is shut. A follower's next heartbeat is due
-    a sixteenth of the interval later than usual, or its own timer would often come just before
-    the holder's next ask; so it lasts that much longer, once, when the holder has died. One that
-    is out of step brings its own heartbeat forward until it is due soon after an ask.
+    holder    beat + ask            beat + ask            beat + ask
+    voter          \-> beat + grant      \-> beat + grant      \-> beat + grant
+
+No grant is ever delayed. One that cannot be piggybacked is sent alone in the same loop iteration,
+as is every answer to a claim, because a gate is closed meanwhile.
+
+An aligned node schedules its next heartbeat a sixteenth of the interval late, or its timer would
+often fire just before the holder's next request. When the holder dies, one interval is that much
+longer. A node that is out of step advances its heartbeat until it falls just after a request.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from cluster.lease.wire import Accepted
 
 
 class Pace:
-    """The heartbeats of one node, and grants that have not been sent yet."""
+    """One node's heartbeat timer, and the grants that wait to be piggybacked on a heartbeat."""
 
     def __init__(self, heartbeat_ns: int, now_ns: int) -> None:
         self.next_ns = now_ns
@@ -31,23 +33,25 @@ class Pace:
         self._last_ns = now_ns - heartbeat_ns
         self._rode_ns = now_ns
         self.unsent: list[tuple[int, Accepted]] = []
-        """Grants, each with the node that is owed it."""
+        """The unsent grants, each with its recipient."""
 
     def soon(self, now_ns: int) -> None:
-        """There is news for all."""
+        """Bring the next heartbeat forward, to at least a quarter interval after the last."""
         self.next_ns = min(self.next_ns, max(now_ns, self._last_ns + self._heartbeat_ns // 4))
 
     def grant(self, node: int, grant: Accepted) -> None:
-        """A renewal was granted to `node` in this turn."""
+        """Queue the grant of a renewal for `node`, to be sent in this loop iteration."""
         self.unsent.append((node, grant))
 
     def forget(self) -> None:
-        """Grants of a voter set that is not in force any more: nobody would count them."""
+        """Discard the unsent grants, which belong to a voter set that was just replaced."""
         self.unsent.clear()
 
     def owed(self, now_ns: int, *, follows: bool) -> list[tuple[int, Accepted]]:
-        """The grants that must go out alone, (node, grant): no heartbeat is due now, nor about to
-        be that may be brought forward."""
+        """Remove and return the (node, grant) pairs that no heartbeat can carry now.
+
+        If the next heartbeat can be brought forward instead, do that and return nothing.
+        """
         if not self.unsent or now_ns >= self.next_ns:
             return []
         rested = now_ns - self._last_ns >= self._heartbeat_ns // 4
@@ -55,13 +59,14 @@ class Pace:
             self.next_ns = now_ns
             return []
         if follows and now_ns - self._rode_ns > 2 * self._heartbeat_ns:
-            # Well after this ask, and so due soon after the next one.
+            # Send well after this request, so that the following heartbeat falls just after the
+            # next request.
             self.next_ns = min(self.next_ns, now_ns + 3 * self._heartbeat_ns // 8)
         alone, self.unsent = self.unsent, []
         return alone
 
     def begin(self, now_ns: int, *, follows: bool) -> list[Accepted]:
-        """A heartbeat goes out now. Returns the grants that ride in it."""
+        """Record that a heartbeat is sent now, schedule the next, and return the queued grants."""
         interval_ns = self._heartbeat_ns
         self._last_ns = now_ns
         self.next_ns = max(self.next_ns + interval_ns, now_ns + interval_ns // 4)

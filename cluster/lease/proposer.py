@@ -1,28 +1,31 @@
-r"""The proposer of one group: how a lease is won, renewed, and counted.
+r"""The PaxosLease proposer of one group, which wins and renews leases.
 
-Theory of operation
-    ::
+::
 
-        start -> PREPARE --majority promised--> PROPOSE --majority granted--> held
-                    |  \-- a higher promise: drop, try again after a random pause
-                    \----- a running lease elsewhere: ask again when it ends
+    start -> PREPARE --majority promised--> PROPOSE --majority granted--> held
+                |  \-- a higher promise: drop, try again after a random pause
+                \----- a running lease elsewhere: ask again when it ends
 
-    Every `Propose` carries a request number, and **the holder's deadline is when that request was
-    sent plus T(1-ε)**, once a majority granted that request: the grants are younger than the
-    request, so they last longer than the deadline, whatever the network did in between.
+Every `Propose` carries a request number. Once a majority has granted a request, **the holder's
+deadline is the time that request was sent plus T(1-ε)**. The grants are younger than the request,
+so they outlast the deadline whatever the network's delay.
 
-    The node's own voter counts like any other, but is asked last, when its vote would make the
-    majority. A gateway cut off from the others therefore never promises itself an epoch that
-    would disturb the holder when it is back.
+The node's own acceptor counts like any other, but is asked last, when its vote would complete the
+majority. A gateway that is cut off therefore never promises itself an epoch that would disturb the
+holder when the gateway returns.
 
-    *Contiguous*: nobody but this node can have held the group since it last did. The promises of a
-    majority tell, because any lease that opened was granted by a voter among them. A voter that
-    has restarted forgot what it granted, so only promises that remember a lease count: a voter
-    that remembers epoch e never granted one above e in an earlier life, as its era would have made
-    it refuse e. An own earlier claim that never opened hands on what it was itself. What was
-    accepted in an earlier voter set is no memory either: majorities of sets two apart may have no
-    voter in common. The one promise of a node alone (`cluster.lease.two_node`) tells nothing, and
-    who ever held a lease by its own vote alone cannot know who held the group beside it.
+A lease is *contiguous* if no other node can have held the group since this node last did. The
+promises of a majority show that, because one of those voters granted any lease that opened. In
+detail:
+
+- Only promises that remember a lease count, because a restarted voter has forgotten its grants. A
+  voter that remembers epoch e never granted a higher one before its restart, or its era would have
+  made it refuse e.
+- An earlier claim of this node that never opened passes on its own contiguity.
+- Grants from an earlier voter set do not count, because majorities of sets that are two changes
+  apart may share no voter.
+- The single promise of a node alone (`cluster.lease.two_node`) shows nothing, and a node that held
+  a lease by its own vote cannot know who else held the group meanwhile.
 """
 
 from __future__ import annotations
@@ -39,24 +42,28 @@ from hafw.human import epoch_era
 from hafw.messages import Position
 
 REQUESTS_MAX = 256
-"""Requests of one claim awaiting a majority; the oldest are dropped. A lease holds far fewer."""
+"""The most requests of one claim that await a majority; older ones are dropped."""
 HISTORY_MAX = 64
-"""Own claims whose contiguity is remembered."""
+"""The number of this node's claims whose contiguity is remembered."""
 
 
 class Phase(Enum):
+    """The Paxos phase of a claim: collecting promises, or collecting grants."""
+
     PREPARE = "prepare"
     PROPOSE = "propose"
 
 
 class Request(msgspec.Struct):
+    """One `Propose` that was sent, with the voters that have granted it so far."""
+
     sent_ns: int
     lease_ns: int
     voters: set[int] = msgspec.field(default_factory=set)
 
 
 class Claim(msgspec.Struct):
-    """One epoch of ours, from the first `Prepare` to the end of the lease."""
+    """This node's state of one epoch, from the first `Prepare` to the end of the lease."""
 
     epoch: int
     started_ns: int
@@ -67,24 +74,24 @@ class Claim(msgspec.Struct):
     opened: bool = False
     contiguous: bool = False
     succeeds: int = 0
-    """Highest epoch granted before, as the promises said."""
+    """The highest epoch granted before this one, according to the promises."""
     resend_ns: int | None = None
     refused: bool = False
-    """Outbid: of the held claim some voter says so, of a new one this node's own voter."""
+    """True if a voter refused the held lease, or our own acceptor refused the new claim."""
     await_position: Position | None = None
     await_until_ns: int = 0
     unsynced: bool = False
     alone: bool = False
-    """Some grant that it rests on, or rested on, was no majority's."""
+    """True if the lease was ever granted without a majority, in two-node mode."""
 
     @property
     def longest_ask_ns(self) -> int:
-        """Of the asks that voters may have granted unheard; 0: there is none."""
+        """The longest lease among the unanswered requests, which voters may have granted, or 0."""
         return max((request.lease_ns for request in self.requests.values()), default=0)
 
 
 class Proposer:
-    """Claims of one group. `held` has a majority's grant; `claim` is on its way to one."""
+    """The Paxos proposer of one group. `held` is its granted lease, `claim` a pending one."""
 
     def __init__(self, group: int, view: NodeView, acceptor: Acceptor) -> None:
         self._group = group
@@ -95,13 +102,13 @@ class Proposer:
         self.retry_ns = 0
         self._floor = 0
         self._awaits_era = False
-        """A voter refused the own era: until it is higher, claim only once a heartbeat."""
+        """True after a voter refused our era. Until that is raised, claim once per heartbeat."""
         self._was_own: dict[int, bool] = {}
 
     # ---- asking -------------------------------------------------------------------------------
 
     def start(self, now_ns: int, *, unsynced: bool = False) -> list[Effect]:
-        """Begin a claim, above every epoch known. Nothing if the own era file must grow first."""
+        """Start a claim above every known epoch. Do nothing if our era must be raised first."""
         epoch = self._view.next_epoch(self._group, max(self._floor, self._acceptor.promised))
         if epoch is None:
             return []
@@ -111,7 +118,7 @@ class Proposer:
         return self._ask(self.claim, now_ns)
 
     def repeat(self, now_ns: int) -> list[Message]:
-        """What goes along with each heartbeat: renewals, and asks not yet answered."""
+        """Return the renewal and any unanswered request, to send with the next heartbeat."""
         messages: list[Message] = []
         if self.held is not None:
             messages.append(self._propose(self.held, now_ns))
@@ -124,7 +131,7 @@ class Proposer:
         return messages
 
     def resend(self, now_ns: int) -> list[Effect]:
-        """Ask once more at the moment when a voter's running lease ends."""
+        """Repeat the claim's request once the lease that blocked it at a voter has ended."""
         claim = self.claim
         if claim is None or claim.resend_ns is None or now_ns < claim.resend_ns:
             return []
@@ -132,7 +139,7 @@ class Proposer:
         return self._ask(claim, now_ns)
 
     def drop(self, *, retry_ns: int) -> list[Effect]:
-        """Give the claim up. Voters that granted it are told, so that nobody waits for it."""
+        """Abandon the pending claim until `retry_ns`, and release its grants if that is safe."""
         claim = self.claim
         assert claim is not None
         self.claim = None
@@ -140,24 +147,26 @@ class Proposer:
         restarted = claim.started_ns < self._view.votes_from_ns
         if claim.phase is Phase.PREPARE or self.held is not None or restarted:
             # Releasing a second claim while the gate is open under the first would free voters
-            # whose grant the open gate still needs. The first may be one of this node's process
-            # before: its gate may be open until M after the start, as M is the longest lease.
+            # whose grants the open gate still needs. The first may belong to this node's previous
+            # process, whose gate can stay open until M after our start.
             return []
         return self.give_up(claim.epoch)
 
     def give_up(self, epoch: int) -> list[Effect]:
-        """Release to anybody; the gate of `epoch` must be shut before."""
+        """Release the lease `epoch` to any node. Its gate must already be closed."""
         release = Release(self._group, epoch, 0, None)
         self._acceptor.release(self._view.params.node_id, release)
         return [self._view.send(0, release)]
 
     def _ask(self, claim: Claim, now_ns: int) -> list[Effect]:
+        """Send the claim's `Prepare` or `Propose` to all nodes, depending on its phase."""
         if claim.phase is Phase.PREPARE:
             effects: list[Effect] = [self._view.send(0, Prepare(self._group, claim.epoch))]
             return effects + self._weigh_promises(claim, now_ns)
         return [self._view.send(0, self._propose(claim, now_ns))]
 
     def _propose(self, claim: Claim, now_ns: int) -> Propose:
+        """Create a numbered `Propose` for the claim, and record when it was sent."""
         request = self._view.next_request()
         lease_ns = self._view.lease_asked_ns(now_ns, opened=claim.opened)
         claim.requests[request] = Request(now_ns, lease_ns)
@@ -166,7 +175,7 @@ class Proposer:
         return Propose(self._group, claim.epoch, request, lease_ns, claim.opened)
 
     def era_raised(self, now_ns: int) -> None:
-        """The own era is durable: a claim that was refused for the last one need not wait."""
+        """Allow an immediate retry of a claim that was refused because our era was too low."""
         if self._awaits_era:
             self._awaits_era = False
             self.retry_ns = min(self.retry_ns, now_ns)
@@ -174,6 +183,7 @@ class Proposer:
     # ---- answers ------------------------------------------------------------------------------
 
     def on_promise(self, sender: int, promise: Promise, now_ns: int) -> list[Effect]:
+        """Record a voter's promise, and start the propose phase once a majority has promised."""
         claim = self.claim
         if claim is None or claim.epoch != promise.epoch or claim.phase is not Phase.PREPARE:
             return []
@@ -183,7 +193,7 @@ class Proposer:
         return self._weigh_promises(claim, now_ns)
 
     def on_accepted(self, sender: int, accepted: Accepted, now_ns: int) -> Claim | None:
-        """A grant. Returns the claim if that made a majority and its deadline moved."""
+        """Record a grant. Return the claim if a majority has now extended its deadline."""
         for claim in (self.held, self.claim):
             if claim is not None and claim.epoch == accepted.epoch:
                 request = claim.requests.get(accepted.request)
@@ -194,7 +204,7 @@ class Proposer:
         return None
 
     def grant_alone(self, now_ns: int) -> Claim | None:
-        """If the own vote is enough, nobody else answers: count the last request by itself."""
+        """Grant our latest request if our own vote is enough. Return the claim if it extends."""
         if self._needed(now_ns) > 1:
             return None
         for claim in (self.claim, self.held):
@@ -206,16 +216,17 @@ class Proposer:
         return None
 
     def promise_alone(self, now_ns: int) -> list[Effect]:
-        """If the own vote is enough by now, though it was not when the claim was made."""
+        """Complete the prepare phase if our own vote has become enough since the claim began."""
         claim = self.claim
         if claim is None or claim.phase is not Phase.PREPARE or self._needed(now_ns) > 1:
             return []
         return self._weigh_promises(claim, now_ns)
 
     def on_nack(self, nack: Nack, now_ns: int) -> list[Effect]:
+        """Handle a voter's refusal: raise our era, wait for the running lease, or retry later."""
         if not self._view.credible(max(nack.era, epoch_era(nack.promised))):
             self._view.counters["eras_ignored"] += 1
-            return []  # Its era file is damaged: it can neither vote for us nor hold us up.
+            return []  # The voter's era file is damaged, so it must not delay us.
         claim = self.claim
         if claim is None or claim.epoch != nack.epoch:
             if self.held is not None and self.held.epoch == nack.epoch:
@@ -239,6 +250,7 @@ class Proposer:
         return []
 
     def _weigh_promises(self, claim: Claim, now_ns: int) -> list[Effect]:
+        """Add our own promise if it completes a majority, and then start the propose phase."""
         view = self._view
         own = view.params.node_id
         others = len(claim.promises) - (own in claim.promises)
@@ -261,6 +273,7 @@ class Proposer:
     def _weigh_grants(
         self, claim: Claim, number: int, request: Request, now_ns: int
     ) -> Claim | None:
+        """Add our own grant if it completes a majority. Return the claim if its lease extends."""
         view = self._view
         own = view.params.node_id
         others = len(request.voters) - (own in request.voters)
@@ -271,16 +284,17 @@ class Proposer:
             if isinstance(answer, Accepted):
                 request.voters.add(own)
             elif answer.promised > claim.epoch or answer.era > epoch_era(claim.epoch):
-                # Outbid, or won while this voter was silent after its start, and the era rose.
+                # We were outbid, or won while our acceptor was in its start-up wait and the era
+                # has risen since.
                 claim.refused = True
         if len(request.voters) < needed:
             return None
         deadline_ns = self.deadline_of(request, now_ns)
-        # All requests up to this one have served.
+        # This request makes all earlier ones obsolete.
         for old in [key for key in claim.requests if key <= number]:
             del claim.requests[old]
         if deadline_ns <= now_ns:
-            view.counters["grants_too_late"] += 1  # A grant that comes too late is not a right.
+            view.counters["grants_too_late"] += 1  # The lease would already have expired.
             return None
         if deadline_ns <= claim.deadline_ns:
             return None
@@ -295,17 +309,20 @@ class Proposer:
         return claim
 
     def _needed(self, now_ns: int) -> int:
-        """Votes that are enough now: a majority, or the own one of a node alone."""
+        """Return the number of votes needed now: a majority, or 1 for a node that is alone."""
         return self._view.needed(self._group, now_ns, holding=self.held is not None)
 
     def deadline_of(self, request: Request, now_ns: int) -> int:
-        """The end of the right that a majority's grant of `request` gives."""
+        """Return when the lease from a granted request ends: its send time plus T(1-ε)."""
         assert request.sent_ns <= now_ns
         return request.sent_ns + self._view.params.shorter(request.lease_ns)
 
     def needs_epoch(self, now_ns: int) -> bool:
-        """Whether renewals fail: voters promised a higher epoch to a claimant that got nowhere, or
-        started since and can grant only a later era."""
+        """Return True if renewals are being refused and half the lease is gone.
+
+        The holder then needs a new epoch. The voters have promised a higher one to a claim that
+        failed, or have restarted and can only grant a later era.
+        """
         held = self.held
         return (
             held is not None
@@ -314,7 +331,7 @@ class Proposer:
         )
 
     def voters_changed(self, now_ns: int) -> list[Effect]:
-        """Grants of two voter sets are not added up: what is under way begins anew."""
+        """Discard pending requests and claims, because grants of two voter sets do not add up."""
         if self.held is not None:
             self.held.requests.clear()
         return [] if self.claim is None else self.drop(retry_ns=now_ns)
@@ -322,26 +339,29 @@ class Proposer:
     # ---- contiguity ---------------------------------------------------------------------------
 
     def mark_opened(self, claim: Claim) -> None:
+        """Record that the gate has opened under this claim."""
         claim.opened = True
         self._remember(claim.epoch, not claim.alone)
 
     def _remember(self, epoch: int, own: bool) -> None:
+        """Record whether a claim that directly follows `epoch` would be contiguous."""
         self._was_own[epoch] = own
         while len(self._was_own) > HISTORY_MAX:
             del self._was_own[next(iter(self._was_own))]
 
     def _is_contiguous(self, claim: Claim) -> bool:
+        """Return True if the promises show that no other node has held the group since we did."""
         if len(claim.promises) < self._view.majority:
             return False
         if self.held is not None and self.held.opened and not self.held.alone:
-            return True  # Who is open now, and gets a majority's promise, has had no successor.
+            return True  # Our gate is open and a majority promised, so nobody succeeded us.
         remembering = [p for p in claim.promises.values() if p.last_epoch and p.last_in_set]
         if len(remembering) < self._view.majority:
             return False
         top = max(remembering, key=lambda promise: promise.last_epoch)
         if top.last_epoch in self._was_own:
             return self._was_own[top.last_epoch]
-        # Before this process started: only a lease of this node that is known to have opened.
+        # The epoch predates this process, so it must be ours and known to have opened.
         return top.last_holder == self._view.params.node_id and any(
             p.last_opened for p in remembering if p.last_epoch == top.last_epoch
         )

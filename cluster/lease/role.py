@@ -1,4 +1,4 @@
-"""Who holds one group, as far as this node knows, and what its syncd is told of that."""
+"""Track who holds a group, and report it to the local hafw-syncd."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ REPEAT_MS = 100
 
 
 class Role:
-    """`epoch`: the newest one under which a gate is known to have opened. `holder`: its node, if
-    it is known to hold the group still; 0: nobody."""
+    """This node's knowledge of a group's holder and epoch, which it reports to hafw-syncd.
+
+    `epoch` is the newest under which a gate is known to have opened. `holder` is its node if that
+    still holds the group, and otherwise 0.
+    """
 
     def __init__(self, group: int, view: NodeView, acceptor: Acceptor, proposer: Proposer) -> None:
         self.epoch = 0
@@ -26,7 +29,7 @@ class Role:
         self._told_ns = 0
 
     def learn(self, now_ns: int) -> None:
-        """Look at all that tells who is ACTIVE: heartbeats, the own voter, the own lease."""
+        """Update holder and epoch from the peers' heartbeats, our acceptor and our own lease."""
         held, acceptor = self._proposer.held, self._acceptor
         node, epoch = self._view.active_peer(self._group, now_ns)
         if acceptor.opened and acceptor.accepted_epoch > epoch:
@@ -34,26 +37,26 @@ class Role:
         if held is not None and held.opened and held.epoch >= epoch:
             node, epoch = self._view.params.node_id, held.epoch
         elif node == self._view.params.node_id:
-            node = 0  # Granted, and already lost or given up here.
+            node = 0  # Our acceptor granted it, but the lease is already lost or released.
         if epoch >= self.epoch:
             self.epoch, self.holder = epoch, node
         else:
             self.holder = 0
 
     def opened(self, epoch: int) -> None:
-        """A gate has opened under `epoch`, as a release or a promise proves."""
+        """Record that a gate has opened under `epoch`, as a release or a promise proves."""
         if epoch > self.epoch:
             self.epoch, self.holder = epoch, 0
 
     def due(self, now_ns: int) -> bool:
-        """Whether syncd is to be told: something is new, or a datagram may have been lost, or
-        syncd has restarted."""
+        """Return True if the role has changed, or its periodic report to hafw-syncd is due."""
         gateway = self._view.params.gateway
         return gateway and (
             now_ns >= self._told_ns + REPEAT_MS * NS_PER_MS or self._told != self._now()
         )
 
     def tell(self, now_ns: int) -> list[TellSyncd]:
+        """Return the effect that reports the current role to hafw-syncd. A witness has none."""
         if not self._view.params.gateway:
             return []
         self.learn(now_ns)
@@ -61,6 +64,7 @@ class Role:
         return [TellSyncd(self._told)]
 
     def _now(self) -> RoleChange:
+        """Build the `RoleChange` message for the current state."""
         held = self._proposer.held
         return RoleChange(
             group=self._group,

@@ -1,28 +1,27 @@
-"""Sessions: why nothing recorded before a start can act after it.
+"""Protect against replay with sessions: nothing recorded before a start is accepted after it.
 
-Theory of operation
-    Every process draws a random 63-bit session id and puts it, one sequence number over all links
-    and the list of sessions it hears into each envelope. An entry is *mutual* once that session
-    has listed this process' own id. A peer's session is **proven** by an envelope whose list holds
-    this process' own id, marked mutual: it was made after the peer heard us say that we hear it.
-    Before that the envelope is a hello: it is echoed and nothing else in it is acted on.
+Every process draws a random 63-bit session id. Each envelope carries that id, one sequence number
+over all links, and the list of sessions that the sender has received from. An entry in the list is
+*mutual* once that session has listed the sender's own id.
 
-    ::
+A peer's session is **proven** by an envelope that lists this process's id as mutual, because the
+peer made it after learning that we receive from it. Until then an envelope is a hello: its session
+is echoed, and the rest is ignored. ::
 
-        A hello [] ----> B          B knows sA
-        A <---- [A sA]   B          A hears itself echoed
-        A [B sB mutual] -> B        B: sA is proven (sB could not be known before B started, and
-        A <- [A sA mutual] B           mutual shows that B had heard sA). A: sB is proven.
+    A hello [] ----> B          B knows sA
+    A <---- [A sA]   B          A sees itself echoed
+    A [B sB mutual] -> B        B: sA is proven (sB could not be known before B started, and
+    A <- [A sA mutual] B           mutual shows that B had received sA). A: sB is proven.
 
-    When a session is proven, every session of that peer first heard before it is retired for ever:
-    a delayed datagram of a dead process is refused although it echoes us. Mutual is what makes
-    "before" hold: a process can say it only after it heard that we hear it, so a dead one that can
-    was heard before its successor had started. One that is proven late, by a datagram that was
-    held back, does not unseat its successor: that was first heard after it.
-    All of this is remembered for at most `SESSIONS_MAX` sessions; at the bound this node draws a
-    new id of its own, which makes every old echo worthless, and forgets everything.
+When a session is proven, all sessions of that peer that were first seen earlier are retired for
+good, so a delayed datagram of a dead process is refused even though it echoes us. The mutual flag
+makes this order reliable: a process can set it only after we have seen it, so a dead process that
+set it was seen before its successor started. A session that is proven late, by a delayed datagram,
+does not displace its successor, which was first seen after it.
 
-    Inside a session a window of `WINDOW` sequence numbers refuses what was seen or is older.
+At most `SESSIONS_MAX` sessions are remembered. At that bound this node draws a new id, which
+invalidates every old echo, and forgets them all. Within a session, a window of `WINDOW` sequence
+numbers refuses duplicates and anything older.
 """
 
 from __future__ import annotations
@@ -36,12 +35,13 @@ from hafw.replay_window import ReplayWindow
 WINDOW = 1024
 SESSIONS_MAX = 1024
 ECHO_MAX = 4
-"""Sessions of one peer echoed in an envelope: the proven one and the latest others. A recorded
-datagram that is replayed cannot push a live starter out of the list."""
+"""The most sessions of one peer that an envelope echoes: the proven one and the latest others.
+Replayed datagrams cannot push a newly started process out of the list.
+"""
 
 
 class Verdict(Enum):
-    """What to do with an authenticated envelope. The values of refusals are counter names."""
+    """The replay check's decision on an envelope. The values of refusals are counter names."""
 
     ACT = "act"
     HELLO = "hello"
@@ -50,6 +50,8 @@ class Verdict(Enum):
 
 
 class _Session:
+    """The replay window and handshake state of one session of a peer."""
+
     __slots__ = ("echoed_us", "heard_ns", "retired", "window")
 
     def __init__(self) -> None:
@@ -60,7 +62,7 @@ class _Session:
 
 
 class SessionTable:
-    """The sessions one process knows of its peers, and its own."""
+    """The session handshake and replay protection of one process, for all its peers."""
 
     def __init__(self, node_id: int, draw: Callable[[], int]) -> None:
         self._node_id = node_id
@@ -72,18 +74,18 @@ class SessionTable:
         self.redrawn = 0
         self._seq = 0
         self._told: list[Heard] | None = None
-        """What `heard` said last, while it holds and no order by age is in it."""
+        """The cached result of `heard`. It is not cached while its order depends on time."""
 
     def next_seq(self) -> int:
         self._seq += 1
         return self._seq
 
     def proven(self, node: int) -> int | None:
-        """The session of `node` that is acted on, if any."""
+        """Return the id of the verified session of `node`, or None."""
         return self._proven.get(node)
 
     def heard(self) -> list[Heard]:
-        """The list for the next envelope."""
+        """Return the peers' sessions to acknowledge in the next envelope."""
         if self._told is not None:
             return self._told
         entries: list[Heard] = []
@@ -104,8 +106,10 @@ class SessionTable:
         return entries
 
     def receive(self, sender: int, envelope: Envelope, *, now_ns: int) -> tuple[Verdict, bool]:
-        """Judge an authenticated envelope. The flag says that the peer should hear from us soon:
-        something changed that it waits for."""
+        """Run the handshake and replay check on an authenticated envelope.
+
+        Return the verdict, and True if the handshake has advanced and the peer needs a reply soon.
+        """
         sessions = self._known.get(sender, {})
         session = sessions.get(envelope.session)
         changed = session is None
@@ -134,13 +138,14 @@ class SessionTable:
             return Verdict.HELLO, changed
         for other_id, other in self._known[sender].items():
             if other_id == envelope.session:
-                break  # What was heard first after it is no predecessor of it.
+                break  # Sessions first seen later are not its predecessors.
             other.retired = True
         self._proven[sender] = envelope.session
         self._told = None
         return Verdict.ACT, True
 
     def _redraw(self) -> None:
+        """Draw a new session id for this process, and forget all the peers' sessions."""
         self.own = self._draw()
         self.redrawn += 1
         self._known.clear()

@@ -1,36 +1,34 @@
-r"""Two nodes without a witness (`quorum: two-node`): when one may decide without the other.
+r"""Decide when one of two nodes without a witness may act alone (`quorum: two-node`).
 
-Theory of operation
-    Two voters need both votes, so whoever is left alone would have to stop. Here a node may count
-    its own vote alone while it is *alone*: its peer has been silent, on every path, for long
-    enough. What that promises is less than a majority does:
+Two voters need both votes, so the survivor of a failure would have to stop. In this mode a node's
+own vote is enough while it is *alone*: its peer has been silent on every path for long enough. The
+guarantee is weaker than a majority's:
 
-    *Both nodes are ACTIVE at one time only while nothing that either says reaches the other, and
-    for at most a lease and three heartbeats after something does again.* Then the one with the
-    lower epoch shuts its gate at once (`NodeView.outranked`); if only one of the two hears, it is
-    the one that cannot renew any more.
+*Both nodes are ACTIVE at once only while no message of either reaches the other, and for at most a
+lease and three heartbeats after contact returns.* Then the node with the lower epoch closes its
+gate at once (`NodeView.outranked`). If only one of the two receives, that one can no longer renew.
+::
 
-    ::
+    contact -- T/2 of silence ----> may hold on (renew a lease that it has)
+      \------- T(1+ε) of silence -> may claim
 
-        heard ---- T/2 of silence ----> may hold on (renew a lease that it has)
-          \------- T(1+ε) of silence -> may claim
+Silence is evidence only if the peer causes it. The silence timer restarts:
 
-    Silence is evidence only if it is the peer's. It begins anew
+1. With every authentic envelope of any session but a retired one, proven or not. The exception is
+   a peer that reports that it does not vote and that its gates are closed. It started less than M
+   ago or cannot write its disk, and can neither win nor keep a lease.
+2. When our own loop woke or worked more than `late_ns` too long, or one of our carriers changed. A
+   node that was frozen has a socket full of unread datagrams, and one without cables receives
+   nothing.
+3. For a claim, when this node began to vote. The wait is then two leases and two heartbeats, after
+   which a peer that holds on alone has either learned that this node votes or cannot receive from
+   it.
 
-    1. with every authentic envelope, proven or not, of any session but a dead one. Only a peer
-       that says it does not vote, with its gates shut, does not count: it has started less than M
-       ago or cannot write, and can neither win nor keep a lease;
-    2. when the own loop woke or worked longer than `late_ns` too late, or a carrier of the node
-       came or went. A thawed node has a socket full of news, and one whose cables are out hears
-       nothing either;
-    3. for a claim, when this node began to vote, and then for two leases and two heartbeats: by
-       then a peer that holds on alone has heard that this node votes, or cannot hear it.
-
-    Why T/2 and `late_ns`: a holder that hears the other one must never take the gap between two of
-    its heartbeats for silence. A claimant's gap is at most a heartbeat, `late_ns` for waking up
-    and `late_ns` for getting the datagram out, and the holder may read it `late_ns` late. So
-    ``heartbeat + 3 late_ns + heartbeat / 4 = T / 2``; the quarter is for the network. Hence the
-    configuration's ``lease >= 4 heartbeats``.
+T/2 and `late_ns` are chosen so that a holder never mistakes the gap between two heartbeats for
+silence. That gap is at most a heartbeat, plus `late_ns` for waking up and `late_ns` for sending,
+and the holder may read the datagram `late_ns` late. So ``heartbeat + 3 late_ns + heartbeat / 4 = T
+/ 2``, where the quarter is for the network. This is why the configuration requires ``lease >= 4
+heartbeats``.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ if TYPE_CHECKING:
 
 
 class PairWatch:
-    """How long the peer has been silent, and whether that is the peer's silence."""
+    """The two-node timer that measures the peer's silence, discounting our own stalls."""
 
     def __init__(self, params: LeaseParams, now_ns: int) -> None:
         heartbeat_ns = params.heartbeat_ns
@@ -58,22 +56,21 @@ class PairWatch:
         self._due_ns = now_ns
         self._ticked_ns = now_ns
         self._turned_ns: int | None = None
-        """When the loop began the work that it has not ended yet."""
+        """When the current loop iteration began, or None between iterations."""
 
     # ---- evidence -----------------------------------------------------------------------------
 
     def hear(self, envelope: Envelope, now_ns: int) -> None:
-        """An authentic envelope of the peer that is no replay."""
+        """Restart the silence timer for a fresh envelope, unless the peer is only a bystander."""
         if not _bystands(envelope):
             self._silent_since_ns = now_ns
 
     def doubt(self, now_ns: int) -> None:
-        """Silence up to now says nothing: of the own carriers, or because something was heard
-        that may be the peer's."""
+        """Restart the silence timer: our carriers changed, or a datagram may be the peer's."""
         self._silent_since_ns = now_ns
 
     def turn(self, now_ns: int, *, votes: bool) -> bool:
-        """The loop begins to work. Returns whether it is too late for its silence to count."""
+        """Start a loop iteration. If it is late, restart the silence timer and return True."""
         late = now_ns - self._due_ns > self.late_ns or self._lingered(now_ns)
         if late:
             self._silent_since_ns = now_ns
@@ -85,12 +82,12 @@ class PairWatch:
         return late
 
     def ticked(self, now_ns: int, beat_ns: int) -> None:
-        """All that was due is decided; the next heartbeat is due at `beat_ns`."""
+        """Record a finished tick, and when the loop is due next (by `beat_ns` at the latest)."""
         self._ticked_ns = now_ns
         self._due_ns = min(beat_ns, self._next_ns() or beat_ns)
 
     def wait(self, now_ns: int) -> int | None:
-        """The work is done, effects and all. When to look again."""
+        """End a loop iteration. Return when the result of `alone` may next change, or None."""
         if self._lingered(now_ns):
             self._silent_since_ns = now_ns
         self._turned_ns = None
@@ -99,25 +96,28 @@ class PairWatch:
     # ---- answers ------------------------------------------------------------------------------
 
     def alone(self, now_ns: int, *, holding: bool) -> bool:
-        """Whether the peer counts as gone, for a holder or for a claimant."""
+        """Return True if the peer has been silent long enough to renew (`holding`) or to claim."""
         at_ns = self._hold_at_ns() if holding else self._claim_at_ns()
         return at_ns is not None and now_ns >= at_ns
 
     def _lingered(self, now_ns: int) -> bool:
+        """Return True if the current loop iteration has taken longer than `late_ns`."""
         return self._turned_ns is not None and now_ns - self._turned_ns > self.late_ns
 
     def _next_ns(self) -> int | None:
-        """The first moment since the last tick at which an answer changes; it may have passed."""
+        """Return the first time after the last tick at which `alone` changes. It may be past."""
         hold_ns = self._hold_at_ns()
         if hold_ns > self._ticked_ns:
-            return hold_ns  # A claimant waits for longer than a holder.
+            return hold_ns  # A claimant waits longer than a holder.
         claim_ns = self._claim_at_ns()
         return claim_ns if claim_ns is not None and claim_ns > self._ticked_ns else None
 
     def _hold_at_ns(self) -> int:
+        """Return when the silence will be long enough to renew a lease alone."""
         return self._silent_since_ns + self._hold_ns
 
     def _claim_at_ns(self) -> int | None:
+        """Return when the silence will be long enough to claim alone. None if we do not vote."""
         if self._voting_since_ns is None:
             return None
         silent_ns = self._silent_since_ns + self._claim_ns
@@ -125,7 +125,7 @@ class PairWatch:
 
 
 def _bystands(envelope: Envelope) -> bool:
-    """Whether its sender neither votes nor has a gate open, as it says."""
+    """Return True if the envelope has only heartbeats of a non-voter with all gates closed."""
     messages = envelope.messages
     return bool(messages) and all(
         isinstance(message, Beat)

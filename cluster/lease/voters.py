@@ -1,80 +1,73 @@
-"""Changes of the voter set, one voter at a time, with majorities of both sets (ADR 0017). Pure.
+"""Change the voter set, one voter at a time, with majorities of both sets (ADR 0017). Pure.
 
-Theory of operation
-    Sets are numbered and each differs from the one before by exactly one voter, so majorities of
-    two neighbours always share a voter: what keeps two leases apart in one set keeps them apart
-    in two neighbours. What has to be shown is that leases of sets *two* apart never meet.
+Sets are numbered, and each differs from its predecessor by exactly one voter. Majorities of two
+consecutive sets therefore share a voter, and leases exclude each other across them as they do
+within one set. The rules below make sure that leases of sets *two* apart never overlap. ::
 
-    ::
+    current  --requested, or advertised by a peer-->  next stored and advertised
+             --majorities of both advertise it, M(1+ε) passes, era raised-->  current = next
+    current  --a peer's current has a higher id; stored, era raised-->  the peer's set
 
-        current  --asked, or told by a peer-->  next durable, told  --majorities of current and of
-        next have told it, then M(1+ε), own era raised-->  current = next
-        current  --a peer's current has a higher number: durable, own era raised-->  that one
+1. A node keeps {current, next} in one file. It stores as `next` only a set that follows its
+   current one by one id and one voter, and replaces it only by rule 6. It advertises the set once
+   it is on disk. So a node that advertises `next` = n + 1 uses n, and will never again use a lower
+   set.
+2. When a majority of n has advertised n + 1, no majority of n - 1 is left that could grant. Every
+   lease of n - 1 was granted earlier, and ends within M(1+ε). The first node waits that long
+   before it uses n + 1 (see also "Settling"). A node that uses a set above n + 1 does not count as
+   advertising n + 1, because its set may descend from a rival (rule 6).
+3. At the switch, pending claims and requests are dropped, because grants of two sets must not be
+   added up. The acceptor keeps and honours its grants as usual.
+4. A node that uses n + 1 has an era above every era in which it granted, and not below the eras of
+   the nodes that stored n + 1. Epochs therefore grow even across sets without a common voter. The
+   era is stored before the set.
+5. A node marked `lost` (its file is missing or damaged) may have advertised what it has forgotten.
+   It follows the others, but stores no next set and does not vote until it has been removed from
+   the set and added again.
+6. Rivals are different sets n + 1 that are stored at the same time. A set takes effect only if a
+   majority of n advertises it, and at most one rival ever gets that. Sets are ordered by their
+   members. A node replaces its stored set only (a) by a higher one, if so many voters of n
+   advertise higher sets that no majority is left for its own, or (b) by one that a majority of n
+   advertises.
 
-    1. A node keeps {current, next} in one file. It stores as `next` only what follows its current
-       by one number and one voter, another in its place only by rule 6, and tells it once it is
-       durable. So whoever tells `next` = n + 1 acts in n, and will never again act in a set below.
-    2. When a majority of n has told n + 1, no majority of n - 1 is left that could grant: every
-       lease of n - 1 was granted before, and has ended M(1+ε) later. That is what is waited for
-       before the first node acts in n + 1, and longer, within bounds, if disks keep a holder from
-       following at once, as all others may (`settling`). Who acts in a set above n + 1 told
-       nothing by that: its set may descend from a rival (rule 6).
-    3. At the switch claims and requests under way are dropped (grants of two sets must not be
-       added up); what the voter granted it keeps, and waits for, as ever.
-    4. Who acts in n + 1 has an era above all it granted in, and not below those of the nodes that
-       had stored n + 1: so epochs grow over sets without a common voter, too. The era is durable
-       before the set is.
-    5. A node that was told `lost` (its file is gone or damaged) may have told what it has
-       forgotten. It follows, stores nothing and does not vote, until it was taken out of the set
-       and in again.
+Proof of rule 6: take the first node to move up from some set A. The voters of the higher sets
+never advertised A, or one of them would have moved up from it earlier. They cannot reach A by (a),
+nor by (b), since they leave no room for its majority. So A never gets a majority, and no node
+moves up from a set that has one. Two sets with a majority each are therefore impossible, because a
+voter in both could not have moved from either to the other. While too many voters of n are
+unreachable, neither (a) nor (b) may apply, and the current set stays until they return.
 
-    6. Of rivals, different sets n + 1 stored at once, at most one is ever told by a majority of n,
-       which a set must be to come into force. Sets are ordered by their members. A node leaves the
-       one it has stored for another one only
+Raft and the operator decide which change is wanted. None of the above depends on them.
 
-       - *up*, if so many voters of n tell higher ones that no majority is left for its own;
-       - to one that a majority of n tells.
+Founding: how set 1 is created
+------------------------------
 
-       Take the first node to go up from some A. Those higher voters never told A, or one of them
-       would have gone up from it before; they cannot come to it upwards, and not by a majority of
-       n, which they themselves leave no room for. So A never gets one, and a set that got one is
-       never gone up from. Hence two sets with a majority each are impossible: of a voter in both
-       majorities, neither way from one set to the other is open. While too many voters of n are
-       silent neither rule may apply; then the current set goes on until they are heard.
+A node without a voters file does not know whether it is one of the cluster's first nodes, was
+added to cluster.yaml later, or was reinstalled. It advertises set 0, in which nobody votes, with
+the nodes of its cluster.yaml, until one of two things happens:
 
-    A new node knows no set; `cluster.lease.voters` says when it founds the first one.
+- It reaches **all** those nodes, and each advertises set 0 with the same nodes, or set 1 of them
+  with no next set. Then it uses set 1 too.
+- It reaches a node that uses any other set, and follows it. If it is a voter in that set, it may
+  have advertised what it no longer knows, and is marked `lost` (rule 5).
 
-    Which change is wanted is for others to say (Raft, people); none of this rests on them.
+So new nodes never form a set of their own, however many they are, because an existing node does
+not advertise their set 0. A reinstalled voter votes again only in a set 1 in which nobody has
+stored set 2. If it had advertised set 2 with enough others to put it into effect, one of those
+would still advertise it.
 
-Founding: how set 1 comes to be, and what a new node is until it knows a set
-----------------------------------------------------------------------------
+Settling: the wait before a set takes effect
+--------------------------------------------
 
-A node without a voters file does not know whether it is one of the first of its cluster, was
-added to cluster.yaml later, or was installed anew. It tells set 0 with the nodes of its file, in
-which nobody votes, until one of two things happens:
+A node can switch to a set once the set is on its disk, together with an era that has reached that
+of the set's users and is above every era in which it granted. A holder that switches late is
+ignored meanwhile, and one whose voters switch late gets no majority. Either way a lease ends
+although no node has failed. So the first node waits until the holders and their voters could
+switch at once, which their heartbeats show (era, next set, highest promised epoch). Waiting is
+always safe.
 
-- It hears **all** the nodes of its file, and each tells set 0 with the very same nodes, or set 1
-  of them with nothing to follow. Then it acts in set 1, too.
-- It hears a node that acts in any other set. Then it follows it, as everybody does; if it is a
-  voter there, it may have told what it no longer knows: it is `lost` (`cluster.lease.voters`, rule
-  5).
-
-So nodes that are new in a cluster never act in a set of their own, however many they are: a node
-that was there before them tells no set 0 of theirs. And a voter that was installed anew votes
-again only in a set 1 in which nobody has stored set 2: had it told that one with others, enough to
-put it into force, one of those would tell it still.
-
-Settling: for whom a set waits before it comes into force
----------------------------------------------------------
-
-A node follows to a set once its own era has reached that of the nodes that act in it and is above
-all it granted in; the set and the era must be durable. A holder that is late with that is heeded
-by nobody meanwhile, and one whose voters are late renews by no majority: the lease ends, although
-nobody is lost. So the first to act in the set waits until they could follow at once. Heartbeats
-tell it: the era, the next set, the highest epoch promised. To wait is always safe.
-
-Bounded by `PATIENCE_WAITS`, as a disk may never answer. Who is not heard is not waited for; while
-a group has no holder there is none to keep, and a claim needs the set settled.
+`PATIENCE_WAITS` bounds the wait, because a disk may never answer. Unreachable nodes are not waited
+for. There is no wait while a group has no holder, because a claim needs the set to be settled.
 """
 
 from __future__ import annotations
@@ -101,12 +94,12 @@ from hafw.human import epoch_era
 
 
 def first_set(view: NodeView) -> VoterSet:
-    """What a newcomer's cluster.yaml would found."""
+    """Return voter set 1 as a new node would found it from its cluster.yaml."""
     return VoterSet(id=FIRST_SET, members=view.voters.members)
 
 
 def founders_missing(view: NodeView, now_ns: int) -> list[int]:
-    """The nodes of a newcomer's file that keep it from founding: not heard, or of another mind."""
+    """Return the founders that keep a new node from founding: unreachable or disagreeing."""
     agree = {
         peer.node_id for peer in view.alive_peers(now_ns) if _founds(peer, view.voters.members)
     }
@@ -114,6 +107,7 @@ def founders_missing(view: NodeView, now_ns: int) -> list[int]:
 
 
 def _founds(peer: PeerView, members: tuple[int, ...]) -> bool:
+    """Return True if the peer advertises set 0 or 1 with these members and no next set."""
     beat = peer.beat
     return (
         beat is not None
@@ -125,12 +119,12 @@ def _founds(peer: PeerView, members: tuple[int, ...]) -> bool:
 
 
 PATIENCE_WAITS = 5
-"""How many times M(1+ε) more a set waits to come into force."""
+"""The longest extra wait for slow disks before a set takes effect, in units of M(1+ε)."""
 VOTERS_MAX = 15
 
 
 def one_step(old: VoterSet, new: VoterSet) -> bool:
-    """Whether `new` may follow `old`."""
+    """Return True if `new` is a valid successor of `old`: the next id, and one voter changed."""
     return (
         old.id > NEWCOMER
         and is_sound(new)
@@ -141,7 +135,7 @@ def one_step(old: VoterSet, new: VoterSet) -> bool:
 
 
 def granted_era(acceptors: Iterable[Acceptor]) -> int:
-    """The highest era that was promised or granted in here."""
+    """Return the highest era in which any of these acceptors has promised or granted."""
     return max((epoch_era(acceptor.promised) for acceptor in acceptors), default=0)
 
 
@@ -153,8 +147,11 @@ def holder_is_held_up(
     era: int,
     now_ns: int,
 ) -> bool:
-    """Whether a holder would lose its lease if `voters`, which `tellers` have stored, came into
-    force now with `era`: its disk, or those of voters that it needs, do not let them follow."""
+    """Return True if a holder would lose its lease if `voters` took effect now with `era`.
+
+    That happens if the holder, or too many of its voters, have not yet stored what they need to
+    switch. `tellers` are the peers that have stored `voters`.
+    """
     least = max(era, view.era)
     ready = {peer.node_id for peer in tellers if _may_follow(peer, least)}
     if view.era_durable and view.era >= max(least, granted_era(acceptors) + 1):
@@ -166,6 +163,7 @@ def holder_is_held_up(
 
 
 def _may_follow(peer: PeerView, era: int) -> bool:
+    """Return True if the peer's stored era is at least `era` and above all its promises."""
     beat = peer.beat
     if beat is None or beat.era < era:
         return False
@@ -173,7 +171,7 @@ def _may_follow(peer: PeerView, era: int) -> bool:
 
 
 def _holder(view: NodeView, acceptor: Acceptor, now_ns: int) -> int:
-    """The group's ACTIVE node, as far as is heard; 0: there is none."""
+    """Return the id of the group's ACTIVE node as far as this node knows, or 0."""
     own = view.params.node_id
     if acceptor.running_for(now_ns) == own:
         return own
@@ -184,56 +182,56 @@ RETRY_MS = 1000
 
 
 class _Higher(msgspec.Struct, frozen=True):
-    """A current set above ours that a peer tells, and the era below which nobody may act in it."""
+    """A newer voter set that a peer already uses, and the lowest era in which it may be used."""
 
     voters: VoterSet
     era: int
 
 
 class VoterChange:
-    """Where this node stands between two voter sets. `view.voters` is the set it acts in."""
+    """The state machine that moves this node from its current voter set to the next."""
 
     def __init__(self, record: VoterRecord, view: NodeView, acceptors: list[Acceptor]) -> None:
         self.record = record
-        """What the file holds."""
+        """The content of the voters file."""
         self.error = ""
-        """Why the file could not be written; empty: it could."""
+        """Why the file could not be written, or empty."""
         self.settles_ns: int | None = None
-        """When the next set may be acted in; None: not both majorities have told it yet."""
+        """When the next set may take effect. None until both majorities advertise it."""
         self.rival: VoterSet | None = None
-        """Another `next` than ours that a peer has stored: one of the two must give way."""
+        """A peer's next set that differs from ours. One of the two must give way."""
         self._view = view
         self._acceptors = acceptors
         self._asked: VoterSet | None = None
         self._higher: _Higher | None = None
-        self._founds: VoterSet | None = None  # Set 1, once all its nodes found it.
+        self._founds: VoterSet | None = None  # Set 1, once all its nodes agree to found it.
         self._era_floor = 0
-        self._raise_ns = 0  # When the floor may next be raised above what was granted in.
+        self._raise_ns = 0  # When the floor may next be raised above the granted eras.
         self._writing = False
         self._retry_ns = 0
         self.idle = False
-        """Nothing is to be done before something is heard or asked."""
+        """True if `tick` has nothing to do until a heartbeat or a request arrives."""
         self._find_next()
 
     # ---- what is told -------------------------------------------------------------------------
 
     @property
     def next(self) -> VoterSet | None:
-        """The next set, durable here; None: no change is under way that this node has stored."""
+        """The pending voter set that this node has stored on disk, or None."""
         return self._view.voters_next
 
     def _find_next(self) -> None:
-        """What is stored has changed, or the set acted in."""
+        """Recompute the view's pending set after the stored record or the current set changed."""
         record, view = self.record, self._view
         view.voters_next = record.next if record.current == view.voters else None
 
     def told(self) -> tuple[Voters, Voters | None]:
-        """The set acted in and the next one, for a heartbeat."""
+        """Return the current and the pending voter set, to advertise in a heartbeat."""
         view, follows = self._view, self.next
         return view.voters_told, None if follows is None else Voters(follows.id, follows.members)
 
     def stored_by(self, voters: VoterSet, now_ns: int) -> list[int]:
-        """The nodes known to have `voters` durable, as the next set or in force."""
+        """Return the nodes known to have `voters` on disk, as their current or pending set."""
         view = self._view
         found = [view.params.node_id] if voters in (self.next, view.voters) else []
         found += [peer.node_id for peer in self._tellers(voters, now_ns)]
@@ -242,7 +240,7 @@ class VoterChange:
     # ---- events -------------------------------------------------------------------------------
 
     def ask(self, voters: VoterSet) -> str:
-        """Have `voters` follow. Why not; empty if it is stored, or will be."""
+        """Request `voters` as the next set. Return why that is refused, or "" if accepted."""
         view = self._view
         if view.params.two_node:
             return "two nodes without a witness keep their voters"
@@ -264,12 +262,12 @@ class VoterChange:
         return ""
 
     def on_beat(self, beat: Beat) -> None:
-        """What a proven peer tells of its sets."""
+        """Learn a newer, pending or rival voter set from a verified peer's heartbeat."""
         own = self._view.voters
         if (beat.voters, beat.next) == self.told():
-            return  # It stands where we do.
+            return  # The peer's sets equal ours.
         if self._view.params.two_node:
-            return  # One of the two may decide alone: majorities do not share a voter.
+            return  # Either node may decide alone, so majorities need not overlap.
         if not is_sound(beat.voters) or not (beat.next is None or is_sound(beat.next)):
             return
         if (
@@ -277,11 +275,11 @@ class VoterChange:
             and beat.voters.id in (NEWCOMER, FIRST_SET)
             and beat.voters.members == own.members
         ):
-            return  # It may found set 1 with us.
+            return  # The peer may found set 1 with us.
         if beat.voters.id > own.id:
             higher = self._higher
             if not beat.era:
-                return  # Its era is not durable: nobody can tell from where epochs go on.
+                return  # Its era is not on disk, so we cannot know where epochs continue.
             if higher is None or beat.voters.id >= higher.voters.id:
                 era = beat.era if higher is None else max(beat.era, higher.era)
                 self._higher = _Higher(_sorted(beat.voters), era)
@@ -300,6 +298,7 @@ class VoterChange:
             self.rival = offered
 
     def on_persisted(self, record: VoterRecord) -> None:
+        """Adopt a record that has been written to the voters file."""
         if record.next != self.record.next:
             self.rival, self.settles_ns = None, None
         self.record = record
@@ -310,6 +309,7 @@ class VoterChange:
             self._asked = None
 
     def on_failed(self, error: str, now_ns: int) -> None:
+        """Record a failed write of the voters file, and schedule a retry."""
         self._writing, self.error = False, error
         self._retry_ns = now_ns + RETRY_MS * NS_PER_MS
         self._view.counters["voters_write_failed"] += 1
@@ -317,7 +317,7 @@ class VoterChange:
     # ---- time ---------------------------------------------------------------------------------
 
     def tick(self, now_ns: int) -> tuple[bool, list[Effect]]:
-        """Whether the set was switched just now, and what is to be written."""
+        """Advance the change. Return whether the current set just switched, and any write."""
         switched = self._follow() or self._settle(now_ns) or self._found()
         wanted = self._wanted(now_ns)
         as_wanted = wanted is self.record or wanted == self.record
@@ -329,12 +329,13 @@ class VoterChange:
         return switched, [PersistVoters(wanted)]
 
     def deadline(self) -> int | None:
+        """Return when the pending set may take effect or a failed write is retried, or None."""
         if self.settles_ns is not None:
             return self.settles_ns
         return self._retry_ns if self.error else None
 
     def _follow(self) -> bool:
-        """Act in a higher set that a peer acts in, once it is durable here."""
+        """Switch to a newer set that a peer uses, once it is on disk. Return True if switched."""
         higher = self._higher
         if higher is None:
             return False
@@ -344,12 +345,12 @@ class VoterChange:
         if not self._era_reached(higher.era):
             return False
         if higher.voters not in (self.next, self.record.current):
-            return False  # `_wanted` has it written first.
+            return False  # `_wanted` gets it written first.
         self._switch(higher.voters)
         return True
 
     def _found(self) -> bool:
-        """Act in set 1, once it is durable here."""
+        """Switch a new node to voter set 1, once that is on disk. Return True if switched."""
         view, written = self._view, self.record.current
         if view.voters.id > NEWCOMER or self._founds is None or written != self._founds:
             return False
@@ -357,7 +358,10 @@ class VoterChange:
         return True
 
     def _settle(self, now_ns: int) -> bool:
-        """Act in the next set: both majorities have it, and all leases of the last are over."""
+        """Switch to the pending set once both majorities have it and old leases have ended.
+
+        Return True if the set was switched.
+        """
         view, follows = self._view, self.next
         if follows is None:
             return False
@@ -368,8 +372,8 @@ class VoterChange:
             eras = [peer.beat.era for peer in self._tellers(follows, now_ns) if peer.beat]
             self._era_floor = max(view.era, max(eras, default=0)) + 1
         if now_ns < self.settles_ns or self._is_held_up(follows, now_ns):
-            # Ahead. What is granted in until then counts only in the end: an era above each
-            # promise would make the voters refuse that very claim, and the next, until the end.
+            # Raise the era in advance, but only once per wait. Raising it above each promise at
+            # once would make the voters refuse that claim, and every later one, until the switch.
             if now_ns >= self._raise_ns:
                 self._era_floor = max(self._era_floor, granted_era(self._acceptors) + 1)
                 self._raise_ns = now_ns + self._wait_ns()
@@ -381,7 +385,7 @@ class VoterChange:
         return True
 
     def _is_held_up(self, follows: VoterSet, now_ns: int) -> bool:
-        """Whether a holder would lose its lease now, for a disk that may be written in time."""
+        """Return True if the switch should wait, because a slow disk would cost a lease."""
         since_ns = self.settles_ns
         if since_ns is None or now_ns >= since_ns + PATIENCE_WAITS * self._wait_ns():
             return False
@@ -389,10 +393,11 @@ class VoterChange:
         return holder_is_held_up(self._view, self._acceptors, told, follows, floor, now_ns)
 
     def _wait_ns(self) -> int:
-        """M(1+ε): no lease of two sets before runs longer."""
+        """Return M(1+ε), the longest time that a lease of an earlier set can still run."""
         return self._view.params.longer(self._view.params.restart_wait_ns)
 
     def _both_majorities(self, follows: VoterSet, now_ns: int) -> bool:
+        """Return True if majorities of the current set and of `follows` have stored `follows`."""
         told = {peer.node_id for peer in self._tellers(follows, now_ns)}
         told.add(self._view.params.node_id)
         return all(
@@ -401,7 +406,7 @@ class VoterChange:
         )
 
     def _tellers(self, follows: VoterSet, now_ns: int) -> list[PeerView]:
-        """Peers that have told `follows`; not those whose era may not be learnt."""
+        """Return the reachable peers that advertise `follows` and have a plausible era."""
         return [
             peer
             for peer in self._view.alive_peers(now_ns)
@@ -412,7 +417,7 @@ class VoterChange:
         ]
 
     def _has(self, beat: Beat, voters: VoterSet) -> bool:
-        """Whether the teller has `voters` durable, as the next set or in force."""
+        """Return True if the heartbeat's sender has stored `voters` as current or pending set."""
         if beat.voters.id == voters.id:
             return beat.voters.members == voters.members
         told = beat.next
@@ -424,8 +429,7 @@ class VoterChange:
         )
 
     def _era_reached(self, era: int) -> bool:
-        """Whether the own era, durable, is at least `era` and above all granted in; if not, it
-        is raised."""
+        """Return True if our stored era is at least `era` and above our grants. Else raise it."""
         view = self._view
         least = max(era, granted_era(self._acceptors) + 1)
         if view.era_durable and view.era >= least:
@@ -434,6 +438,7 @@ class VoterChange:
         return False
 
     def _switch(self, voters: VoterSet) -> None:
+        """Make `voters` the current set, and clear the state of the change."""
         view = self._view
         view.voters_lost = self._lost_in(voters)
         view.act_in(voters)
@@ -443,16 +448,16 @@ class VoterChange:
         view.counters["voter_sets_changed"] += 1
 
     def _lost_in(self, voters: VoterSet) -> bool:
-        """Whether this node may, in a set that it will act in, have told what it forgot."""
+        """Return True if this node would be marked `lost`, and so not vote, in `voters`."""
         view, own = self._view, self._view.params.node_id
         if own not in voters.members:
             return view.voters_lost
         if view.voters.id == NEWCOMER:
-            return voters != self._founds  # It was a voter before it was installed anew.
+            return voters != self._founds  # It was a voter before it was reinstalled.
         return view.voters_lost and own in view.voters.members
 
     def _may_found(self, now_ns: int) -> bool:
-        """Whether all nodes of the file are heard to found set 1, and our era is not behind."""
+        """Return True if all founders agree on set 1, and our era has caught up with theirs."""
         view = self._view
         if founders_missing(view, now_ns):
             return False
@@ -460,7 +465,7 @@ class VoterChange:
         return self._era_reached(max(eras, default=0))
 
     def _wanted(self, now_ns: int) -> VoterRecord:
-        """What the file should hold."""
+        """Return the record that the voters file should hold now."""
         view, higher = self._view, self._higher
         lost = view.voters_lost
         if (
@@ -471,7 +476,7 @@ class VoterChange:
         ):
             return VoterRecord(higher.voters, None, self._lost_in(higher.voters))
         if self.record.current.id > view.voters.id:
-            return self.record  # Of a higher set: about to be acted in.
+            return self.record  # A newer set, which is about to take effect.
         if view.voters.id == NEWCOMER:
             if self._founds is None and self._may_found(now_ns):
                 self._founds = first_set(view)
@@ -484,7 +489,7 @@ class VoterChange:
         return self.record if self.record.lost == lost else replace(self.record, lost=lost)
 
     def _way_given(self) -> VoterSet | None:
-        """The rival that takes the place of the stored next set by rule 6; None: it stays."""
+        """Return the rival set that must replace our pending set (rule 6), or None."""
         view, stored = self._view, self.next
         if self.rival is None or stored is None or not self._may_store():
             return None
@@ -495,24 +500,26 @@ class VoterChange:
             if beat is not None and beat.next is not None and view.in_set(peer):
                 told[peer.node_id] = _sorted(beat.next)
         if all(rival == stored for rival in told.values()):
-            self.rival = None  # The other gave way.
+            self.rival = None  # The peer gave way.
             return None
         for rival in told.values():
             if list(told.values()).count(rival) >= voters.majority:
                 return rival
         higher = [rival for rival in told.values() if rival.members > stored.members]
         if len(voters.members) - len(higher) >= voters.majority:
-            return None  # A majority may have told ours, or may do so yet.
+            return None  # A majority may have advertised ours, or may still do so.
         return max(higher, key=lambda rival: rival.members)
 
     def _free(self) -> bool:
-        """No next set is stored, nor about to be: what was told is taken back by rule 6 alone."""
+        """Return True if no next voter set is stored or about to be stored."""
         return self.next is None and self._asked is None
 
     def _may_store(self) -> bool:
+        """Return True unless this node is a voter that has lost its voters file."""
         view = self._view
         return not view.voters_lost or view.params.node_id not in view.voters.members
 
 
 def _sorted(voters: VoterSet | Voters) -> VoterSet:
+    """Return the voter set as a `VoterSet` with its members in ascending order."""
     return VoterSet(id=voters.id, members=tuple(sorted(voters.members)))

@@ -1,1 +1,1 @@
-"""hafw-raftd: what people decide for the cluster, agreed on by Raft. Leases need none of it."""
+"""The daemon hafw-raftd, which replicates operators' decisions. Leases do not depend on it."""

@@ -1,13 +1,12 @@
-"""hafw-raftd: members, orders, policy generation and the history of moves, agreed on by Raft.
+"""hafw-raftd: replicate members, orders, the policy generation and the move history. Shell.
 
-Shell. One thread: wait for the links, the local socket or pysyncobj's next deadline, hand over
-what came, tick. Leases and forwarding need none of it; hafwd restarts it, with a back-off.
+One thread waits for the links, the local socket or pysyncobj's next deadline, passes on what
+arrived, and ticks. Leases and forwarding do not depend on this daemon. hafwd restarts it with a
+back-off.
 
-What hafw-raftd may do once it runs: nothing but its folder, its sockets and its log. Shell.
-
-It starts as root, like all of hafw's daemons: to read its key and to make its socket in a folder
-of root's. Then it becomes its own user (`hafw.privileges`), without groups and
-capabilities, and works in its own folder by relative paths: it may not even walk there again.
+It starts as root, to read its key and create its socket in a directory of root's. It then becomes
+its own user (`hafw.privileges`), without groups or capabilities. From then on it uses relative
+paths in its state directory, because it may not traverse the parent directories.
 """
 
 from __future__ import annotations
@@ -68,15 +67,16 @@ USERS = ("hafw", "nobody")
 
 
 def user() -> pwd.struct_passwd:
-    """Whom to become. Raises StateError."""
+    """Return the passwd entry of the user that hafw-raftd runs as. Raises StateError."""
     name, uid, gid = user_of("raftd")
     return pwd.struct_passwd((name, "x", uid, gid, "", "/nonexistent", "/usr/sbin/nologin"))
 
 
 def enter_folder(folder: Path) -> None:
-    """Make the folder, give it and what is in it to the user, and work in it. Raises StateError.
+    """Create the state directory, give it and its files to the daemon's user, and chdir to it.
 
-    What is in it is a regular file or is left alone: a link could lead to another's."""
+    Only regular files change owner, because a symlink could point anywhere. Raises StateError.
+    """
     who = user()
     try:
         folder.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -92,7 +92,7 @@ def enter_folder(folder: Path) -> None:
 
 
 def become_unprivileged() -> int:
-    """Returns the user id. Raises StateError: rather no Raft than one with root's rights."""
+    """Drop root and return the new user id. Raises StateError rather than continue as root."""
     drop_privileges(user_of("raftd"))
     return os.getuid()
 
@@ -100,13 +100,13 @@ def become_unprivileged() -> int:
 KEEP_LOOK_S = 0.25
 DUTY_S = 1.0
 GATHER_S = 0.002
-"""Answers come close together: one turn for them all costs less than one for each."""
+"""The pause after a wake-up, so that replies that arrive close together are read at once."""
 LEADERLESS_ALARM_S = 3.0
 DIFFERS_ALARM_S = 5.0
 
 
 def plan_links(config: ClusterConfig, node_name: str) -> list[LinkPlan]:
-    """The node's links, with the peers that have the same one."""
+    """Return the node's links, each with the addresses of the peers on it."""
     others = {name: node for name, node in config.nodes.items() if name != node_name}
     return [
         LinkPlan(
@@ -120,7 +120,7 @@ def plan_links(config: ClusterConfig, node_name: str) -> list[LinkPlan]:
 
 
 def configured(config: ClusterConfig) -> Configure:
-    """What the file says, as the cluster is to agree on it."""
+    """Build the Raft command that records cluster.yaml's members, groups and founders."""
     members = [
         Member(
             name,
@@ -140,12 +140,14 @@ def configured(config: ClusterConfig) -> Configure:
 
 
 class Raftd:
-    """One member, running."""
+    """The main loop of hafw-raftd, which connects the Raft log to the network and local
+    clients.
+    """
 
     def __init__(
         self, config: ClusterConfig, name: str, log: structlog.stdlib.BoundLogger
     ) -> None:
-        """Everything that needs root, and then no longer root. Raises HafwError."""
+        """Read the key and open the sockets as root, then drop privileges. Raises HafwError."""
         paths = NodePaths(name)
         node = config.nodes[name]
         self._config, self._log = config, log
@@ -190,9 +192,12 @@ class Raftd:
         self._stopping = False
 
     def _bridge_logs(self) -> None:
+        """Forward pysyncobj's warnings to this daemon's log."""
         log = self._log
 
         class Bridge(logging.Handler):
+            """A logging handler that writes pysyncobj's records to the structured log."""
+
             def emit(self, record: logging.LogRecord) -> None:
                 log.warning("pysyncobj_said", text=record.getMessage())
 
@@ -201,7 +206,7 @@ class Raftd:
     # ---- the loop -----------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Until SIGTERM or SIGINT. Raises StateError if the disk cannot be written."""
+        """Run until SIGTERM or SIGINT. Raises StateError if the journal cannot be written."""
         wake_in, wake_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake_out, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -243,6 +248,7 @@ class Raftd:
         self._raft.said(sender, message)
 
     def _on_report(self, sender: int, report: bytes) -> None:
+        """Store a peer's status report, unless it is too long."""
         if len(report) > REPORT_BYTES_MAX:
             self._counters["reports_too_long"] += 1
             return
@@ -250,17 +256,19 @@ class Raftd:
         self._reports.heard(sender, report, now=time.monotonic())
 
     def _pass_on(self, now: float) -> None:
-        """This node's report, to whom it is due."""
+        """Send this node's status report to the peers for which it is due."""
         for peer, report in self._reports.due(self._net.connected(), now=now):
             self._net.send_report(peer, report, now)
 
     def _on_refused(self, link: str, named: int) -> None:
+        """Log a rejected datagram, with rate limiting. `named` is its unverified sender id."""
         for reason, count in self._refusals.to_say(self._counters, time.monotonic_ns()):
             self._log.warning(
                 "datagram_refused", reason=reason, count=count, path=link, named=named
             )
 
     def _duties(self, now: float) -> None:
+        """Once a second: send reports, log leader changes and, as leader, propose cluster.yaml."""
         self._pass_on(now)
         facts = self._raft.facts()
         if facts.leader_id:
@@ -272,17 +280,18 @@ class Raftd:
                 leader=self._config.node_name(facts.leader_id),
                 term=facts.term,
             )
-        # Without a leader nothing can be agreed on: that time does not count for the alarm.
+        # Nothing can be committed without a leader, so that time does not count for the alarm.
         if self._agrees() or not facts.leader_id:
             self._agreed_at = now
         elif facts.role == "leader" and facts.quorum:
             self._raft.propose(self._configured, self._configured_done)
 
     def _configured_done(self, outcome: Outcome) -> None:
+        """Log the outcome of proposing this node's cluster.yaml."""
         self._log.info("configuration_proposed", ok=outcome.ok, reason=outcome.reason)
 
     def _agrees(self) -> bool:
-        """The agreed state is what this node's file says."""
+        """Return True if the replicated state matches this node's cluster.yaml."""
         state = self._raft.state
         return (
             {(m.name, m.id, m.role, tuple(sorted(m.addresses.items()))) for m in state.members}
@@ -298,6 +307,7 @@ class Raftd:
     # ---- the local socket ---------------------------------------------------------------------
 
     def _answer(self, connection: Connection, message: RaftMessage) -> None:
+        """Handle a local client's request: status, a proposal, or an exchange of reports."""
         match message:
             case RaftStatusRequest():
                 connection.answer(self._status(time.monotonic()))
@@ -321,13 +331,15 @@ class Raftd:
                 assert_never(message)
 
     def _proposed(self, connection: Connection, command: Command, outcome: Outcome) -> None:
-        # Of a move every node tells what it knows, and all but the first are told so.
+        """Send the outcome of a proposal to the client, and log a refusal."""
+        # Every node reports a move, so refusals of all but the first report are normal.
         if outcome.known and not outcome.ok and not isinstance(command, RecordMove):
             name = type(command).__name__
             self._log.warning("command_refused", command=name, reason=outcome.reason)
         connection.answer(ProposeReply(outcome.ok, outcome.reason, outcome.known, outcome.again))
 
     def _status(self, now: float) -> RaftStatus:
+        """Build the reply to a status request, including the alarms."""
         facts, state = self._raft.facts(), self._raft.state
         peers = self._net.facts(now)
         alarms = []
@@ -389,16 +401,17 @@ class Raftd:
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    """Take the instance lock and run the daemon. Raises StateError unless started as root."""
     if os.geteuid() != 0:
         raise StateError("hafw-raftd must start as root; it gives that up by itself")
-    # Not released at the end: the process may no longer remove root's pid file. The lock,
-    # which is the truth, goes with the process.
+    # The lock is never released explicitly, because the process can no longer remove root's pid
+    # file. The lock is what counts, and it ends with the process.
     claim_instance(NodePaths(name), "raftd")
     Raftd(config, name, configure_logs("raftd", name)).run()
 
 
 def main() -> None:
-    """``hafw-raftd --node NAME --config FILE``: in the node's network namespace, as root."""
+    """Run ``hafw-raftd --node NAME --config FILE``, as root in the node's namespace."""
     daemon_main("hafw-raftd", "Raft of one node. Started by hafwd.", _run)
 
 

@@ -1,19 +1,21 @@
-"""The journal of hafw-raftd: entries, term and vote, on disk before a word of them is said. Shell.
+"""The journal of hafw-raftd, which stores entries, term and vote before they are used. Shell.
 
-In place of pysyncobj's, which maps its file into memory (a full disk is SIGBUS), has no checksum
-and never calls fsync (ADR 0013)::
+It replaces pysyncobj's journal, which maps its file into memory (so a full disk is SIGBUS), has no
+checksums and never calls fsync (ADR 0013). The files are::
 
     journal   MAGIC, then records: length u32, CRC-32 u32, index u64, term u64, command
     vote      MAGIC, CRC-32 u32, term u64, name of the node voted for
-    commit    index u64, CRC-32 u32: a lower bound, not synced; without it the leader says it
-              again; a journal that ends below it was cut
+    commit    index u64, CRC-32 u32: a lower bound, not synced, since the leader repeats it;
+              a journal that ends below it was truncated
     dump      MAGIC, CRC-32 u32, msgpack of (state, last entry, the one before it)
 
-Written by append and truncate; `sync` makes what was appended durable and is called before any
-message leaves. What is damaged is moved aside (``journal.damaged-N``), never overwritten and never
-guessed at: the node then starts empty and must not vote until it has heard a leader out
-(`Journal.amnesia`). A record cut short at the very end is damage like any other: fsync came before
-anybody was told of it, or it did not, and from here the two look alike.
+The journal is written by appending and truncating. `sync` makes the changes durable, and is called
+before any message is sent.
+
+A damaged file is moved aside (``journal.damaged-N``), and never overwritten or repaired by
+guessing. The node then starts empty, and must not vote until it has caught up with a leader
+(`Journal.amnesia`). A truncated last record counts as damage too, because nothing shows whether it
+had been synced and acknowledged.
 """
 
 from __future__ import annotations
@@ -43,23 +45,28 @@ _NUMBERS = struct.Struct("<QQ")
 _COMMIT = struct.Struct("<QI")
 RECORD_BYTES_MAX = 1 << 20
 DAMAGED_MAX = 8
-"""Damaged files that are kept of each; then the last one is replaced."""
+"""How many damaged copies of each file are kept. After that, the last one is replaced."""
 
 
 class DamageError(Exception):
-    """What is wrong with a file, and where."""
+    """A Raft state file is damaged. The message says how and where."""
 
 
 class NewerError(DamageError):
-    """Nothing is wrong with it, but a later release wrote it."""
+    """A Raft state file is intact, but has the format of a later release."""
 
 
 class Journal:
-    """What pysyncobj calls a journal. Paths are relative: the process has changed its folder and
-    may not walk to it from the root."""
+    """The durable Raft log, term and vote, behind pysyncobj's journal interface.
+
+    Paths are relative, because the process may not traverse the parents of its directory.
+    """
 
     def __init__(self, folder: Path, shown: Path, tell: Callable[..., None]) -> None:
-        """`shown` is the folder in words for people; `tell` logs. Raises OSError."""
+        """Load the files in `folder`, and move damaged ones aside. Raises OSError.
+
+        `shown` is the directory's path for messages, and `tell` is the log function.
+        """
         self._folder, self._shown, self._tell = folder, shown, tell
         self._path = folder / "journal"
         self._vote_path = folder / "vote"
@@ -68,8 +75,8 @@ class Journal:
         self._term, self._vote = 0, ""
         self._dirty = False
         self.amnesia = ""
-        """Why this node no longer knows what it had agreed to; empty if it does."""
-        # A node that has voted before has a journal; without one, it was taken away.
+        """Why this node has lost its Raft state, or empty."""
+        # A node that has voted has a journal, unless somebody removed it.
         had = self._vote_path.exists()
         self._read_vote()
         if self._path.exists():
@@ -89,6 +96,7 @@ class Journal:
     # ---- reading ----------------------------------------------------------------------------
 
     def _read(self) -> None:
+        """Load the journal's entries. A damaged journal is moved aside."""
         data = self._path.read_bytes()
         try:
             self._entries, self._ends = parse(data)
@@ -97,6 +105,7 @@ class Journal:
             self._forget("journal", damage)
 
     def _read_vote(self) -> None:
+        """Load the current term and vote. A damaged file is moved aside."""
         if not self._vote_path.exists():
             return
         try:
@@ -108,15 +117,14 @@ class Journal:
         self._vote = body[8:].decode()
 
     def _align(self) -> None:
-        """The dump and the journal must meet: the journal holds the dump's two entries, or what
-        follows cannot be applied."""
+        """Make the journal fit the dump: drop entries that it covers, or discard on a gap."""
         if (self._folder / "dump").exists():
             try:
                 _, last, before = read_dump(self._folder / "dump")
             except DamageError as damage:
                 self._forget("dump", damage)
             else:
-                # A crash between the dump and the cut left the journal longer: cut it now.
+                # A crash after the dump was written may have left the journal uncompacted.
                 with suppress(ValueError):
                     place = self._entries.index(before)
                     if self._entries[place + 1 : place + 2] == [last]:
@@ -129,8 +137,11 @@ class Journal:
             self._forget("journal", what)
 
     def _read_commit(self) -> int:
-        """What was committed was on this disk before: an end below it was cut off, and a cut
-        between two records can be seen by nothing else."""
+        """Return the stored commit index, or 1. Discard a journal that ends below it.
+
+        Committed entries were on this disk, and nothing else reveals a truncation between two
+        records.
+        """
         with suppress(OSError, struct.error):
             index, crc = _COMMIT.unpack((self._folder / "commit").read_bytes())
             if crc != zlib.crc32(index.to_bytes(8, "little")) or index <= 1:
@@ -138,13 +149,14 @@ class Journal:
             if self._entries and index <= self._entries[-1][1]:
                 return int(index)
             if self.amnesia or (not self._entries and (self._folder / "dump").exists()):
-                return 1  # Known already; or a crash while a dump was being taken over.
+                return 1  # The loss is known, or a crash interrupted installing a dump.
             what = f"it ends at entry {self._entries[-1][1]}" if self._entries else "it is empty"
             self._entries, self._ends = [], []
             self._forget("journal", f"{what}, and entry {index} was committed")
         return 1
 
     def _forget(self, name: str, what: str | DamageError) -> None:
+        """Move a damaged file aside, log it, and mark this node as having lost its state."""
         fault = what if isinstance(what, NewerError) else f"is damaged: {what}"
         self.amnesia = f"{self._shown / name} {fault}"
         source = self._folder / name
@@ -154,19 +166,23 @@ class Journal:
             target = next((place for place in places if not place.exists()), places[-1])
             os.replace(source, target)
             kept = str(self._shown / target.name)
-        if name == "journal":  # It is of the journal that was.
+        if name == "journal":  # The commit index belongs to the old journal.
             (self._folder / "commit").unlink(missing_ok=True)
         self._tell("raft_file_refused", file=str(self._shown / name), what=str(what), kept=kept)
 
     @property
     def removed(self) -> bool:
-        """Somebody removed the journal, and mostly its folder, which this process may not make:
-        everything is in memory still, and is kept there as long as no vote must be written."""
+        """True if the journal file was deleted while open, usually with its directory.
+
+        The process cannot recreate the directory. It continues from memory until it must write a
+        vote.
+        """
         return os.fstat(self._file).st_nlink == 0
 
     # ---- pysyncobj's interface --------------------------------------------------------------
 
     def add(self, command: bytes, index: int, term: int) -> None:
+        """Append an entry, without fsync. Raises OSError, leaving no partial record."""
         record = _NUMBERS.pack(index, term) + command
         record = _HEAD.pack(len(record), zlib.crc32(record)) + record
         end = self._end()
@@ -175,7 +191,7 @@ class Journal:
             if written < len(record):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except OSError:
-            os.ftruncate(self._file, end)  # Half a record would be damage.
+            os.ftruncate(self._file, end)  # A partial record would count as damage.
             raise
         self._entries.append((bytes(command), index, term))
         self._ends.append(end + len(record))
@@ -188,13 +204,13 @@ class Journal:
         self._cut(first)
 
     def deleteEntriesTo(self, count: int) -> None:  # noqa: N802 pysyncobj's
-        """Forget the first `count`: a new file takes the old one's place at once."""
+        """Delete the first `count` entries, by replacing the file atomically."""
         del self._entries[:count]
         self._rewrite()
         os.close(self._file)
         self._file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
 
-    def __getitem__(self, place: int | slice) -> Any:  # An entry, or a list of them.
+    def __getitem__(self, place: int | slice) -> Any:  # An entry, or a list of entries.
         return self._entries[place]
 
     def __len__(self) -> int:
@@ -207,7 +223,7 @@ class Journal:
         return self._commit
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802 pysyncobj's
-        """Durable when this returns: nobody is asked for a vote or given one before."""
+        """Store the term and vote durably, before any vote is requested or cast."""
         if (term, vote or "") == (self._term, self._vote) and self._vote_path.exists():
             return
         body = term.to_bytes(8, "little") + (vote or "").encode()
@@ -221,6 +237,7 @@ class Journal:
         return self._vote or None
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 pysyncobj's
+        """Sync the journal, and store the commit index if it has changed."""
         self.sync()
         if self._commit != self._commit_written and not self.removed:
             fresh = self._folder / "commit.new"
@@ -230,34 +247,38 @@ class Journal:
             self._commit_written = self._commit
 
     def _destroy(self) -> None:
+        """Flush and close the journal. pysyncobj calls this at shutdown."""
         self.onOneSecondTimer()
         os.close(self._file)
 
     # ---- the disk ---------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Everything appended or cut is on the disk. Raises OSError."""
+        """Fsync the journal if it has changed. Raises OSError."""
         if self._dirty:
             os.fsync(self._file)
             self._dirty = False
 
     def _end(self) -> int:
+        """Return the file offset after the last record."""
         return self._ends[-1] if self._ends else len(MAGIC)
 
     def _cut(self, first: int) -> None:
+        """Truncate the journal to its first `first` entries."""
         del self._entries[first:]
         del self._ends[first:]
         os.ftruncate(self._file, self._end())
         self._dirty = True
 
     def _rewrite(self) -> None:
+        """Replace the journal file atomically with the entries in memory."""
         content = MAGIC + b"".join(_record(entry) for entry in self._entries)
         _replace(self._path, content)
         self._entries, self._ends = parse(content)
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """The file is the old one or the new one at any moment, on the disk too. Raises OSError."""
+    """Replace a file atomically and durably. Raises OSError."""
     fresh = path.with_name(f"{path.name}.new")
     with fresh.open("wb") as file:
         file.write(content)
@@ -268,13 +289,13 @@ def _replace(path: Path, content: bytes) -> None:
 
 
 def write_dump(path: Path, state: bytes, last: Entry, before: Entry) -> None:
-    """Raises OSError."""
+    """Write a Raft snapshot durably: the state and the last two entries. Raises OSError."""
     body = msgspec.msgpack.encode((state, last, before))
     _replace(path, _seal(DUMP_MAGIC, body))
 
 
 def read_dump(path: Path) -> tuple[bytes, Entry, Entry]:
-    """Raises DamageError, OSError."""
+    """Read a Raft snapshot as (state, last entry, previous). Raises DamageError or OSError."""
     body = _open_sealed(path.read_bytes(), DUMP_MAGIC, 0)
     try:
         return msgspec.msgpack.decode(body, type=tuple[bytes, Entry, Entry])
@@ -283,11 +304,12 @@ def read_dump(path: Path) -> tuple[bytes, Entry, Entry]:
 
 
 def _seal(magic: bytes, body: bytes) -> bytes:
+    """Prefix `body` with the magic and its CRC-32."""
     return magic + zlib.crc32(body).to_bytes(4, "little") + body
 
 
 def _open_sealed(data: bytes, magic: bytes, bytes_min: int) -> bytes:
-    """The body. Raises DamageError."""
+    """Check the magic and CRC-32 of a file's content, and return the body. Raises DamageError."""
     _refuse_newer(data, magic)
     body = data[len(magic) + 4 :]
     if data != _seal(magic, body) or len(body) < bytes_min:
@@ -296,7 +318,7 @@ def _open_sealed(data: bytes, magic: bytes, bytes_min: int) -> bytes:
 
 
 def _refuse_newer(data: bytes, magic: bytes) -> None:
-    """Raises NewerError if only the number at the end of the magic is another one."""
+    """Raise NewerError if the file's magic has a higher version number than `magic`."""
     kind, _, known = magic.rstrip().rpartition(b" ")
     found = re.match(re.escape(kind) + rb" (\d{1,9})\n", data)
     if found and int(found[1]) > int(known):
@@ -305,13 +327,14 @@ def _refuse_newer(data: bytes, magic: bytes) -> None:
 
 
 def _record(entry: Entry) -> bytes:
+    """Encode one entry as a journal record, with length and CRC-32."""
     command, index, term = entry
     record = _NUMBERS.pack(index, term) + command
     return _HEAD.pack(len(record), zlib.crc32(record)) + record
 
 
 def parse(data: bytes) -> tuple[list[Entry], list[int]]:
-    """Entries and where each ends. Raises DamageError."""
+    """Parse a journal file into its entries and their end offsets. Raises DamageError."""
     _refuse_newer(data, MAGIC)
     if not data.startswith(MAGIC):
         raise DamageError(f"its {len(data)} bytes do not begin as a journal does")

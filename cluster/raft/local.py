@@ -1,7 +1,7 @@
-"""raftd's Unix socket: one question a connection. Shell.
+"""hafw-raftd's Unix socket, which takes one request per connection. Shell.
 
-Bound before privileges are dropped, in a folder that only root may enter. At most
-`CONNECTIONS_MAX` at a time; who does not ask within `ASK_S` is cut off.
+The socket is bound before privileges are dropped, in a directory that only root may enter. It
+accepts `CONNECTIONS_MAX` clients at a time, and closes those that send nothing within `ASK_S`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ANSWER_S = 5.0
 
 
 class Connection:
-    """One asker. `answer` once; an asker that went away is none of our business."""
+    """One local client's connection, which carries one request and one reply."""
 
     def __init__(self, opened: socket.socket, until: float) -> None:
         self.socket = opened
@@ -31,6 +31,7 @@ class Connection:
         self.closed = False
 
     def answer(self, message: RaftMessage) -> None:
+        """Send the reply and close the connection. A client that has gone away is ignored."""
         if not self.closed:
             with suppress(OSError):
                 self.socket.send(encode_raft(message))
@@ -42,6 +43,8 @@ class Connection:
 
 
 class LocalServer:
+    """The listening Unix socket of hafw-raftd and its client connections."""
+
     def __init__(self, path: Path, counters: Counter[str]) -> None:
         self._counters = counters
         self._connections: list[Connection] = []
@@ -49,10 +52,11 @@ class LocalServer:
         self.socket.listen(CONNECTIONS_MAX)
 
     def sockets(self) -> list[socket.socket]:
+        """Return the sockets to poll: the listener, and clients that have not sent a request."""
         return [self.socket, *(c.socket for c in self._connections if not c.asked)]
 
     def receive(self, now: float) -> list[tuple[Connection, RaftMessage]]:
-        """New questions."""
+        """Accept clients, close those that timed out, and return the new requests."""
         self._accept(now)
         found = []
         for connection in self._connections:
@@ -81,6 +85,7 @@ class LocalServer:
         return found
 
     def _accept(self, now: float) -> None:
+        """Accept all waiting clients, and close those beyond `CONNECTIONS_MAX`."""
         while True:
             try:
                 opened, _ = self.socket.accept()

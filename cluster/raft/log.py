@@ -1,21 +1,18 @@
-"""The replicated log: pysyncobj with its pickles, its files and its sockets taken away. Shell.
+"""The replicated log: pysyncobj's Raft algorithm without its pickles, files and sockets. Shell.
 
-The only module that knows pysyncobj (0.3.17, pinned by hash). What stays of it is the algorithm:
-elections, appending, committing, installing a dump. What replaces the rest, and why, is ADR 0013:
+This is the only module that knows pysyncobj (0.3.17, pinned by hash). It keeps elections,
+appending, committing and installing a dump. ADR 0013 explains what replaces the rest:
 
-======================= =====================================================================
-its transport           `cluster.raft.network`: sealed datagrams over every link, typed messages
-its journal and vote    `cluster.raft.journal`: checksums, and fsync before a word is said
-its dump                the same, of our own state
-its pickle module       refuses everything: nothing is pickled or unpickled in this process
-======================= =====================================================================
+- the transport: `cluster.raft.network`, with typed messages in encrypted datagrams;
+- the journal, vote and dump: `cluster.raft.journal`, with checksums and fsync;
+- the pickle module: a stub, so that this process never pickles or unpickles.
 
-Two of its faults are mended at the door: entries that this node has already are taken out of a
-message before pysyncobj, which would cut its log back and append them again; and a node that has
-lost its journal neither votes nor stands for election until a leader has told it everything, or
-`AMNESIA_S` without any leader have passed.
+Two faults of pysyncobj are worked around here. Entries that this node already has are removed from
+a message first, because pysyncobj would truncate its log and append them again. And a node that
+has lost its journal neither votes nor stands for election until it has caught up with a leader, or
+until `AMNESIA_S` have passed and there is none.
 
-Nothing that must be safe rests on this log: it assigns, the lease executes (ADR 0015).
+No safety property depends on this log: it assigns, and the lease executes (ADR 0015).
 """
 
 from __future__ import annotations
@@ -43,14 +40,15 @@ from cluster.raft.state import Command, State, decode_command, decode_state, enc
 from cluster.raft.state_machine import apply
 from cluster.raft.wire import REGULAR
 
-# pysyncobj puts a function for Windows in its place on every system (win_inet_pton.py).
+# pysyncobj replaces this function with a Windows shim on every system (win_inet_pton.py).
 socket.inet_ntop = _socket.inet_ntop
 
 APPEND_S = 0.045
 ELECTION_S = (0.15, 0.3)
 FALLBACK_S = 0.12
-"""A leader that no majority answers steps down; below the least election timeout, so that it has
-before another is elected."""
+"""A leader steps down after this long without a majority. It is below the shortest election
+timeout, so the old leader steps down before a new one is elected.
+"""
 AMNESIA_S = 30.0
 COMPACT_ENTRIES = 1000
 COMPACT_S = 3600
@@ -62,7 +60,7 @@ Send = Callable[[int, dict[str, Any]], bool]
 
 
 class _Pickle:
-    """In place of `pysyncobj.pickle`'s functions."""
+    """A stub for `pysyncobj.pickle`'s functions that never runs pickle."""
 
     def __init__(self) -> None:
         self.refused = 0
@@ -73,7 +71,7 @@ class _Pickle:
 
     @staticmethod
     def loads(data: bytes) -> tuple[int, tuple[bytes]]:
-        """pysyncobj asks what a regular command calls: always method 0, with the command."""
+        """Present a command's bytes to pysyncobj as a call of method 0 with those bytes."""
         return 0, (bytes(data),)
 
 
@@ -84,8 +82,11 @@ for _name in ("load", "dump", "dumps"):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """Of a proposal. `known` false: it may or may not be carried out yet. `again`: the reason
-    passes by itself, as an election does; the same proposal may be agreed on then."""
+    """The outcome of a Raft proposal.
+
+    If `known` is False, the command may still be committed. If `again` is True, the failure is
+    temporary, such as an election, and the proposal may be retried.
+    """
 
     ok: bool
     reason: str = ""
@@ -94,6 +95,8 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class RaftFacts(msgspec.Struct, frozen=True):
+    """A snapshot of one member's Raft status: role, leader, term and log positions."""
+
     role: str
     leader_id: int
     term: int
@@ -104,15 +107,17 @@ class RaftFacts(msgspec.Struct, frozen=True):
 
 
 def timeouts(place: int, of: int) -> tuple[float, float]:
-    """The election timeout of the member in this place: slices that do not overlap, so that two
-    seldom stand at once."""
+    """Return the election timeout range of the member at index `place` among `of` members.
+
+    The members' ranges do not overlap, so two of them seldom stand at once.
+    """
     least, most = ELECTION_S
     width = (most - least) / of
     return least + place * width, least + (place + 0.8) * width
 
 
 class _Links(Transport):  # type: ignore[misc]  # pysyncobj has no types
-    """pysyncobj's idea of a network, on ours."""
+    """The adapter that gives pysyncobj's transport interface to our network."""
 
     def __init__(self, send: Send) -> None:
         super().__init__(None, None, [])
@@ -122,9 +127,11 @@ class _Links(Transport):  # type: ignore[misc]  # pysyncobj has no types
         return self._send_to(int(node.id), message)
 
     def said(self, node: Any, message: dict[str, Any]) -> None:
+        """Deliver a message from `node` to pysyncobj."""
         self._onMessageReceived(node, message)
 
     def connected(self, node: Any, is_there: bool) -> None:
+        """Notify pysyncobj that `node` has connected or disconnected."""
         if is_there:
             self._onNodeConnected(node)
         else:
@@ -132,7 +139,7 @@ class _Links(Transport):  # type: ignore[misc]  # pysyncobj has no types
 
 
 class RaftLog:
-    """One member. Every method is called from one thread; none waits."""
+    """One Raft member, wrapping pysyncobj. All methods run in one thread and wait for no peer."""
 
     def __init__(
         self,
@@ -145,7 +152,7 @@ class RaftLog:
         tell: Callable[..., None],
         counters: Counter[str],
     ) -> None:
-        """Raises OSError if the files cannot be read or written."""
+        """Open the journal and start the member. Raises OSError if the files are unusable."""
         self.state = State()
         self._counters, self._tell = counters, tell
         self._folder = folder
@@ -188,13 +195,13 @@ class RaftLog:
     # ---- for the loop -------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Raises OSError if the disk cannot be written: this process must not go on."""
+        """Run pysyncobj's timers. Raises OSError, which is fatal, if the disk is unwritable."""
         if self.amnesia:
             self._remember()
         self._sync.doTick(0)
 
     def wait_s(self) -> float:
-        """Until the next `tick` at the latest."""
+        """Return the seconds until `tick` must be called next."""
         now = pysyncobj_now()
         if self._sync._isLeader():
             due = self._get("newAppendEntriesTime")
@@ -203,7 +210,7 @@ class RaftLog:
         return float(min(max(due - now, 0.0) + 0.0005, 0.25))
 
     def said(self, sender: int, message: dict[str, Any]) -> None:
-        """A message of `cluster.raft.wire.decode_message`."""
+        """Handle a peer's Raft message, as `cluster.raft.wire.decode_message` returns it."""
         kind = message["type"]
         if self.amnesia and kind == "request_vote":
             self._counters["votes_withheld"] += 1
@@ -213,15 +220,20 @@ class RaftLog:
         self._links.said(self._nodes[sender], message)
 
     def connected(self, member: int, is_there: bool) -> None:
+        """Record that another member has become reachable or unreachable."""
         self._links.connected(self._nodes[member], is_there)
 
     def propose(self, command: Command, done: Callable[[Outcome], None]) -> None:
-        """`done` is called once, at once or later; never, if the answer is lost on the way."""
+        """Propose a command, and call `done` with the outcome, now or later.
+
+        If the leader's answer is lost, `done` is never called.
+        """
         if self._sync._getLeader() is None:
             done(Outcome(False, "there is no Raft leader: everything is read-only", again=True))
             return
 
         def finished(refusal: str | None, error: int) -> None:
+            """Translate pysyncobj's result into an `Outcome` and pass it to `done`."""
             if error == FAIL_REASON.SUCCESS:
                 done(Outcome(not refusal, refusal or ""))
             elif error in (FAIL_REASON.LEADER_CHANGED, FAIL_REASON.UNKNOWN_OUTCOME):
@@ -235,6 +247,7 @@ class RaftLog:
         self._sync._applyCommand(REGULAR + encode(command), finished)
 
     def facts(self) -> RaftFacts:
+        """Return this member's role, leader, term and log positions."""
         leader = self._sync._getLeader()
         return RaftFacts(
             role=_ROLES[self._get("raftState")],
@@ -247,10 +260,11 @@ class RaftLog:
         )
 
     def removed(self) -> bool:
-        """Somebody removed the journal under this process."""
+        """Return True if the journal file was deleted while this process runs."""
         return self._journal.removed
 
     def sync(self) -> None:
+        """Fsync the journal if it has changed."""
         self._journal.sync()
 
     def close(self) -> None:
@@ -259,12 +273,16 @@ class RaftLog:
     # ---- parts --------------------------------------------------------------------------------
 
     def _get(self, name: str) -> Any:
+        """Read a private attribute of pysyncobj's `SyncObj`."""
         return getattr(self._sync, f"_SyncObj__{name}")
 
     def _set(self, name: str, value: object) -> None:
+        """Set a private attribute of pysyncobj's `SyncObj`."""
         setattr(self._sync, f"_SyncObj__{name}", value)
 
     def _filtered(self, send: Send) -> Send:
+        """Wrap `send` so that it drops election messages while this node has lost its state."""
+
         def checked(to: int, message: dict[str, Any]) -> bool:
             if self.amnesia and message["type"] in ("request_vote", "response_vote"):
                 return False
@@ -273,10 +291,10 @@ class RaftLog:
         return checked
 
     def _apply(self, data: bytes, _doApply: bool = True) -> str:  # noqa: N803 pysyncobj's
-        """Every member applies the same commands in the same order."""
+        """Apply a committed command to the state. Return why it was refused, or ""."""
         try:
             command = decode_command(data)
-        except ValueError as error:  # It came through the door: a journal of another release.
+        except ValueError as error:  # Peers' commands are validated: another release's journal.
             self._counters["commands_unknown"] += 1
             return str(error)
         self.state, refusal = apply(self.state, command)
@@ -294,7 +312,7 @@ class RaftLog:
         return last, before, []
 
     def _skip_known(self, message: dict[str, Any]) -> None:
-        """Leave out leading entries that the journal has with the same index and term."""
+        """Remove from an append message the leading entries that the journal already has."""
         index, term = message.get("prevLogIdx"), message.get("prevLogTerm")
         entries = message["entries"]
         with suppress(IndexError):
@@ -305,7 +323,7 @@ class RaftLog:
                 _, message["prevLogIdx"], message["prevLogTerm"] = entries.pop(0)
 
     def _remember(self) -> None:
-        """Has a leader told this node everything, or is there none to do so?"""
+        """Resume voting after a loss of state, once caught up or after waiting for a leader."""
         leader = self._sync._getLeader()
         if leader is not None and self._sync._isReady():
             how = "a leader told everything"

@@ -1,16 +1,15 @@
-"""Raft's messages between nodes: one UDP socket a link, sessions, pysyncobj's transport. Shell.
+"""Raft's transport between nodes: one UDP socket per link, with sessions. Shell.
 
-A message that matters goes out over every link that both nodes have; what comes first counts,
-later copies fall by their sequence number before they are decrypted. The leader's empty
-heartbeats and their answers take turns over the links that the peer is heard on. So a dead link
-costs nothing, no connection needs to be made anew, and the first vote request after a pause is not
-lost (with TCP it was). Within a session a receiver takes messages in the order they were sent or
-not at all, as TCP between breaks would: pysyncobj bears a lost message, but must not see an older
-one.
+An important message is sent over every link that both nodes have. The first copy counts, and later
+ones are dropped by sequence number before decryption. The leader's empty heartbeats and their
+replies use the working links in round robin. So a dead link costs nothing, there is no connection
+to reopen, and the first vote request after a pause is not lost, as it would be with TCP. Within a
+session, messages are delivered in order or not at all: pysyncobj tolerates loss, but not
+reordering.
 
-Sessions are those of `cluster.lease.session`: nothing but a sign of life is taken from a process
-that has not echoed this one's random session id, so nothing recorded can be played again. Of two
-machines with one id the one that started last counts; the other is refused, and an alarm says so.
+Sessions are those of `cluster.lease.session`. Only keepalives are accepted from a process that has
+not echoed this one's random session id, so recorded traffic cannot be replayed. If two machines
+have the same id, the one that started last counts. The other is refused and raises an alarm.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ from cluster.raft.wire import (
 )
 
 KEEP_S = 0.5
-"""Between two signs of life, which go to every peer over every link."""
+"""The interval of keepalives, which go to every peer over every link."""
 ALIVE_S = 1.6
 
 TWIN_S = 5.0
-"""How long a second machine with one id stays an alarm after it was heard last."""
+"""How long the alarm about a duplicate node id lasts after that machine's last datagram."""
 _DRAIN_MAX = 64
 
 _IP_FREEBIND = 15
@@ -51,7 +50,7 @@ _TOS_CS6 = 0xC0
 
 
 class LinkPlan(msgspec.Struct, frozen=True):
-    """One link: its device, the node's address on it, and the peers' by node id."""
+    """One link of this node: its device, its address, and the peers' addresses by node id."""
 
     name: str
     device: str
@@ -60,8 +59,11 @@ class LinkPlan(msgspec.Struct, frozen=True):
 
 
 class PeerFacts(msgspec.Struct, frozen=True):
-    """What `status` says of a peer. `other_key`: what it sends arrives and fails authentication,
-    and nothing else comes from it."""
+    """The connection status of a Raft peer.
+
+    `twin` is True if a second machine uses the peer's id. `other_key` is True if everything that
+    the peer sends fails authentication.
+    """
 
     id: int
     connected: bool
@@ -71,7 +73,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
 
 
 class _Said(msgspec.Struct, frozen=True):
-    """What `SessionTable.receive` reads of an envelope."""
+    """The fields of an envelope that `SessionTable.receive` reads."""
 
     session: int
     seq: int
@@ -79,6 +81,8 @@ class _Said(msgspec.Struct, frozen=True):
 
 
 class _Peer(msgspec.Struct):
+    """The transport's state for one peer: session, reassembly, and times of last contact."""
+
     id: int
     assembler: Assembler = msgspec.field(default_factory=Assembler)
     session: int | None = None
@@ -95,8 +99,11 @@ class _Peer(msgspec.Struct):
     turn: int = 0
 
     def see_stranger(self, now: float) -> None:
-        """A session that is not the one that counts, and does not become it: a machine that our
-        answers do not reach. One that has just started is proven within a moment."""
+        """Record a hello from a second session of this peer, and flag a duplicate id if it lasts.
+
+        A restarted process is proven within a moment. A session that stays unproven is another
+        machine, which our replies do not reach.
+        """
         if now - self.strange_at > ALIVE_S:
             self.strange_from = now
         elif now - self.strange_from > ALIVE_S:
@@ -105,8 +112,11 @@ class _Peer(msgspec.Struct):
 
 
 class Network:
-    """All links of the node. Sockets are bound to addresses and not to devices, so that one that
-    vanishes and comes back needs no privilege and nothing done."""
+    """The encrypted UDP transport for Raft messages and status reports, over all links.
+
+    Sockets are bound to addresses rather than devices, so a recreated device needs neither
+    privileges nor any action.
+    """
 
     def __init__(
         self,
@@ -123,9 +133,11 @@ class Network:
         before_send: Callable[[], None],
         on_refused: Callable[[str, int], None] = lambda _link, _sender: None,
     ) -> None:
-        """`on_restarted`: another process speaks for a peer, maybe one of another release.
-        `on_refused`: a counter has grown by a datagram of this link that says it is from this
-        node; which nobody need believe."""
+        """Open one socket per link. Raises OSError.
+
+        `on_restarted` is called when a peer has a new process, possibly of another release.
+        `on_refused` is called with the link and the unverified sender id of a rejected datagram.
+        """
         self._wire, self._node_id, self._port = wire, node_id, port
         self._counters = counters
         self._on_message, self._on_report = on_message, on_report
@@ -141,14 +153,16 @@ class Network:
         return [opened for opened, _ in self._sockets]
 
     def receive_from(self, now: float) -> None:
-        """Whatever is there."""
+        """Read and handle the waiting datagrams of every link."""
         for opened, link in self._sockets:
             self.receive(opened, link, now)
 
     def connected(self) -> list[int]:
+        """Return the ids of the peers that are reachable."""
         return [peer.id for peer in self._peers.values() if peer.connected]
 
     def facts(self, now: float) -> list[PeerFacts]:
+        """Return the connection status of every peer."""
         return [
             PeerFacts(
                 peer.id,
@@ -165,24 +179,25 @@ class Network:
     # ---- out --------------------------------------------------------------------------------
 
     def send(self, to: int, message: dict[str, Any], now: float) -> bool:
-        """Whether the peer is there; not whether it came through."""
+        """Send a Raft message. Return False if the peer is unreachable; True is no delivery."""
         peer = self._peers.get(to)
         if peer is None or not peer.connected:
             return False
-        self._before_send()  # What the message says of this node is on the disk by then.
+        self._before_send()  # The state that the message reports must be on disk first.
         only = self._turn(peer, now) if _is_quiet(message) else None
         self._send_parts(peer, encode_message(message), only)
         return True
 
     def send_report(self, to: int, report: bytes, now: float) -> None:
-        """Over one link, by turns: what is lost is said again in a moment."""
+        """Send a status report over one link, in round robin. A lost one is repeated soon."""
         peer = self._peers[to]
         self._send_parts(peer, REPORT + report, self._turn(peer, now))
 
     def _send_parts(self, peer: _Peer, message: bytes, only: str | None) -> None:
+        """Fragment a message and send it over the link `only`, or over all links if None."""
         parts = split(message)
         first = 0
-        echo = self._sessions.proven(peer.id) or 0  # It has echoed us: mutual.
+        echo = self._sessions.proven(peer.id) or 0  # A proven session has echoed us: mutual.
         for number, data in enumerate(parts):
             seq = self._sessions.next_seq()
             first = first or seq
@@ -190,13 +205,13 @@ class Network:
             self._send_over(peer, seq, part, only)
 
     def _turn(self, peer: _Peer, now: float) -> str | None:
-        """The next link that the peer is heard on; None (all of them) if there is none."""
+        """Return the next working link to the peer in round robin, or None for all links."""
         heard = [name for name, at in sorted(peer.heard_on.items()) if now - at < ALIVE_S]
         peer.turn += 1
         return heard[peer.turn % len(heard)] if heard else None
 
     def keep_alive(self, now: float) -> None:
-        """Signs of life that are due, and peers that have fallen silent."""
+        """Send the keepalives that are due, and mark silent peers as disconnected."""
         for peer in self._peers.values():
             if now - peer.sent_at >= KEEP_S:
                 self._hello(peer, now)
@@ -205,7 +220,7 @@ class Network:
                 self._on_connected(peer.id, False)
 
     def _hello(self, peer: _Peer, now: float) -> None:
-        """A sign of life for every live session: one that has just started is not proven yet."""
+        """Send a keepalive for each of the peer's live sessions, including unproven ones."""
         heard = [heard for heard in self._sessions.heard() if heard.node == peer.id]
         for entry in heard or [Heard(peer.id, 0, False)]:
             part = Part(entry.session, entry.mutual, 0, 0, 0, b"")
@@ -213,6 +228,7 @@ class Network:
         peer.sent_at = now
 
     def _send_over(self, peer: _Peer, seq: int, part: Part, only: str | None) -> None:
+        """Encrypt one fragment and send it over the link `only`, or over all links if None."""
         datagram = self._wire.seal(peer.id, self._sessions.own, seq, part)
         for opened, link in self._sockets:
             address = link.peers.get(peer.id)
@@ -226,6 +242,7 @@ class Network:
     # ---- in ---------------------------------------------------------------------------------
 
     def receive(self, opened: socket.socket, link: LinkPlan, now: float) -> None:
+        """Read and handle up to `_DRAIN_MAX` datagrams from one link, counting rejected ones."""
         for _ in range(_DRAIN_MAX):
             try:
                 datagram = opened.recv(DATAGRAM_BYTES_MAX + 1)
@@ -241,6 +258,7 @@ class Network:
                 self._on_refused(link.name, datagram[5] if len(datagram) > 5 else 0)
 
     def _take(self, datagram: bytes, link: str, now: float) -> None:
+        """Authenticate a datagram, check its session, and deliver the message it completes."""
         sender, to, session, seq = self._wire.head(datagram)
         peer = self._peers.get(sender)
         if sender == self._node_id:
@@ -249,7 +267,7 @@ class Network:
             raise WireError("not_for_us")
         if session == peer.session and seq <= peer.last_seq:
             self._counters["copies"] += 1
-            return  # Over another link already; nothing is believed of it, so nothing is checked.
+            return  # A duplicate from another link, dropped without decrypting.
         try:
             part = self._wire.open(datagram)
         except WireError as refusal:
@@ -282,7 +300,7 @@ class Network:
             peer.session, peer.last_seq, peer.proven_at = session, 0, now
             peer.assembler = Assembler()
             self._on_restarted(peer.id)
-            if peer.connected:  # Another process: what the old one was told is void.
+            if peer.connected:  # The new process knows nothing of what the old one was sent.
                 self._on_connected(peer.id, False)
                 peer.connected = False
         if seq <= peer.last_seq:
@@ -307,7 +325,7 @@ class Network:
 
 
 def _is_quiet(message: dict[str, Any]) -> bool:
-    """It says nothing that the next one of its kind would not say."""
+    """Return True for a Raft heartbeat or its reply, which the next one makes redundant."""
     kind = message["type"]
     return kind == "next_node_idx" or (
         kind == "append_entries" and not message.get("entries") and "serialized" not in message
@@ -315,7 +333,7 @@ def _is_quiet(message: dict[str, Any]) -> bool:
 
 
 def _open(link: LinkPlan, port: int) -> socket.socket:
-    """Raises OSError."""
+    """Return a non-blocking UDP socket bound to the link's address. Raises OSError."""
     opened = socket.socket(
         socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     )

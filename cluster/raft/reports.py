@@ -1,8 +1,8 @@
-"""What the nodes say of themselves to each other, passed on by raftd beside its log. Pure.
+"""Exchange the nodes' status reports beside the Raft log. Pure.
 
-hafwd posts a report when its node changes; what is in it is none of raftd's business. A peer
-gets the latest one when it is first heard, when something that matters has changed, and every few
-seconds, so a lost one needs no repair. Nothing is agreed on and nothing is kept (ADR 0021).
+hafwd posts a report when its node's status changes, and hafw-raftd treats it as opaque bytes. A
+peer gets the latest report when it connects, after an important change, and every few seconds, so
+a lost report needs no retransmission. Reports are neither committed nor stored (ADR 0021).
 """
 
 from __future__ import annotations
@@ -14,43 +14,47 @@ import msgspec
 from hafw.messages import HeardReport
 
 PAUSE_S = 1.0
-"""At least this long between two reports to one peer."""
+"""The shortest interval between two reports to one peer."""
 REPEAT_S = 5.0
-"""At most, if nothing has changed."""
+"""The interval at which an unchanged report is repeated."""
 SILENT_S = 5.0
-"""A hafwd that has not posted for so long has nothing to say: what it said before grows old."""
+"""If hafwd has not posted for this long, its report is no longer sent, and ages on the peers."""
 REPLY_BYTES_MAX = 98_304
-"""Of reports in one answer to hafwd; the others come with its next question."""
+"""The most report bytes in one reply to hafwd. The rest follows with its next request."""
 
 
 class _Own(msgspec.Struct, frozen=True):
+    """This node's latest status report, as hafwd posted it."""
+
     report: bytes
     change: int
     posted_at: float
 
 
 class _Heard(msgspec.Struct, frozen=True):
+    """A peer's latest status report, with its local sequence number and arrival time."""
+
     report: bytes
     number: int
     heard_at: float
 
 
 class Reports:
-    """Of one node: its own report, and the last one of each peer."""
+    """This node's status report with its send schedule, and the latest report of each peer."""
 
     def __init__(self) -> None:
         self._own: _Own | None = None
         self._sent: dict[int, tuple[int, float]] = {}
-        """To whom: which change, and when."""
+        """The change number last sent to each peer, and when."""
         self._heard: dict[int, _Heard] = {}
         self._number = 0
 
     def post(self, report: bytes, change: int, *, now: float) -> None:
-        """`change`: another number whenever something in it should be known at once."""
+        """Store this node's report. A new value of `change` makes it due for all peers soon."""
         self._own = _Own(report, change, now)
 
     def due(self, connected: Iterable[int], *, now: float) -> list[tuple[int, bytes]]:
-        """Which peers get the report now; it counts as sent."""
+        """Return (peer, report) for each peer that should get the report now, and mark it sent."""
         there = sorted(connected)
         self._sent = {peer: sent for peer, sent in self._sent.items() if peer in there}
         own = self._own
@@ -65,18 +69,21 @@ class Reports:
         return found
 
     def heard(self, peer: int, report: bytes, *, now: float) -> None:
-        # Counted from the clock: a raftd that has started anew repeats no number.
+        """Store a report received from a peer, under a new sequence number."""
+        # Numbers come from the clock, so that a restarted daemon never repeats one.
         self._number = max(self._number + 1, int(now * 1e3))
         self._heard[peer] = _Heard(report, self._number, now)
 
     def restarted(self, peer: int, *, now: float) -> None:
-        """Its raftd is another process: it has heard nothing yet, and what its node reported
-        before is void. An earlier release, to which a node may go back, reports nothing."""
+        """Discard a restarted peer's report, and make ours due for it again.
+
+        The peer may have been downgraded to a release that sends no reports.
+        """
         self._sent.pop(peer, None)
         self.heard(peer, b"", now=now)
 
     def known(self, have: Mapping[int, int], *, now: float) -> list[HeardReport]:
-        """For who has the reports of these numbers already: of those only the age is said."""
+        """Return the peers' reports for a client. Those that it `have`s carry only their age."""
         found, left = [], REPLY_BYTES_MAX
         for peer, heard in sorted(self._heard.items()):
             age_ms = (now - heard.heard_at) * 1e3

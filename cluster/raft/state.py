@@ -1,7 +1,7 @@
-"""What the cluster agrees on by Raft, as types: the state, and the commands that change it. Pure.
+"""The types of the state that Raft replicates, and of the commands that change it. Pure.
 
-`cluster.raft.state_machine` says what a command does. Everything is msgpack with every field
-named, so a field that is added with a default is read from an older journal too.
+`cluster.raft.state_machine` applies the commands. Everything is encoded as msgpack with named
+fields, so an older journal stays readable when a field with a default is added.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Annotated, Literal
 import msgspec
 
 HISTORY_MAX = 200
-"""Moves remembered, the newest."""
+"""How many of the latest moves are remembered."""
 DAMPED_MAX = 100
-"""Times that a node was damped which are remembered, the newest."""
+"""How many of the latest damping events are remembered."""
 TOKENS_MAX = 16
 PREEMPT_AFTER_S = 60.0
-"""How long a better node must have been fit before a group with `preempt` goes back to it."""
+"""How long a preferred node must have been fit before a group with `preempt` fails back."""
 COMMAND_BYTES_MAX = 32768
 
 Wish = Literal["", "yes", "no"]
@@ -33,16 +33,22 @@ Hash = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class _Part(msgspec.Struct, frozen=True):
-    """Base of what a state or a command is made of. What a later release has added is passed over:
-    else a node that goes back to this one could not read its own dump. A command that has more of
-    its own is refused: it may mean something else then."""
+    """The base of the structs inside the state and inside commands.
+
+    Unknown fields are ignored, so that a downgraded node can read its own dump. A command with
+    unknown fields of its own is refused, because they may change its meaning.
+    """
 
 
 class Member(_Part, frozen=True):
-    """A node of the cluster. `addresses` by link; `why` it is in its state, in an operator's
-    words, and since when (0: always). `cleared`: how often an operator had what damps it forgotten
-    (`cluster.lease.damping`). `votes`: whether it is wanted in the voter set of the lease (empty:
-    as it is); `forced`: even if too few of the voters are heard then."""
+    """A node of the cluster, as the replicated state records it.
+
+    `addresses` is keyed by link. `why` is the operator's reason for the `state`, and `since_s`
+    when it was set (0 for always). `cleared` counts how often an operator reset the node's flap
+    damping (`cluster.lease.damping`). `votes` says whether the node should be in the lease's voter
+    set (empty for no change). With `forced`, that applies even if too few voters would be
+    reachable.
+    """
 
     name: Name
     id: Annotated[int, msgspec.Meta(ge=1, le=62)]
@@ -57,11 +63,13 @@ class Member(_Part, frozen=True):
 
 
 class Group(_Part, frozen=True):
-    """A group's candidates, best first: `order` is cluster.yaml's, `preferred` another one of the
-    same nodes that an operator has set (empty: none). Without `preempt` (the default) a node that
-    comes back leaves the group where it is; with it the group goes to a better node that has been
-    fit for `preempt_after_s`. `weights`: an operator's, in place of cluster.yaml's; unset they are
-    not encoded, so the digest is that of a release which knows none."""
+    """A group's replicated settings: its candidates' order, preemption and weights.
+
+    `order` comes from cluster.yaml, best first. `preferred` is an operator's order of the same
+    nodes, or empty. With `preempt`, the group fails back to a better node that has been fit for
+    `preempt_after_s`; by default it stays where it is. `weights` is an operator's override of
+    cluster.yaml. It is not encoded while unset, so the digest equals that of older releases.
+    """
 
     name: Name
     index: Annotated[int, msgspec.Meta(ge=1, le=15)]
@@ -73,20 +81,22 @@ class Group(_Part, frozen=True):
 
     @property
     def ranked(self) -> tuple[Name, ...]:
-        """The order in force."""
+        """The effective order of the candidates: the operator's, else cluster.yaml's."""
         return self.preferred or self.order
 
 
 class Dropped(_Part, frozen=True):
-    """A voter that is no member and is wanted out of the voter set; `forced` as in `Member`."""
+    """A voter that is not a member and should leave the voter set. `forced` is as in `Member`."""
 
     id: Annotated[int, msgspec.Meta(ge=1, le=62)]
     forced: bool = False
 
 
 class Voters(_Part, frozen=True):
-    """The nodes of the leader's cluster.yaml as `hafw.config.model.VoterSet` names them, with
-    which a node without a voters file begins. Who votes is leased's to know, and only its."""
+    """The founding voter set of the leader's cluster.yaml, with which a new node starts.
+
+    Only hafw-leased knows the current voter set.
+    """
 
     id: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
     members: tuple[NodeId, ...]
@@ -94,8 +104,11 @@ class Voters(_Part, frozen=True):
 
 
 class Move(_Part, frozen=True):
-    """A group got another holder, or the same one a new epoch. Nodes by id, 0: nobody. `at_s` is
-    the reporter's wall clock. `planned`: somebody asked for it."""
+    """A history record: a group got a new holder, or the same holder got a new epoch.
+
+    Node id 0 means nobody. `at_s` is the reporter's wall clock. `planned` is True if the move was
+    requested.
+    """
 
     group: Name
     epoch: Epoch
@@ -107,7 +120,7 @@ class Move(_Part, frozen=True):
 
 
 class DampedNode(_Part, frozen=True):
-    """A node was damped for a group, or longer than before, because of its `losses`."""
+    """A history record: a node was damped for a group, or its damping was extended."""
 
     group: Name
     node_id: NodeId
@@ -117,8 +130,7 @@ class DampedNode(_Part, frozen=True):
 
 
 class Token(_Part, frozen=True):
-    """A join token that was handed out. Only its hash is known here; `used_by` is empty until it
-    is used, and it is never taken twice."""
+    """An issued single-use join token, stored as its hash. `used_by` is empty until it is used."""
 
     hash: Hash
     expires_s: float
@@ -126,7 +138,7 @@ class Token(_Part, frozen=True):
 
 
 class State(_Part, frozen=True):
-    """Everything. An empty one is the state of a cluster that has never had a leader."""
+    """The whole state that Raft replicates. It is empty until the cluster has had a leader."""
 
     members: tuple[Member, ...] = ()
     voters: Voters = Voters(0, (), "")
@@ -143,13 +155,16 @@ class State(_Part, frozen=True):
 
 
 class _Command(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """Base: tagged by class name."""
+    """The base of Raft commands, which are tagged by class name."""
 
 
 class Configure(_Command, frozen=True):
-    """What cluster.yaml says. States and preemption of those that stay are kept; a member that
-    the file no longer has is gone, and so is an operator's order once the file's has changed. The
-    members of the first such command vote, those that come later join by a token."""
+    """The command that sets members, groups and founders from cluster.yaml.
+
+    Remaining members keep their state, and remaining groups their preemption. A member that the
+    file no longer lists is removed, and an operator's order is dropped when the file's order
+    changes. The members of the first such command vote; later ones join with a token.
+    """
 
     members: tuple[Member, ...]
     groups: tuple[Group, ...]
@@ -157,7 +172,10 @@ class Configure(_Command, frozen=True):
 
 
 class SetMemberState(_Command, frozen=True):
-    """Not ``left``, into which and out of which only `Leave` and `Join` lead."""
+    """The command that sets a member online, draining or in maintenance.
+
+    Only `Leave` and `Join` enter and leave the state ``left``.
+    """
 
     name: Name
     state: Literal["online", "draining", "maintenance"]
@@ -166,7 +184,7 @@ class SetMemberState(_Command, frozen=True):
 
 
 class SetGroup(_Command, frozen=True):
-    """The preemption policy of a group."""
+    """The command that sets a group's preemption."""
 
     group: Name
     preempt: bool
@@ -174,53 +192,60 @@ class SetGroup(_Command, frozen=True):
 
 
 class SetOrder(_Command, frozen=True):
-    """Another order of a group's candidates than cluster.yaml's; empty: that one again."""
+    """The command that overrides a group's candidate order. An empty one restores the file's."""
 
     group: Name
     order: tuple[Name, ...]
 
 
 class SetWeights(_Command, frozen=True):
-    """Other weights of a group's candidates than cluster.yaml's; empty: those again."""
+    """The command that overrides a group's weights. Empty ones restore cluster.yaml's."""
 
     group: Name
     weights: dict[Name, Weight]
 
 
 class SetPolicy(_Command, frozen=True):
-    """Step and id of a `hafw.policy.stored.terms.Decision`. The step only grows: of two that were
-    made at once, one is refused."""
+    """The command that records a policy decision: its step and its id.
+
+    The step must grow, so one of two concurrent decisions is refused.
+    """
 
     generation: Annotated[int, msgspec.Meta(ge=1)]
     hash: Hash
 
 
 class RecordMove(_Command, frozen=True):
-    """A node saw `move` happen. Reported once an epoch; what was planned replaces a guess."""
+    """The command that adds a move to the history, once per epoch.
+
+    A planned move replaces an unplanned record of the same epoch.
+    """
 
     move: Move
 
 
 class RecordDamped(_Command, frozen=True):
-    """The holder of a group saw a node being damped."""
+    """The command with which a group's holder records that a node was damped."""
 
     damped: DampedNode
 
 
 class ClearLosses(_Command, frozen=True):
-    """Forget what damps a node."""
+    """The command that resets a node's flap damping."""
 
     name: Name
 
 
 class AddToken(_Command, frozen=True):
+    """The command that registers a new join token by its hash."""
+
     hash: Hash
     expires_s: float
     now_s: float
 
 
 class SetVotes(_Command, frozen=True):
-    """Whether a member is wanted among the voters, though it stays what it is."""
+    """The command that says whether a member should be a voter, without changing its state."""
 
     name: Name
     votes: Literal["yes", "no"]
@@ -228,15 +253,14 @@ class SetVotes(_Command, frozen=True):
 
 
 class DropVoter(_Command, frozen=True):
-    """Take a voter out that is no member: cluster.yaml no longer has it."""
+    """The command that removes a voter which cluster.yaml no longer lists."""
 
     id: Annotated[int, msgspec.Meta(ge=1, le=62)]
     forced: bool = False
 
 
 class Join(_Command, frozen=True):
-    """A member that left, or that has come later than the others, is online and wanted as a
-    voter, for one unused token."""
+    """The command that spends a join token to make a new or departed member an online voter."""
 
     name: Name
     token_hash: Hash
@@ -244,7 +268,10 @@ class Join(_Command, frozen=True):
 
 
 class Leave(_Command, frozen=True):
-    """`votes`: it goes on voting, as two nodes without a witness must."""
+    """The command that marks a member as having left the cluster.
+
+    With `votes` it remains a voter, as two-node mode requires.
+    """
 
     name: Name
     votes: bool = False
@@ -274,11 +301,12 @@ _state_decoder = msgspec.msgpack.Decoder(State)
 
 
 def encode(value: State | Command) -> bytes:
+    """Encode a state or a command as deterministic msgpack."""
     return _encoder.encode(value)
 
 
 def decode_command(data: bytes) -> Command:
-    """Raises ValueError for what is no command of this release."""
+    """Decode a Raft command. Raises ValueError unless it is a valid command of this release."""
     if len(data) > COMMAND_BYTES_MAX:
         raise ValueError(f"a command of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
     try:
@@ -289,7 +317,7 @@ def decode_command(data: bytes) -> Command:
 
 
 def decode_state(data: bytes) -> State:
-    """Raises ValueError."""
+    """Decode the replicated state. Raises ValueError if it is invalid."""
     try:
         return _state_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -297,10 +325,10 @@ def decode_state(data: bytes) -> State:
 
 
 def digest(state: State) -> str:
-    """16 hex digits by which two nodes' states are compared."""
+    """Return a 16-digit hex hash of the state, for comparing it between nodes."""
     return hashlib.sha256(encode(state)).hexdigest()[:16]
 
 
 def hash_token(token: str) -> str:
-    """What is stored of a token. Tokens are random (128 bits), so a plain hash hides them."""
+    """Return the stored hash of a join token. Tokens are 128 random bits, and need no salt."""
     return hashlib.sha256(b"hafw join token 1\0" + token.encode()).hexdigest()

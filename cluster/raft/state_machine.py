@@ -1,14 +1,13 @@
-"""What the cluster has agreed on: members, voters, orders, policy generation, moves. Pure.
+"""The replicated state machine: members, voters, orders, policy generation and moves. Pure.
 
-The replicated state machine behind Raft: `apply(state, command)` gives the next state, or the same
-state and why not. It is a function of its arguments alone; whoever proposes stamps the time. A
-refusal changes nothing, so nodes that apply the same commands in the same order have the same
-state, byte for byte (`digest`).
+`apply(state, command)` returns the next state, or the same state and the reason for a refusal. It
+depends only on its arguments, since the proposer supplies any time. Nodes that apply the same
+commands in the same order therefore have the same state, byte for byte (`digest`).
 
-It *assigns*; the lease *executes*. Nothing here opens or shuts a gate, and a cluster whose Raft is
-gone goes on with the leases it has. Members, roles, addresses, orders and founders come from
-cluster.yaml (`Configure`, proposed by the leader when its file says otherwise); states, who is to
-vote, preemption, tokens, policy generation and history live only here.
+Raft *assigns*, and the lease *executes*. Nothing here opens or closes a gate, and a cluster
+without Raft keeps its leases. Members, roles, addresses, orders and founders come from
+cluster.yaml, through a `Configure` that the leader proposes when its file differs. Member states,
+wanted voters, preemption, tokens, the policy generation and the history exist only here.
 """
 
 from __future__ import annotations
@@ -47,11 +46,11 @@ from cluster.raft.state import (
 )
 
 DAMPED_AGAIN_S = 30.0
-"""What is reported within this time is the same event, seen by another node."""
+"""Equal damping reports within this time are one event, seen by different nodes."""
 
 
 def apply(state: State, command: Command) -> tuple[State, str]:
-    """The next state and an empty text, or the same state and why not."""
+    """Apply a Raft command. Return (new state, ""), or (the same state, reason) if refused."""
     match command:
         case Configure():
             return _configure(state, command)
@@ -99,6 +98,7 @@ def apply(state: State, command: Command) -> tuple[State, str]:
 
 
 def _configure(state: State, command: Configure) -> tuple[State, str]:
+    """Replace members and groups with cluster.yaml's, keeping what operators have set."""
     for what, values in (
         ("member name", [m.name for m in command.members]),
         ("member id", [m.id for m in command.members]),
@@ -143,6 +143,7 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
 
 
 def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str]:
+    """Set a member online, draining or in maintenance, unless no gateway would stay online."""
     name, to = command.name, command.state
     member = _find(state.members, name)
     if member is None:
@@ -158,6 +159,7 @@ def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str
 
 
 def _set_order(state: State, name: str, order: tuple[str, ...]) -> tuple[State, str]:
+    """Set an operator's order for a group. It must be a permutation of the candidates."""
     group = _find(state.groups, name)
     if group is None:
         return state, f"there is no group {name}"
@@ -169,6 +171,7 @@ def _set_order(state: State, name: str, order: tuple[str, ...]) -> tuple[State, 
 
 
 def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[State, str]:
+    """Set an operator's weights for a group's candidates, of which one must be above 0."""
     group = _find(state.groups, name)
     if group is None:
         return state, f"there is no group {name}"
@@ -181,6 +184,7 @@ def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[Stat
 
 
 def _record(state: State, move: Move) -> tuple[State, str]:
+    """Insert a move into the bounded history in epoch order, refusing duplicates."""
     history = list(state.history)
     for place, known in enumerate(history):
         if known.group != move.group:
@@ -199,7 +203,7 @@ def _record(state: State, move: Move) -> tuple[State, str]:
 
 
 def _record_damped(state: State, damped: DampedNode) -> tuple[State, str]:
-    """Of a group that moves, each holder reports the same."""
+    """Append a damping event to the bounded history, refusing a repeated report."""
     for known in reversed(state.damped):
         if (known.group, known.node_id) == (damped.group, damped.node_id):
             if known.losses == damped.losses and damped.at_s - known.at_s < DAMPED_AGAIN_S:
@@ -210,6 +214,7 @@ def _record_damped(state: State, damped: DampedNode) -> tuple[State, str]:
 
 
 def _add_token(state: State, command: AddToken) -> tuple[State, str]:
+    """Add a join token and drop expired ones. Refuse expired, duplicate or surplus tokens."""
     tokens = [token for token in state.tokens if token.expires_s > command.now_s]
     if command.expires_s <= command.now_s:
         return state, "the token would have expired already"
@@ -222,6 +227,7 @@ def _add_token(state: State, command: AddToken) -> tuple[State, str]:
 
 
 def _join(state: State, command: Join) -> tuple[State, str]:
+    """Spend a valid join token, and make the member an online voter."""
     member = _find(state.members, command.name)
     if member is None:
         return state, f"{command.name} is not in the cluster's cluster.yaml: add it there first"
@@ -243,6 +249,7 @@ def _join(state: State, command: Join) -> tuple[State, str]:
 
 
 def _leave(state: State, command: Leave) -> tuple[State, str]:
+    """Mark a member as left, unless it is the last online gateway or the last voter."""
     name = command.name
     member = _find(state.members, name)
     if member is None:
@@ -260,6 +267,7 @@ def _leave(state: State, command: Leave) -> tuple[State, str]:
 
 
 def _set_votes(state: State, command: SetVotes) -> tuple[State, str]:
+    """Set whether a member should vote, unless that would leave no voter."""
     name = command.name
     member = _find(state.members, name)
     if member is None:
@@ -273,6 +281,7 @@ def _set_votes(state: State, command: SetVotes) -> tuple[State, str]:
 
 
 def _drop_voter(state: State, command: DropVoter) -> tuple[State, str]:
+    """Record that a voter which is not a member should leave the voter set."""
     for member in state.members:
         if member.id == command.id:
             return state, f"node {command.id} is the member {member.name}"
@@ -283,8 +292,10 @@ def _drop_voter(state: State, command: DropVoter) -> tuple[State, str]:
 
 
 def outsiders(state: State) -> list[Member]:
-    """Voters to be taken out that are no members, as if they were: by the names that
-    `ClusterConfig.node_name` gives to ids that the file does not have."""
+    """Return placeholder members for the voters to remove that cluster.yaml no longer lists.
+
+    They are named as `ClusterConfig.node_name` names unknown ids.
+    """
     return [
         Member(f"node{at.id}", at.id, "gateway", {}, "left", votes="no", forced=at.forced)
         for at in state.dropped
@@ -292,9 +303,11 @@ def outsiders(state: State) -> list[Member]:
 
 
 def assigned(state: State, group: str) -> str | None:
-    """The node that should hold `group`: its last known holder while that is online (no
-    fail-back), else the first of the order that is; if none is, likewise of those that are being
-    drained. None if all are in maintenance or have left."""
+    """Return the name of the node that should hold `group`, or None if none is available.
+
+    That is its last holder, if it is online and the group does not preempt, and otherwise the
+    first online candidate. If no candidate is online, the same rule picks among draining ones.
+    """
     found = _find(state.groups, group)
     if found is None:
         return None
@@ -324,7 +337,7 @@ def _find(parts: Sequence[Named], name: str) -> Named | None:
 
 
 def _others_online(state: State, name: str) -> bool:
-    """Whether a gateway other than this one is online."""
+    """Return True if a gateway other than `name` is online."""
     return any(
         member.name != name and member.role == "gateway" and member.state == "online"
         for member in state.members
@@ -332,15 +345,17 @@ def _others_online(state: State, name: str) -> bool:
 
 
 def _others_vote(state: State, name: str) -> bool:
-    """Whether somebody else is wanted among the voters, or is left there if it is one."""
+    """Return True if a member other than `name` is not marked for removal from the voters."""
     return any(member.name != name and member.votes != "no" for member in state.members)
 
 
 def _with_member(state: State, member: Member) -> State:
+    """Return a copy of the state in which `member` replaces the member of the same name."""
     members = tuple(member if m.name == member.name else m for m in state.members)
     return msgspec.structs.replace(state, members=members)
 
 
 def _with_group(state: State, group: Group) -> State:
+    """Return a copy of the state in which `group` replaces the group of the same name."""
     groups = tuple(group if g.name == group.name else g for g in state.groups)
     return msgspec.structs.replace(state, groups=groups)

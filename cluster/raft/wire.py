@@ -1,17 +1,17 @@
-"""Raft's datagrams: sealed, cut into parts, and what may be in them. Pure.
+"""The wire format of Raft: encryption, fragmentation and message validation. Pure.
 
 ::
 
     magic 4s, version u8, sender u8, receiver u8, 0, cluster u32, session u64, seq u64
-    AES-256-GCM, nonce = seq, over the msgpack array of `Part`; the head is authenticated with it
+    AES-256-GCM, nonce = seq, over the msgpack array of `Part`; the header is associated data
 
-The key is derived from the raft key, the cluster, the sender and its session: a session is random
-and new at each start, so no nonce is used twice. Nothing is decoded before it is authenticated.
+The key is derived from the Raft key, the cluster, the sender and its session. A session is random
+and new at each start, so no nonce is reused. Nothing is decoded before it is authenticated.
 
-In place of pysyncobj's own transport (ADR 0013), which unpickles what it receives. Messages are
-msgpack of the few dictionaries that it sends, each with its types checked here (`Message`), and a
-command in them is one of `cluster.raft.state_machine` or pysyncobj's no-op. Anything else is
-refused and counted: nothing that runs code can be said in this format, whoever holds the key.
+This replaces pysyncobj's transport (ADR 0013), which unpickles what it receives. Messages are
+msgpack of the few dictionaries that pysyncobj sends, with their types checked here (`Message`). A
+command in them is one of `cluster.raft.state` or pysyncobj's no-op. Anything else is refused and
+counted, so even a holder of the key cannot make a node run code.
 """
 
 from __future__ import annotations
@@ -31,22 +31,23 @@ MAGIC = b"hafR"
 VERSION = 1
 HEAD = struct.Struct("<4sBBBBIQQ")
 PART_BYTES_MAX = 1200
-"""Of a message in one datagram: no link needs to fragment it."""
+"""The message bytes per datagram, few enough that no link needs IP fragmentation."""
 DATAGRAM_BYTES_MAX = 1400
 PARTS_MAX = 128
 MESSAGE_BYTES_MAX = PARTS_MAX * PART_BYTES_MAX
 KEYS_MAX = 256
 REGULAR, NO_OP = b"\x00", b"\x01"
-"""pysyncobj's first byte of a command."""
+"""The first byte of a command, by which pysyncobj tells its type."""
 REPORT = b"\xc1"
-"""The first byte of a node's report, which is no message of Raft's. No msgpack value begins with
-it, so a release that knows no reports refuses them, counted as ``malformed_message``."""
+"""The first byte of a status report, which is not a Raft message. No msgpack value starts with it,
+so a release without reports counts them as ``malformed_message``.
+"""
 
 U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class WireError(PeerError):
-    """A datagram or message was refused; `reason` is the counter's name."""
+    """A rejected Raft datagram or message. `reason` is the name of the counter to increment."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -54,9 +55,12 @@ class WireError(PeerError):
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """`echo`: the receiver's session that the sender hears, 0 for none; `mutual`: it has echoed
-    the sender's own. `parts` 0: no message, only the sign of life. `first`: seq of the part 0 of
-    the same message."""
+    """The payload of one Raft datagram: a message fragment and a session acknowledgement.
+
+    `echo` is the receiver's session as the sender knows it, or 0. `mutual` is True if that session
+    has echoed the sender's. `first` is the sequence number of the message's fragment 0. A
+    keepalive has `parts` 0.
+    """
 
     echo: U63
     mutual: bool
@@ -67,7 +71,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 class Wire:
-    """Seals and opens datagrams of one cluster, for one node."""
+    """The encryption and decryption of one node's Raft datagrams, with AES-256-GCM."""
 
     def __init__(self, raft_key: bytes, *, cluster_id: int, node_id: int) -> None:
         self._key, self._cluster_id, self._node_id = raft_key, cluster_id, node_id
@@ -76,13 +80,14 @@ class Wire:
         self._decoder = msgspec.msgpack.Decoder(Part)
 
     def seal(self, to: int, session: int, seq: int, part: Part) -> bytes:
+        """Encrypt a fragment as one datagram for node `to`."""
         head = HEAD.pack(MAGIC, VERSION, self._node_id, to, 0, self._cluster_id, session, seq)
         nonce = seq.to_bytes(12, "little")
         cipher = self._cipher(self._node_id, session)
         return head + cipher.encrypt(nonce, self._encoder.encode(part), head)
 
     def head(self, datagram: bytes) -> tuple[int, int, int, int]:
-        """Sender, receiver, session and seq, not authenticated. Raises WireError."""
+        """Return the unauthenticated sender, receiver, session and seq. Raises WireError."""
         if not HEAD.size < len(datagram) <= DATAGRAM_BYTES_MAX:
             raise WireError("wrong_size")
         magic, version, sender, to, _, cluster, session, seq = HEAD.unpack_from(datagram)
@@ -93,7 +98,7 @@ class Wire:
         return sender, to, session, seq
 
     def open(self, datagram: bytes) -> Part:
-        """Raises WireError."""
+        """Authenticate, decrypt and decode a datagram. Raises WireError."""
         sender, _, session, seq = self.head(datagram)
         head, body = datagram[: HEAD.size], datagram[HEAD.size :]
         try:
@@ -107,6 +112,7 @@ class Wire:
             raise WireError("malformed") from None
 
     def _cipher(self, sender: int, session: int) -> AESGCM:
+        """Return the cipher of one sender's session, deriving and caching its key."""
         cipher = self._ciphers.get((sender, session))
         if cipher is None:
             label = b"hafw raft 1\0" + self._cluster_id.to_bytes(4, "big")
@@ -119,21 +125,21 @@ class Wire:
 
 
 def split(message: bytes) -> list[bytes]:
-    """At least one part."""
+    """Split a message into fragments that fit a datagram. An empty message gives one."""
     assert len(message) <= MESSAGE_BYTES_MAX, len(message)
     places = range(0, max(1, len(message)), PART_BYTES_MAX)
     return [message[at : at + PART_BYTES_MAX] for at in places]
 
 
 class Assembler:
-    """The parts of one sender's messages, in order; a message with a gap is dropped."""
+    """The reassembly of one sender's fragments. A message with a missing fragment is dropped."""
 
     def __init__(self) -> None:
         self._first = 0
         self._parts: list[bytes] = []
 
     def add(self, part: Part) -> bytes | None:
-        """The whole message once its last part is there."""
+        """Add a fragment. Return the whole message if this was its last, else None."""
         if part.part == 0:
             self._first, self._parts = part.first, []
         elif part.first != self._first or part.part != len(self._parts):
@@ -152,7 +158,7 @@ Entry = tuple[bytes, U63, U63]
 
 
 class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="type"):
-    """Base: pysyncobj's dictionaries; the key ``type`` says which."""
+    """The base of the schemas for pysyncobj's message dictionaries, tagged by ``type``."""
 
 
 class RequestVote(_Message, frozen=True, tag="request_vote"):
@@ -166,7 +172,7 @@ class ResponseVote(_Message, frozen=True, tag="response_vote"):
 
 
 class AppendEntries(_Message, frozen=True, tag="append_entries"):
-    """With `prevLogIdx` entries, else a piece of a dump: (bytes, first, last)."""
+    """Raft's AppendEntries: log entries, or a chunk of a dump as (bytes, first, last)."""
 
     term: U63
     commit_index: U63
@@ -177,18 +183,22 @@ class AppendEntries(_Message, frozen=True, tag="append_entries"):
 
 
 class NextNodeIndex(_Message, frozen=True, tag="next_node_idx"):
+    """A follower's reply to `AppendEntries`, with the log index that it needs next."""
+
     next_node_idx: U63
     reset: bool
     success: bool
 
 
 class ApplyCommand(_Message, frozen=True, tag="apply_command"):
+    """A command that a follower forwards to the leader."""
+
     command: bytes
     request_id: U63 | msgspec.UnsetType = msgspec.UNSET
 
 
 class ApplyCommandResponse(_Message, frozen=True, tag="apply_command_response"):
-    """`error`, or where the command stands in the log."""
+    """The leader's reply to a forwarded command: an error, or its position in the log."""
 
     request_id: U63
     error: U63 | msgspec.UnsetType = msgspec.UNSET
@@ -212,7 +222,7 @@ def encode_message(message: dict[str, Any]) -> bytes:
 
 
 def decode_message(data: bytes) -> dict[str, Any]:
-    """A message that pysyncobj may be given. Raises WireError."""
+    """Decode and validate a peer's message for pysyncobj. Raises WireError."""
     try:
         message: Message = _message_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -233,8 +243,10 @@ def decode_message(data: bytes) -> dict[str, Any]:
 
 
 def check_command(command: bytes) -> None:
-    """pysyncobj's no-op, or a command of ours; its own for members and versions, which hold
-    pickles, are never sent and never taken. Raises WireError."""
+    """Raise WireError unless `command` is pysyncobj's no-op or a valid command of ours.
+
+    pysyncobj's own membership and version commands contain pickles, and are never accepted.
+    """
     if command == NO_OP:
         return
     try:
