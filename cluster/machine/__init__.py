@@ -1,1 +1,1 @@
-"""Could this machine forward? Its devices, addresses, routes, and the far side of a segment."""
+"""The health checks of a gateway: interfaces, addresses, routes, tables and upstream hosts."""

@@ -1,9 +1,9 @@
-"""What a gateway's machine must have to forward, and what of it is missing. Pure.
+"""What a gateway needs in order to forward, and the check of what is missing. Pure.
 
-Fed with what rtnetlink tells (`cluster.machine.rtnetlink`), first all of it, then each change. For
-every group that the node is a candidate of: its segments' devices with the node's own addresses,
-the virtual MAC devices with their VIPs, and forwarding in the families of the VIPs. What is hafw's
-of it hafwd puts back (`hafw.node.machine.devices`), the rest the system or a person.
+For each group that the node is a candidate for, it needs the interfaces of the segments with its
+own addresses, the virtual MAC interfaces with their VIPs, and forwarding for the IP versions of
+the VIPs. The input is a dump of rtnetlink, then each notification. hafwd repairs the virtual MAC
+interfaces (`hafw.node.machine.devices`); the system or an operator must repair the rest.
 """
 
 from __future__ import annotations
@@ -14,22 +14,30 @@ from ipaddress import ip_address, ip_interface, ip_network
 import msgspec
 
 from cluster.lease.fitness import FORWARDING_OFF
-from cluster.machine.rtnetlink import ALL_DEVICES, AddressSeen, ForwardingSeen, LinkSeen, Seen
 from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices, virtual_link_local
+from hafw.kernel.rtnetlink import (
+    ALL_DEVICES,
+    AddressMessage,
+    ForwardingMessage,
+    InterfaceMessage,
+    LinkMessage,
+)
 
 _HAFWD = "hafwd mends it, or: systemctl restart hafwd"
 _FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 _LINK_LOCAL = b"\xfe\x80"
 
 Address = tuple[bytes, int]
-"""Octets as on the wire, and prefix length."""
+"""A packed IP address and its prefix length."""
 
 
 class Port(msgspec.Struct, frozen=True):
-    """A device that a group needs, up and with these addresses. `virtual`: hafw's own, with `mac`
-    if that is given. `next_hop`: routers send to the node's own address, not to a VIP.
-    `parent`: the segment's interface below a virtual device."""
+    """An interface that a group needs to be up and to have these addresses.
+
+    A `virtual` interface is created by hafw on the interface `parent`, and must have `mac` if that
+    is given. `next_hop` means that routers send to the node's own address and not to a VIP.
+    """
 
     device: str
     group: int
@@ -41,8 +49,10 @@ class Port(msgspec.Struct, frozen=True):
 
 
 class Network(msgspec.Struct, frozen=True):
-    """A segment's, whose hosts are reached without a router as long as `own` is on `device`.
-    `host`: one of its addresses, none of this node."""
+    """A connected network, which must have a route as long as `device` has the address `own`.
+
+    `host` is an address in the network that this node does not have, for route lookups.
+    """
 
     device: str
     group: int
@@ -51,28 +61,36 @@ class Network(msgspec.Struct, frozen=True):
 
     @property
     def why(self) -> str:
+        """The reason for unfitness if the route is missing, with the command that adds the
+        route.
+        """
         to = ip_network((self.own[0], self.own[1]), strict=False)
         return f"no route to {to} on {self.device}: ip route add {to} dev {self.device}"
 
 
 class Needs(msgspec.Struct, frozen=True):
-    """Of one node. `segments`: devices by name. `families`: of the VIPs, by group."""
+    """The interfaces, addresses and forwarding settings that one node needs for its groups.
+
+    `segments` maps segment names to interfaces. `families` has the IP versions of each group's
+    VIPs.
+    """
 
     segments: Mapping[str, str]
     ports: tuple[Port, ...]
     families: Mapping[int, frozenset[int]]
     routed_by_role: frozenset[int] = frozenset()
-    """Families whose default route comes with a group (`routes`): no BACKUP lacks it."""
+    """The IP versions whose default route is added with a group, so a BACKUP does not need one."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> Needs:
+        """Derive the needs of one node from the cluster's configuration."""
         node = config.nodes[node_name]
         segments = {name: port.device for name, port in node.segments.items()}
         groups = [group for group in config.groups.values() if node_name in group.order]
         ports = []
         for group in groups:
             for name in group.segments:
-                # In a family without a VIP none is needed, and IPv6 addresses go easily.
+                # An IP version without a VIP needs no address, and IPv6 addresses are easily lost.
                 next_hop = name in group.own_next_hop
                 used = group.families if next_hop else {vip.version for vip in group.vips[name]}
                 own = _addresses(
@@ -103,23 +121,27 @@ class Needs(msgspec.Struct, frozen=True):
 
 
 def _addresses(texts: Iterable[str]) -> frozenset[Address]:
+    """Parse addresses in CIDR notation into packed addresses and prefix lengths."""
     found = [ip_interface(text) for text in texts]
     return frozenset((at.ip.packed, at.network.prefixlen) for at in found)
 
 
 def _family_first(address: Address) -> tuple[int, Address]:
+    """Return a key that sorts IPv4 addresses before IPv6 addresses."""
     return len(address[0]), address
 
 
 def networks(ports: Iterable[Port]) -> list[Network]:
-    """Of the nodes' own addresses; none where there is nobody else in it."""
+    """Return the connected networks of the node's own addresses that have room for another
+    host.
+    """
     ports = list(ports)
     taken = {octets for port in ports for octets, _ in port.addresses}
     found = []
     for port in ports:
         for octets, prefix in () if port.virtual else sorted(port.addresses, key=_family_first):
             network = ip_network((octets, prefix), strict=False)
-            # The last ones, but for IPv4's broadcast address.
+            # Try the last addresses, except IPv4's broadcast address.
             places = range(2, min(network.num_addresses, len(taken) + 2) + 1)
             hosts = (network[-place].packed for place in places)
             host = next((at for at in hosts if at not in taken), None)
@@ -129,48 +151,52 @@ def networks(ports: Iterable[Port]) -> list[Network]:
 
 
 class Machine:
-    """Devices, addresses and forwarding of one network namespace, held against `Needs`."""
+    """A model of the kernel's interfaces, addresses and forwarding, checked against `Needs`."""
 
     def __init__(self, needs: Needs) -> None:
         self._needs = needs
         self._names = {port.device for port in needs.ports} | {*needs.segments.values()}
-        self._links: dict[int, LinkSeen] = {}
+        self._links: dict[int, LinkMessage] = {}
         self._addresses: dict[int, set[Address]] = {}
         self._forwarding: dict[tuple[int, int], bool] = {}
 
     def forget(self) -> None:
-        """All is told anew."""
+        """Clear the model before a new dump is applied."""
         self._links, self._addresses, self._forwarding = {}, {}, {}
 
-    def take(self, told: Iterable[Seen]) -> bool:
-        """Whether any of it is about what this node needs."""
-        matters = False
-        for seen in told:
-            old = self._links.get(seen.index)
-            matters = matters or seen.index == ALL_DEVICES
-            matters = matters or (old is not None and old.name in self._names)
-            match seen:
-                case LinkSeen():
-                    matters = matters or seen.name in self._names
-                    if seen.gone:
-                        self._links.pop(seen.index, None)
-                        self._addresses.pop(seen.index, None)
+    def take(self, told: Iterable[InterfaceMessage]) -> bool:
+        """Apply rtnetlink messages, and return True if any concerns something that this node
+        needs.
+        """
+        relevant = False
+        for change in told:
+            old = self._links.get(change.index)
+            relevant = relevant or change.index == ALL_DEVICES
+            relevant = relevant or (old is not None and old.name in self._names)
+            match change:
+                case LinkMessage():
+                    relevant = relevant or change.name in self._names
+                    if change.gone:
+                        self._links.pop(change.index, None)
+                        self._addresses.pop(change.index, None)
                         for family in (4, 6):
-                            self._forwarding.pop((family, seen.index), None)
+                            self._forwarding.pop((family, change.index), None)
                     else:
-                        self._links[seen.index] = seen
-                case AddressSeen(index, octets, prefix, gone):
+                        self._links[change.index] = change
+                case AddressMessage(index, octets, prefix, gone):
                     held = self._addresses.setdefault(index, set())
                     if gone:
                         held.discard((octets, prefix))
                     else:
                         held.add((octets, prefix))
-                case ForwardingSeen(family, index, on):
+                case ForwardingMessage(family, index, on):
                     self._forwarding[family, index] = on
-        return matters
+        return relevant
 
     def attached(self, found: Iterable[Network]) -> list[Network]:
-        """Those to which the kernel must have a route, by device and address."""
+        """Return the networks that must have a route, as their interface has carrier and
+        address.
+        """
         carrying = {link.name: index for index, link in self._links.items() if link.carries}
         return [
             network
@@ -193,7 +219,7 @@ class Machine:
         return frozenset(name for name, device in segments if device not in present)
 
     def unfit(self) -> tuple[tuple[int, str], ...]:
-        """(group, why) of everything else, with what to do about it."""
+        """Return the group and the reason of each unmet need, except for dead segments."""
         links = {link.name: link for link in self._links.values() if link.name in self._names}
         found = [
             (group, f"IPv{family} {FORWARDING_OFF}: sysctl -w {_FORWARDING[family]}=1")
@@ -207,10 +233,13 @@ class Machine:
             found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
         return tuple(found)
 
-    def _missing(self, port: Port, link: LinkSeen | None) -> Iterator[str]:
+    def _missing(self, port: Port, link: LinkMessage | None) -> Iterator[str]:
+        """Yield the reasons why an interface does not meet a group's needs. `link` is None if
+        absent.
+        """
         name = port.device
         if link is None or (port.virtual and not link.up):
-            if port.virtual:  # Else it is a segment without carrier.
+            if port.virtual:  # A missing physical interface is reported as a dead segment.
                 yield f"{name} is {'missing' if link is None else 'down'}: {_HAFWD}"
             return
         if port.mac and link.mac != port.mac:
@@ -218,25 +247,28 @@ class Machine:
         missing = port.addresses - self._addresses.get(link.index, set())
         lacking = sorted(f"{ip_address(octets)}/{prefix}" for octets, prefix in missing)
         if port.virtual and lacking:
-            # hafwd adds them in this order, and each is told: the last one is the same till then.
+            # hafwd adds them in this order, so naming the last one keeps the text stable.
             more = " and others" if len(lacking) > 1 else ""
             yield f"{name} lacks {lacking[-1]}{more}: {_HAFWD}"
         elif not port.virtual:
             yield from (f"{name} lacks {at}: ip addr add {at} dev {name}" for at in lacking)
-            yield from self._nameless(port, link)
-        # net/ipv4/route.c, ip_route_input_slow: the device that a packet comes in by must forward.
-        deaf = self._forwarding.get((4, link.index)) is False
-        deaf = deaf and self._forwarding.get((4, ALL_DEVICES)) is not False
+            yield from self._missing_link_local(port, link)
+        # The interface on which a packet arrives must have forwarding on (ip_route_input_slow).
+        disabled = self._forwarding.get((4, link.index)) is False
+        disabled = disabled and self._forwarding.get((4, ALL_DEVICES)) is not False
         forwards = port.virtual or port.next_hop
-        if forwards and deaf and any(len(octets) == 4 for octets, _ in port.addresses):
+        if forwards and disabled and any(len(octets) == 4 for octets, _ in port.addresses):
             yield f"{name} forwards no IPv4: sysctl -w net.ipv4.conf.{name}.forwarding=1"
 
-    def _nameless(self, port: Port, link: LinkSeen) -> Iterator[str]:
-        """net/ipv6/ndisc.c, ndisc_send_ns: without a link-local address the kernel asks for no
-        neighbour of what it forwards."""
+    def _missing_link_local(self, port: Port, link: LinkMessage) -> Iterator[str]:
+        """Yield a reason if an interface that needs IPv6 has no link-local address.
+
+        Without one, the kernel sends no neighbour solicitation for forwarded packets
+        (ndisc_send_ns).
+        """
         held = self._addresses.get(link.index, set())
         if any(len(octets) == 16 for octets, _ in port.addresses - held):
-            return  # Said already; with IPv6 off there is neither.
+            return  # A missing address is reported already, and IPv6 may be off altogether.
         wanted = any(len(octets) == 16 for octets, _ in port.addresses)
         if wanted and not any(octets.startswith(_LINK_LOCAL) for octets, _ in held):
             at = f"{virtual_link_local(link.mac.hex(':'))}/64"

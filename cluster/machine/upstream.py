@@ -1,13 +1,10 @@
-r"""Does the far side of a segment answer? Judged by echo requests to one address a segment. Pure.
+"""The state of the upstream checks, which ping one address behind a segment. Pure.
 
-Theory of operation
-    ::
+A check starts to fail after `count` consecutive pings without a reply, and recovers after `count`
+consecutive replies.
 
-        answering --count asks in a row unanswered--> failing
-        failing   --count asks in a row answered----> answering
-
-    Carrier says that a cable is plugged in; this says that something behind the switch is there.
-    It only ever lowers a node's rank: if nobody's check is good, nothing moves.
+Carrier shows that a cable is plugged in; this check shows that a host behind the switch is
+reachable. A failing check only lowers a node's rank: if it fails on all nodes, no group moves.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ NS_PER_MS = 1_000_000
 
 
 class UpstreamPlan(msgspec.Struct, frozen=True):
-    """One check: `address` is asked over `device` each `interval_ns`."""
+    """The settings of one upstream check, which pings `address` over `device`."""
 
     group: int
     segment: str
@@ -33,7 +30,7 @@ class UpstreamPlan(msgspec.Struct, frozen=True):
 
 
 def plan_checks(config: ClusterConfig, node_name: str) -> list[UpstreamPlan]:
-    """Of the groups that this node is a candidate of."""
+    """Return the upstream checks of the groups for which this node is a candidate."""
     node = config.nodes[node_name]
     return [
         UpstreamPlan(
@@ -51,7 +48,7 @@ def plan_checks(config: ClusterConfig, node_name: str) -> list[UpstreamPlan]:
 
 
 class _Check:
-    """Of one plan. `seq` is the number of the ask under way."""
+    """The state of one upstream check. `seq` is the sequence number of the outstanding ping."""
 
     def __init__(self, plan: UpstreamPlan, now_ns: int) -> None:
         self.plan = plan
@@ -59,15 +56,17 @@ class _Check:
         self.at_ns = now_ns
         self.answered = False
         self.failing = False
-        self._run = 0
-        """Asks in a row that speak against `failing`."""
+        self._streak = 0
+        """The number of consecutive results that contradict `failing`."""
 
-    def ask(self, now_ns: int) -> int:
-        """Judge the ask before, and number the next."""
+    def next_ping(self, now_ns: int) -> int:
+        """Count the result of the previous ping, and return the sequence number of the next
+        one.
+        """
         if self.seq:
-            self._run = self._run + 1 if self.answered == self.failing else 0
-            if self._run >= self.plan.count:
-                self.failing, self._run = not self.failing, 0
+            self._streak = self._streak + 1 if self.answered == self.failing else 0
+            if self._streak >= self.plan.count:
+                self.failing, self._streak = not self.failing, 0
         self.seq += 1
         self.answered = False
         self.at_ns = now_ns + self.plan.interval_ns
@@ -75,24 +74,26 @@ class _Check:
 
 
 class UpstreamWatch:
-    """All checks of one node."""
+    """The schedule and the results of all upstream checks of one node."""
 
     def __init__(self, plans: Iterable[UpstreamPlan], now_ns: int) -> None:
         self._checks = [_Check(plan, now_ns) for plan in plans]
 
     def due(self, now_ns: int) -> list[tuple[int, int]]:
-        """(place of the plan, number to ask with) of each check whose time has come."""
+        """Start the pings that are due, and return the plan's index and sequence number of
+        each.
+        """
         return [
-            (place, check.ask(now_ns))
+            (place, check.next_ping(now_ns))
             for place, check in enumerate(self._checks)
             if now_ns >= check.at_ns
         ]
 
     def answered(self, place: int, seq: int) -> None:
-        """An answer that comes after the next ask is none."""
+        """Record a reply for the check with this index. A reply to an earlier ping is ignored."""
         check = self._checks[place]
         check.answered = check.answered or seq == check.seq
 
     def failing(self) -> frozenset[tuple[int, str]]:
-        """(group, segment) of each check that fails."""
+        """Return the group and the segment of each failing check."""
         return frozenset((c.plan.group, c.plan.segment) for c in self._checks if c.failing)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,14 +12,9 @@ from cluster.errands import Errands
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
-from cluster.machine import rtnetlink
 from hafw import local_socket
-from hafw.kernel.netlink import dump, message
+from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.paths import NodePaths
-
-_RTMGRP_LINK, _RTM_GETLINK = 1, 18
-_DRAIN_MAX = 64
-"""The number of notifications that one call of `CarrierWatch.take` reads at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +29,8 @@ class LinkSeen:
 
 def parse_links(buffer: bytes) -> tuple[list[LinkSeen], bool]:
     """Return the interfaces in one rtnetlink datagram, and whether a dump ends in it."""
-    seen, ended = rtnetlink.parse(buffer)
-    links = [one for one in seen if isinstance(one, rtnetlink.LinkSeen)]
+    seen, ended = rtnetlink.parse_interface_datagram(buffer)
+    links = [one for one in seen if isinstance(one, rtnetlink.LinkMessage)]
     return [LinkSeen(one.index, one.name, one.carries, one.gone) for one in links], ended
 
 
@@ -50,9 +43,7 @@ class CarrierWatch:
     def __init__(self, devices: Mapping[str, str]) -> None:
         self._devices = dict(devices)
         self._reported: frozenset[str] | None = None
-        self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
-        self.socket.bind((0, _RTMGRP_LINK))
-        self.socket.setblocking(False)
+        self.socket = netlink.open_socket(uapi.NETLINK_ROUTE, [uapi.RTNLGRP_LINK], timeout_s=0)
 
     @property
     def behind(self) -> bool:
@@ -61,11 +52,11 @@ class CarrierWatch:
 
     def take(self) -> frozenset[str] | None:
         """Return the segments without carrier, or None if they are the same as last time."""
-        with suppress(OSError):  # The queue is empty, or it has overflowed.
-            for _ in range(_DRAIN_MAX):
-                self.socket.recv(1)
-        answers = dump(socket.NETLINK_ROUTE, _RTM_GETLINK, bytes(16), "links")
-        links = [link for kind, body in answers for link in parse_links(message(kind, 0, body))[0]]
+        list(netlink.notifications(self.socket, 1))
+        answers = netlink.dump(
+            uapi.NETLINK_ROUTE, uapi.RTM_GETLINK, rtnetlink.link_header(), "links"
+        )
+        links = [link for _, body in answers if (link := rtnetlink.parse_link(body))]
         carrying = {link.name for link in links if link.carries}
         down = frozenset(name for name, device in self._devices.items() if device not in carrying)
         if down == self._reported:

@@ -1,1 +1,1 @@
-"""Everything said to the kernel but conntrack: nftables, links, routes, sysctls, namespaces."""
+"""The interfaces to the kernel: netlink, nftables, BPF, sysctls and network namespaces."""

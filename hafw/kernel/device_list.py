@@ -1,9 +1,6 @@
-"""Every device of this network namespace with its addresses: a pure parser behind two dumps.
+"""The network interfaces of the calling thread's network namespace, and their addresses.
 
-hafwd looks each second, at a hundred devices where there are fifty VLANs. A general netlink
-library needs ten times as long. linux/if_link.h and if_addr.h:
-a link is an ifinfomsg of 16 bytes (index at 4, flags at 8), an address an ifaddrmsg of 8 (family,
-prefix length, flags, scope, index), each with attributes after it.
+`read_devices` lists all of them by rtnetlink. The other functions query one interface by name.
 """
 
 from __future__ import annotations
@@ -11,28 +8,27 @@ from __future__ import annotations
 import fcntl
 import socket
 import struct
-import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from hafw.kernel.netlink import attributes, dump, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import dump, host_number
+from hafw.kernel.rtnetlink import DUMP_REQUESTS, parse_address, parse_link
 
-_GETLINK, _GETADDR = 18, 22
-_IFF_UP, _IFF_RUNNING = 1, 0x40
-_SIOCGIFFLAGS = 0x8913
-_SIOCGIFMTU, _SIOCGIFHWADDR = 0x8921, 0x8927
-_SO_BINDTOIFINDEX = 62
-_TENTATIVE_OR_FAILED = 0x40 | 0x08
-_ADDRESS, _IFNAME, _LINK, _LINKINFO = 1, 3, 5, 18
-_INFO_KIND, _INFO_DATA, _MACVLAN_MODE = 1, 2, 1
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_FLAGS = 1, 2, 8
-_MODES = {1: "private", 2: "vepa", 4: "bridge", 8: "passthru", 16: "source"}
+_SIOCGIFFLAGS, _SIOCGIFMTU, _SIOCGIFHWADDR = 0x8913, 0x8921, 0x8927
+_MACVLAN_MODES = {
+    uapi.MACVLAN_MODE_PRIVATE: "private",
+    uapi.MACVLAN_MODE_VEPA: "vepa",
+    uapi.MACVLAN_MODE_BRIDGE: "bridge",
+    uapi.MACVLAN_MODE_PASSTHRU: "passthru",
+    uapi.MACVLAN_MODE_SOURCE: "source",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class AddressState:
-    """An address the kernel holds. `settled`: neither tentative nor found to be a duplicate."""
+    """An address of an interface. It is `settled` unless it is tentative or a duplicate."""
 
     text: str
     settled: bool
@@ -40,7 +36,7 @@ class AddressState:
 
 @dataclass(frozen=True, slots=True)
 class DeviceState:
-    """A device as the kernel has it. `kind` is empty for hardware; `mode` that of a macvlan."""
+    """An interface with its addresses. `kind` is empty for hardware; `mode` is a macvlan's."""
 
     name: str
     ifindex: int
@@ -53,86 +49,75 @@ class DeviceState:
 
 
 def is_up(device: str) -> bool | None:
-    """Of one alone. None if there is no such device."""
-    answer = _ask(device, _SIOCGIFFLAGS)
-    return None if answer is None else bool(struct.unpack_from("16xH", answer)[0] & _IFF_UP)
+    """Return whether an interface is administratively up, or None if it does not exist."""
+    reply = _ioctl(device, _SIOCGIFFLAGS)
+    return None if reply is None else bool(host_number(reply[16:18]) & uapi.IFF_UP)
 
 
 def has_carrier(device: str) -> bool:
-    answer = _ask(device, _SIOCGIFFLAGS)
-    return answer is not None and bool(struct.unpack_from("16xH", answer)[0] & _IFF_RUNNING)
+    """Return True if an interface exists and is operational (IFF_RUNNING)."""
+    reply = _ioctl(device, _SIOCGIFFLAGS)
+    return reply is not None and bool(host_number(reply[16:18]) & uapi.IFF_RUNNING)
 
 
 def mac_of(device: str) -> str | None:
-    """Of one alone. None if there is no such device."""
-    answer = _ask(device, _SIOCGIFHWADDR)
-    return None if answer is None else answer[18:24].hex(":")
+    """Return the MAC address of an interface, or None if the interface does not exist."""
+    reply = _ioctl(device, _SIOCGIFHWADDR)
+    return None if reply is None else reply[18:24].hex(":")
 
 
 def mtu_of(device: str) -> int:
-    """0 if there is no such device."""
-    return _number((_ask(device, _SIOCGIFMTU) or b"")[16:20])
+    """Return the MTU of an interface, or 0 if the interface does not exist."""
+    return host_number((_ioctl(device, _SIOCGIFMTU) or b"")[16:20])
 
 
 def index_of(device: str) -> int:
-    """0 if there is no such device. Never waits: for a missing one `if_nametoindex` has the kernel
-    run modprobe (net/core/dev_ioctl.c, dev_load)."""
+    """Return the index of an interface, or 0 if the interface does not exist. Never blocks.
+
+    For a missing interface, `if_nametoindex` would make the kernel run modprobe (dev_load)."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
         except OSError:
             return 0
-        return sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
+        return sock.getsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX)
 
 
-def _ask(device: str, question: int) -> bytes | None:
+def _ioctl(device: str, command: int) -> bytes | None:
+    """Run an ioctl on an interface and return its struct ifreq, or None if the ioctl fails."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            return fcntl.ioctl(sock, question, struct.pack("16s24x", device.encode()))
+            return fcntl.ioctl(sock, command, struct.pack("16s24x", device.encode()))
         except OSError:
             return None
 
 
 def read_devices() -> list[DeviceState]:
-    """Raises KernelError."""
-    links = dump(socket.NETLINK_ROUTE, _GETLINK, bytes(16), "links")
-    addresses = dump(socket.NETLINK_ROUTE, _GETADDR, bytes(8), "addresses")
-    return parse_devices((body for _, body in links), (body for _, body in addresses))
+    """Return every network interface with its addresses. Raises KernelError."""
+    links, addresses = (
+        (body for _, body in dump(uapi.NETLINK_ROUTE, kind, DUMP_REQUESTS[kind], what))
+        for kind, what in ((uapi.RTM_GETLINK, "links"), (uapi.RTM_GETADDR, "addresses"))
+    )
+    return parse_devices(links, addresses)
 
 
 def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[DeviceState]:
-    """From the bodies of the answers."""
-    held: dict[int, list[AddressState]] = {}
-    for body in addresses:
-        _, prefix, short_flags, _, index = struct.unpack_from("=BBBBI", body)
-        found = attributes(body[8:])
-        # A point-to-point address has its own end in IFA_LOCAL.
-        own = ip_address(found.get(_IFA_LOCAL) or found[_IFA_ADDRESS])
-        flags = _number(found.get(_IFA_FLAGS)) or short_flags
-        settled = not flags & _TENTATIVE_OR_FAILED
-        held.setdefault(index, []).append(AddressState(f"{own}/{prefix}", settled=settled))
-    return [_device(body, held) for body in links]
-
-
-def _device(body: bytes, held: dict[int, list[AddressState]]) -> DeviceState:
-    index, flags = struct.unpack_from("=iI", body, 4)
-    found = attributes(body[16:])
-    info = attributes(found.get(_LINKINFO, b""))
-    kind = text(info.get(_INFO_KIND, b""))
-    mode = 0
-    if kind == "macvlan":
-        mode = _number(attributes(info.get(_INFO_DATA, b"")).get(_MACVLAN_MODE))
-    return DeviceState(
-        name=text(found.get(_IFNAME, b"")),
-        ifindex=index,
-        up=bool(flags & _IFF_UP),
-        mac=found.get(_ADDRESS, b"").hex(":"),
-        kind=kind,
-        mode=_MODES.get(mode, ""),
-        parent_ifindex=_number(found.get(_LINK)),
-        addresses=tuple(held.get(index, [])),
-    )
-
-
-def _number(value: bytes | None) -> int:
-    return int.from_bytes(value or b"", sys.byteorder)
+    """Combine the bodies of rtnetlink's link and address messages into a list of interfaces."""
+    by_index: dict[int, list[AddressState]] = {}
+    for address in filter(None, map(parse_address, addresses)):
+        settled = not address.flags & (uapi.IFA_F_TENTATIVE | uapi.IFA_F_DADFAILED)
+        state = AddressState(f"{ip_address(address.octets)}/{address.prefix}", settled)
+        by_index.setdefault(address.index, []).append(state)
+    return [
+        DeviceState(
+            name=link.name,
+            ifindex=link.index,
+            up=link.up,
+            mac=link.mac.hex(":"),
+            kind=link.kind,
+            mode=_MACVLAN_MODES.get(link.macvlan_mode, ""),
+            parent_ifindex=link.parent_index,
+            addresses=tuple(by_index.get(link.index, [])),
+        )
+        for link in filter(None, map(parse_link, links))
+    ]

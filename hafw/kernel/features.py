@@ -1,36 +1,27 @@
-"""What this kernel and this process lack for a node, each in one sentence with the remedy.
+"""Check that the kernel and the process have the features and capabilities that a node needs.
 
-Each probe asks the kernel itself and leaves nothing behind; /boot/config and version numbers are
-not believed.
+Each probe asks the kernel itself and leaves nothing behind. /boot/config and version numbers are
+not trusted.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import socket
-import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 from hafw.errors import KernelError
-from hafw.kernel import bpf
+from hafw.kernel import bpf, uapi
+from hafw.kernel.netlink import CTNETLINK, NFTABLES, nfgenmsg, try_request
+from hafw.kernel.rtnetlink import link_header, link_info
 from hafw.kernel.sysctl import has_ipv6
 
 _CAPABILITIES = {12: "CAP_NET_ADMIN", 13: "CAP_NET_RAW", 21: "CAP_SYS_ADMIN"}
-"""CAP_SYS_ADMIN holds CAP_BPF (linux/capability.h, bpf_capable), which old Dockers do not know."""
+"""CAP_SYS_ADMIN implies CAP_BPF (bpf_capable), which old versions of Docker do not know."""
 _WITNESS_CAPABILITIES = {12: "CAP_NET_ADMIN"}
-
-_NETLINK_ROUTE, _NETLINK_NETFILTER = 0, 12
-_NLM_F_REQUEST, _NLM_F_ACK = 0x1, 0x4
-_NLM_F_CREATE_EXCL = 0x600
-_NLMSG_ERROR = 2
-_RTM_NEWLINK = 16
-_CTNETLINK_GET_STATS = 1 << 8 | 5
-_NF_TABLES_GETGEN = 10 << 8 | 16
-_IFLA_LINKINFO, _IFLA_INFO_KIND = 18, 1
 
 
 def missing_features(
@@ -39,23 +30,25 @@ def missing_features(
     *,
     ipv6: bool = False,
 ) -> list[str]:
-    """Empty if this machine and process can be such a node. `ipv6`: it is to have addresses."""
-    asked = probes or Probes()
+    """Return a sentence with a remedy for each feature or capability that a node would lack.
+
+    `ipv6` says that the node is configured with IPv6 addresses."""
+    probe = probes or Probes()
     wanted = _CAPABILITIES if role == "gateway" else _WITNESS_CAPABILITIES
-    lacking = _missing_capabilities(wanted, asked.capabilities())
-    if ipv6 and not asked.ipv6():
+    lacking = _missing_capabilities(wanted, probe.capabilities())
+    if ipv6 and not probe.ipv6():
         lacking.append(
             "this kernel has no IPv6 (is ipv6.disable=1 on its command line?), and cluster.yaml "
             "gives this node IPv6 addresses: start it with IPv6, or take them out"
         )
     if lacking or role == "witness":
-        # Without the rights, every probe below would only say so again.
+        # Without the capabilities, every other probe would fail for the same reason.
         return lacking
-    return [*_missing_bpf(asked), *_missing_netlink(asked)]
+    return [*_missing_bpf(probe), *_missing_netlink(probe)]
 
 
 def _capabilities() -> int:
-    """The effective ones of this process, a bit each."""
+    """Return the effective capabilities of this process as a bit mask."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("CapEff:"):
             return int(line.split()[1], 16)
@@ -63,73 +56,59 @@ def _capabilities() -> int:
 
 
 def _make_array() -> None:
+    """Create and close a BPF array that can be mapped into memory. Raises KernelError."""
     os.close(bpf.create_array("hafw_probe", 4096))
 
 
 def _missing_capabilities(wanted: dict[int, str], held: int) -> list[str]:
+    """Return a message that names the wanted capabilities whose bits are not in `held`."""
     names = [name for bit, name in wanted.items() if not held >> bit & 1]
     if not names:
         return []
     return [f"this process lacks {', '.join(names)}: run it as root (uid is {os.geteuid()})"]
 
 
-def _missing_bpf(asked: Probes) -> Iterator[str]:
+def _missing_bpf(probe: Probes) -> Iterator[str]:
+    """Yield a message if the kernel lacks mappable BPF arrays or the tcx hook."""
     try:
-        asked.make_array()
+        probe.make_array()
     except KernelError as error:
         yield f"BPF arrays that can be mapped: {error} (CONFIG_BPF_SYSCALL, Linux 5.5)"
         return
-    if not asked.tcx():
+    if not probe.tcx():
         yield (
             "tcx, the hook the gate sits on, is unknown to this kernel: "
             "Linux 6.6 or newer with CONFIG_NET_XGRESS is needed"
         )
 
 
-def _missing_netlink(asked: Probes) -> Iterator[str]:
-    # nfnetlink answers EINVAL for a subsystem it does not have, after asking for the module.
-    nfgenmsg = struct.pack("=BBH", socket.AF_UNSPEC, 0, 0)
-    if asked.netlink(_NETLINK_NETFILTER, _NF_TABLES_GETGEN, 0, nfgenmsg) != 0:
+def _missing_netlink(probe: Probes) -> Iterator[str]:
+    """Yield a message for each of nf_tables, ctnetlink and macvlan that the kernel lacks."""
+    # nfnetlink tries to load the module of a missing subsystem, then replies EINVAL.
+    if probe.netlink(uapi.NETLINK_NETFILTER, NFTABLES | uapi.NFT_MSG_GETGEN, 0, nfgenmsg()):
         yield "nf_tables does not answer: CONFIG_NF_TABLES (modprobe nf_tables) is needed"
-    if asked.netlink(_NETLINK_NETFILTER, _CTNETLINK_GET_STATS, 0, nfgenmsg) != 0:
+    if probe.netlink(
+        uapi.NETLINK_NETFILTER, CTNETLINK | uapi.IPCTNL_MSG_CT_GET_STATS, 0, nfgenmsg()
+    ):
         yield (
             "conntrack netlink does not answer: CONFIG_NF_CT_NETLINK "
             "(modprobe nf_conntrack_netlink) is needed"
         )
-    # Without a device to sit on, a known kind is EINVAL (macvlan_common_newlink) and an unknown
-    # one EOPNOTSUPP (rtnl_newlink). No device is made either way.
-    kind = b"macvlan\0"
-    nested = struct.pack("=HH", 4 + len(kind), _IFLA_INFO_KIND) + kind
-    body = bytes(16) + struct.pack("=HH", 4 + len(nested), _IFLA_LINKINFO) + nested
-    if asked.netlink(_NETLINK_ROUTE, _RTM_NEWLINK, _NLM_F_CREATE_EXCL, body) == errno.EOPNOTSUPP:
+    # Without a parent interface, a known driver gives EINVAL (macvlan_common_newlink) and an
+    # unknown one EOPNOTSUPP (rtnl_newlink). No interface is created either way.
+    flags, body = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL, link_header() + link_info("macvlan")
+    if probe.netlink(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, flags, body) == errno.EOPNOTSUPP:
         yield "macvlan is unknown to this kernel: CONFIG_MACVLAN (modprobe macvlan) is needed"
-
-
-def _ask(protocol: int, kind: int, flags: int, body: bytes) -> int:
-    """One request; 0 for an answer or an acknowledgement, else the errno."""
-    try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as netlink:
-            netlink.settimeout(2)
-            header = struct.pack(
-                "=IHHII", 16 + len(body), kind, flags | _NLM_F_REQUEST | _NLM_F_ACK, 1, 0
-            )
-            netlink.send(header + body)
-            answer = netlink.recv(65536)
-    except OSError as error:
-        return error.errno or errno.EIO
-    if struct.unpack_from("=H", answer, 4)[0] == _NLMSG_ERROR:
-        return -int(struct.unpack_from("=i", answer, 16)[0])
-    return 0
 
 
 @dataclass(frozen=True, slots=True)
 class Probes:
-    """The questions to the kernel; tests put other answers in their place."""
+    """The functions that query the kernel for its features. Tests replace them."""
 
     capabilities: Callable[[], int] = _capabilities
     make_array: Callable[[], None] = _make_array
     """Raises KernelError."""
     tcx: Callable[[], bool] = bpf.probe_tcx
-    netlink: Callable[[int, int, int, bytes], int] = _ask
-    """Protocol, message type, flags, body: 0 or the errno of the answer."""
+    netlink: Callable[[int, int, int, bytes], int] = try_request
+    """Takes the protocol, message type, flags and body. Returns 0 or the errno of the reply."""
     ipv6: Callable[[], bool] = has_ipv6

@@ -1,75 +1,77 @@
-"""What the kernel counts anyway, in the calling thread's network namespace. None of it takes
-longer with more flows, and what it does not say is left out."""
+"""The kernel's own counters of interfaces and conntrack, in the calling thread's namespace.
+
+No function takes longer with more flows. A counter that cannot be read is left out.
+"""
 
 from __future__ import annotations
 
-import os
 import socket
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
 from hafw.errors import KernelError
-from hafw.kernel import sysctl
-from hafw.kernel.netlink import attributes, message, messages
+from hafw.kernel import sysctl, uapi
+from hafw.kernel.netlink import CTNETLINK, NFGENMSG_BYTES, attributes, dump_datagrams, nfgenmsg
 
-_DONE, _REQUEST_DUMP, _GET_STATS_CPU = 3, 0x301, 1 << 8 | 4
-_FAILURES = {9: "insert_failed", 10: "drop", 11: "early_drop"}
-"""CTA_STATS_*."""
+_FAILURES = {
+    uapi.CTA_STATS_INSERT_FAILED: "insert_failed",
+    uapi.CTA_STATS_DROP: "drop",
+    uapi.CTA_STATS_EARLY_DROP: "early_drop",
+}
 
 
 class DeviceCounts(NamedTuple):
+    """The bytes and packets that one interface has received and sent."""
+
     received_bytes: int
     received_packets: int
     sent_bytes: int
     sent_packets: int
 
 
-def _lines(name: str) -> list[str]:
+def _proc_net_lines(name: str) -> list[str]:
+    """Return the lines of a file in /proc/net, or none if the file cannot be read."""
     with suppress(OSError), open(f"/proc/thread-self/net/{name}", "rb", buffering=0) as file:
         return file.read().decode(errors="replace").split("\n")[:-1]
     return []
 
 
 def device_counts() -> dict[str, DeviceCounts]:
-    rows = (line.partition(":") for line in _lines("dev")[2:])
+    """Return the traffic counters of every interface, by name."""
+    rows = (line.partition(":") for line in _proc_net_lines("dev")[2:])
     return {
-        name.strip(): DeviceCounts(*map(int, said[0:2] + said[8:10]))
+        name.strip(): DeviceCounts(*map(int, columns[0:2] + columns[8:10]))
         for name, _, numbers in rows
-        if (said := numbers.split())
+        if (columns := numbers.split())
     }
 
 
 def conntrack_size(which: str) -> int | None:
-    """``count`` or ``max``."""
+    """Return the ``count`` or the ``max`` of conntrack entries, or None if it cannot be read."""
     with suppress(KernelError):
         return int(sysctl.read(f"net/netfilter/nf_conntrack_{which}"))
     return None
 
 
 def conntrack_failures(kept: socket.socket) -> dict[str, int]:
-    """Of all CPUs, by the names of `conntrack -S`. Many kernels have them by netlink alone, and
-    to close that socket may wait for a load of nftables: the caller keeps it."""
-    found = dict.fromkeys(_FAILURES.values(), 0)
+    """Return conntrack's failure counters, summed over all CPUs and named as by `conntrack -S`.
+
+    Many kernels offer them by netlink only. The caller provides a long-lived netfilter socket,
+    because closing one may wait for an nftables transaction."""
+    totals = dict.fromkeys(_FAILURES.values(), 0)
     with suppress(OSError):
-        for chunk in dump_chunks(kept, _GET_STATS_CPU, bytes(4)):
-            for said in map(attributes, chunk):
-                for number, name in _FAILURES.items():
-                    found[name] += int.from_bytes(said.get(number, b""))
-        return found
+        for chunk in dump_chunks(kept, CTNETLINK | uapi.IPCTNL_MSG_CT_GET_STATS_CPU, nfgenmsg()):
+            for of_cpu in map(attributes, chunk):
+                for kind, name in _FAILURES.items():
+                    totals[name] += int.from_bytes(of_cpu.get(kind, b""))
+        return totals
     return {}
 
 
 def dump_chunks(kept: socket.socket, kind: int, asked: bytes) -> Iterator[list[bytes]]:
-    """The attributes of each message of an nfnetlink dump, as the kernel gives them at a time. To
-    be read to its end. Raises OSError."""
-    kept.send(message(kind, _REQUEST_DUMP, asked))
-    while True:
-        said = list(messages(kept.recv(1 << 15)))
-        yield [content[4:] for code, content in said if code > _DONE]
-        code, content = said[-1]
-        if code <= _DONE:
-            if error := -int.from_bytes(content[:4], sys.byteorder, signed=True):
-                raise OSError(error, os.strerror(error))
-            return
+    """Request a netfilter dump and yield the attributes of its messages, one list per datagram.
+
+    Read to the end before the socket is used again. Raises OSError."""
+    for received in dump_datagrams(kept, kind, asked):
+        yield [body[NFGENMSG_BYTES:] for _, body in received]

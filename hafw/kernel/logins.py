@@ -1,4 +1,4 @@
-"""Who is logged in by ssh, as the kernel's tables of TCP sockets show it."""
+"""Find the current ssh logins in the kernel's tables of TCP sockets (/proc/net/tcp)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class TcpSocket(NamedTuple):
 
 
 def read_logins(port: int, *more_ports: int) -> list[Login]:
-    """In the calling thread's network namespace."""
+    """Return the established connections from other machines to these local ports."""
     lines = _read_tables()
     return [login for one in (port, *more_ports) for login in logins_in(lines, one)]
 
@@ -40,13 +40,14 @@ def read_logins(port: int, *more_ports: int) -> list[Login]:
 def read_tcp_sockets() -> list[TcpSocket]:
     """List the sockets of both families in the calling thread's network namespace."""
     return [
-        TcpSocket(*_end(row[1]), row[3] == _LISTEN, int(row[9]))
+        TcpSocket(*_parse_endpoint(row[1]), row[3] == _LISTEN, int(row[9]))
         for row in map(str.split, _read_tables())
         if row[3] in (_ESTABLISHED, _LISTEN)
     ]
 
 
 def _read_tables() -> list[str]:
+    """Return the rows of /proc/net/tcp and tcp6, without their headings."""
     lines: list[str] = []
     for table in ("tcp", "tcp6"):
         with suppress(OSError):
@@ -55,43 +56,50 @@ def _read_tables() -> list[str]:
 
 
 def sshd_port(connection: str) -> int:
-    """By SSH_CONNECTION, which sudo takes away."""
+    """Return the server port in a value of SSH_CONNECTION, or 22 if there is none."""
     with suppress(ValueError, IndexError):
         return int(connection.split()[3])
     return SSH_PORT
 
 
 def clients(connection: str, logins: Iterable[Login]) -> tuple[IPv4Address | IPv6Address, ...]:
-    """First that of SSH_CONNECTION, which under mosh or tmux outlasts its socket."""
+    """Return the distinct remote addresses of ssh clients.
+
+    The client in `connection` (SSH_CONNECTION) comes first: under mosh or tmux it has no socket.
+    """
     found = [login.client for login in logins]
     with suppress(ValueError, IndexError):
-        found.insert(0, _plain(ip_address(connection.split()[0].partition("%")[0])))
+        found.insert(0, _unmapped(ip_address(connection.split()[0].partition("%")[0])))
     return tuple(filter(_is_remote, dict.fromkeys(found)))
 
 
 def logins_in(lines: Iterable[str], port: int) -> list[Login]:
-    """Without those from loopback and link-local addresses, which no policy names."""
+    """Parse the established connections to a port from rows of /proc/net/tcp.
+
+    Clients with loopback or link-local addresses are left out, because no policy names them.
+    """
     rows = (line.split()[1:4] for line in lines)
     found = (
-        Login(*_end(remote), *_end(local))
+        Login(*_parse_endpoint(remote), *_parse_endpoint(local))
         for local, remote, state in rows
-        if state == _ESTABLISHED and _end(local)[1] == port
+        if state == _ESTABLISHED and _parse_endpoint(local)[1] == port
     )
     return [one for one in found if _is_remote(one.client)]
 
 
 def _is_remote(address: IPv4Address | IPv6Address) -> bool:
+    """Return True unless the address is a loopback or link-local address."""
     return not address.is_loopback and not address.is_link_local
 
 
-def _end(text: str) -> tuple[IPv4Address | IPv6Address, int]:
-    """The address is in words of 32 bits, each in the machine's byte order."""
+def _parse_endpoint(text: str) -> tuple[IPv4Address | IPv6Address, int]:
+    """Parse an address and port of /proc/net/tcp. The address is 32-bit words in host order."""
     digits, _, port = text.partition(":")
     words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
-    return _plain(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)
+    return _unmapped(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)
 
 
-def _plain(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
-    """An IPv4 client of a socket that serves both families."""
+def _unmapped(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    """Convert an IPv4-mapped IPv6 address to IPv4, and return other addresses unchanged."""
     mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return mapped or address

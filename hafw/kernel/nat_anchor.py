@@ -1,12 +1,12 @@
 """Keep the kernel translating established flows while hafw's nftables tables are gone.
 
-The kernel translates, and tracks connections at all, only as long as some rule needs it. After
+The kernel tracks and translates connections only while some rule needs that. After
 ``nft flush ruleset`` a packet for a VIP would reach the gateway's own TCP, which resets the
-connection, before anybody can shut the gate. So a process holds one table with one rule that
-does nothing but need both. The table belongs to the socket that made it (NFT_TABLE_F_OWNER,
-net/netfilter/nf_tables_api.c): a flush by others leaves it out, and it goes with the socket.
+connection before the gate can be closed. So a process holds a table with one rule that has no
+effect but needs both. The table belongs to the socket that created it (NFT_TABLE_F_OWNER): a flush
+by another process skips the table, and closing the socket deletes it.
 
-What nft shows of it::
+nft lists the table as::
 
     table inet hafw_nat {
         flags owner
@@ -17,88 +17,65 @@ What nft shows of it::
 
 from __future__ import annotations
 
-import os
 import socket
-import struct
 
 from hafw.errors import KernelError
-from hafw.kernel.netlink import NETLINK_NETFILTER, NFTABLES, attribute, message
+from hafw.kernel import netlink, uapi
+from hafw.kernel.netlink import attribute, be32, pack_attributes, string
+from hafw.kernel.nft_messages import (
+    TABLE_ATTRIBUTE,
+    name_chain,
+    nft_request,
+    pack_comment,
+    pack_expression,
+    transaction,
+)
 
 ANCHOR_TABLE = "hafw_nat"
-_BEGIN, _END = 0x10, 0x11
-_NEWTABLE, _NEWCHAIN, _NEWRULE = 0, 3, 6
-_REQUEST, _ACK, _CREATE, _APPEND = 0x1, 0x4, 0x400, 0x800
-_NESTED = 0x8000
-_NFPROTO_INET = 1
-_OWNER = 2
-_PREROUTING, _AFTER_DSTNAT = 0, -99
-_CT_MARK = 3
-_COMMENT = b"established flows stay translated if tables are flushed\0"
-_ANSWER_S_MAX = 1.0
+_AFTER_DSTNAT = -99
+_COMMENT = "established flows stay translated if tables are flushed"
 
 
 def hold_translations() -> socket.socket:
-    """In the network namespace of the calling thread, until the socket is closed. Raises
-    KernelError."""
-    holding = socket.socket(
-        socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_NETFILTER
-    )
+    """Create the table that keeps NAT active, and return the socket that owns it.
+
+    The table exists until the socket is closed. Raises KernelError."""
+    owner = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=1)
     try:
-        holding.bind((0, 0))
-        holding.settimeout(_ANSWER_S_MAX)
-        changes = (_table(), _chain(), _rule())
-        holding.send(b"".join((_limit(_BEGIN), *changes, _limit(_END))))
-        for _ in changes:
-            code = -int(struct.unpack_from("=i", holding.recv(65536), 16)[0])
-            if code:
-                raise OSError(code, os.strerror(code))
+        requests = _requests()
+        owner.send(transaction(b"".join(requests)))
+        for _ in requests:
+            _, acknowledgement = next(netlink.messages(owner.recv(65536)))
+            netlink.raise_for_errno(acknowledgement)
     except OSError as error:
-        holding.close()
+        owner.close()
         raise KernelError(
             error.errno or 0, "adding a table", f"inet {ANCHOR_TABLE}", "is nf_tables there?"
         ) from None
-    return holding
+    return owner
 
 
-def _table() -> bytes:
-    return _change(_NEWTABLE, _text(1, ANCHOR_TABLE) + _number(2, _OWNER))
-
-
-def _chain() -> bytes:
-    hook = _number(1, _PREROUTING) + _number(2, _AFTER_DSTNAT)
-    parts = (_text(1, ANCHOR_TABLE), _text(3, "anchor"), _nest(4, hook), _text(7, "nat"))
-    return _change(_NEWCHAIN, b"".join(parts))
-
-
-def _rule() -> bytes:
-    load = _text(1, "ct") + _nest(2, _number(1, 1) + _number(2, _CT_MARK))
-    compare = _number(1, 1) + _number(2, 0) + _nest(3, _number(1, 0))
-    expressions = _nest(1, load) + _nest(1, _text(1, "cmp") + _nest(2, compare))
-    comment = bytes([0, len(_COMMENT)]) + _COMMENT
-    parts = (_text(1, ANCHOR_TABLE), _text(2, "anchor"), _nest(4, expressions))
-    return _change(_NEWRULE, b"".join(parts) + attribute(7, comment), _APPEND)
-
-
-# ---- netlink ------------------------------------------------------------------------------------
-
-
-def _change(kind: int, body: bytes, flags: int = 0) -> bytes:
-    head = struct.pack("=BBH", _NFPROTO_INET, 0, 0)
-    return message(NFTABLES | kind, _REQUEST | _ACK | _CREATE | flags, head + body)
-
-
-def _limit(kind: int) -> bytes:
-    """The beginning or the end of a transaction."""
-    return message(kind, _REQUEST, struct.pack("!BBH", 0, 0, NFTABLES >> 8))
-
-
-def _nest(kind: int, value: bytes) -> bytes:
-    return attribute(kind | _NESTED, value)
-
-
-def _number(kind: int, value: int) -> bytes:
-    return attribute(kind, struct.pack("!i", value))
-
-
-def _text(kind: int, value: str) -> bytes:
-    return attribute(kind, value.encode() + b"\0")
+def _requests() -> list[bytes]:
+    """Build the three messages that create the anchor's table, chain and rule."""
+    table = string(TABLE_ATTRIBUTE, ANCHOR_TABLE)
+    hook = {
+        uapi.NFTA_HOOK_HOOKNUM: uapi.NF_INET_PRE_ROUTING,
+        uapi.NFTA_HOOK_PRIORITY: _AFTER_DSTNAT,
+    }
+    chain = table + string(uapi.NFTA_CHAIN_NAME, "anchor") + string(uapi.NFTA_CHAIN_TYPE, "nat")
+    chain += attribute(uapi.NFTA_CHAIN_HOOK, pack_attributes(hook))
+    load = {uapi.NFTA_CT_DREG: uapi.NFT_REG_1, uapi.NFTA_CT_KEY: uapi.NFT_CT_MARK}
+    compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
+    expressions = pack_expression("ct", load)
+    expressions += pack_expression(
+        "cmp", {**compare, uapi.NFTA_CMP_DATA: be32(uapi.NFTA_DATA_VALUE, 0)}
+    )
+    rule = name_chain(ANCHOR_TABLE, "anchor") + attribute(uapi.NFTA_RULE_EXPRESSIONS, expressions)
+    rule += attribute(uapi.NFTA_RULE_USERDATA, pack_comment(_COMMENT))
+    owned = be32(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
+    flags = uapi.NLM_F_ACK | uapi.NLM_F_CREATE
+    return [
+        nft_request(uapi.NFT_MSG_NEWTABLE, table + owned, flags),
+        nft_request(uapi.NFT_MSG_NEWCHAIN, chain, flags),
+        nft_request(uapi.NFT_MSG_NEWRULE, rule, flags | uapi.NLM_F_APPEND),
+    ]

@@ -1,7 +1,7 @@
-"""Enter a network namespace, for good or to come back, keeping the mount namespace.
+"""Enter and create network namespaces, without changing the mount namespace.
 
-``ip netns exec`` would give the process a mount namespace of its own and hide bpffs; setns(2)
-with a network namespace alone does not. setns changes the calling thread only.
+``ip netns exec`` would give the process its own mount namespace and hide bpffs. setns(2) does not,
+and it affects only the calling thread.
 """
 
 from __future__ import annotations
@@ -22,17 +22,20 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def path_of(name: str) -> Path:
+    """Return the path of a named network namespace."""
     return NETNS_DIR / name
 
 
 def inode(path: Path = Path("/proc/thread-self/ns/net")) -> int:
-    """What tells one network namespace from another."""
+    """Return the inode that identifies a network namespace, by default the calling thread's."""
     return path.stat().st_ino
 
 
 def enter(namespace: str | Path) -> None:
-    """Move the *calling thread* into a network namespace, given by name or path, for good: for
-    threads made for that purpose. StateError if there is none; KernelError."""
+    """Move the calling thread permanently into a network namespace, given by name or path.
+
+    Raises StateError if the namespace does not exist, and KernelError if entering fails.
+    """
     path = path_of(namespace) if isinstance(namespace, str) else namespace
     try:
         target = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -46,10 +49,10 @@ def enter(namespace: str | Path) -> None:
 
 @contextmanager
 def entered(namespace: str | Path) -> Iterator[None]:
-    """Be in a network namespace, given by name or path, and back at the end.
+    """Run the block in a network namespace, given by name or path, then return to the old one.
 
-    StateError if there is none; KernelError without CAP_SYS_ADMIN. Sockets opened inside stay of
-    the namespace.
+    Sockets that are opened in the block stay in that namespace. Raises StateError if the namespace
+    does not exist, and KernelError without CAP_SYS_ADMIN.
     """
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -57,7 +60,7 @@ def entered(namespace: str | Path) -> Iterator[None]:
         try:
             yield
         finally:
-            # Not to come home would run the rest of the program in the wrong place.
+            # Otherwise the rest of the program would run in the wrong namespace.
             _setns(home, "the namespace this thread came from")
     finally:
         os.close(home)
@@ -65,8 +68,10 @@ def entered(namespace: str | Path) -> Iterator[None]:
 
 @contextmanager
 def empty_namespace() -> Iterator[Path]:
-    """A new network namespace, empty but for a loopback that is down, to be `entered` by its path.
-    It is gone after the block and the last socket that was opened inside. KernelError."""
+    """Create an empty network namespace and yield its path, without entering it.
+
+    The namespace disappears after the block, once all its sockets are closed. Raises KernelError.
+    """
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if _libc.unshare(_CLONE_NEWNET) != 0:
@@ -86,6 +91,7 @@ def empty_namespace() -> Iterator[Path]:
 
 
 def _setns(fd: int, target: str) -> None:
+    """Move the calling thread into the network namespace of a descriptor. Raises KernelError."""
     if _libc.setns(fd, _CLONE_NEWNET) != 0:
         raise KernelError(
             ctypes.get_errno(), "entering a network namespace", target, "it needs CAP_SYS_ADMIN"

@@ -1,49 +1,42 @@
-"""One nftables transaction as the kernel takes it: made of what another namespace has, kept, sent.
+"""Build nftables transactions from the contents of tables, and send them to the kernel.
 
-Why libnftables does not load a ruleset itself: before it adds a rule it reads everybody's sets,
-and before 1.1.4 it dies of some that a newer nft made. So it loads into an empty network
-namespace, and what the kernel has there then goes to the real one from here, all or nothing. The
-same bytes put a ruleset back within milliseconds after somebody has flushed it.
-
-linux/netfilter/nfnetlink.h: a transaction stands between NFNL_MSG_BATCH_BEGIN and _END. The kernel
-works it off inside send(2), so its refusals are there when that returns; without an END it checks
-everything and changes nothing.
+libnftables does not load a ruleset into the node's namespace. Before it adds a rule it reads all
+sets of all tables, and before version 1.1.4 it crashes on some that a newer nft has created. So it
+loads into an empty network namespace, and the result is copied from there in one transaction. The
+same bytes restore the ruleset within milliseconds after somebody has flushed it.
 """
 
 from __future__ import annotations
 
 import errno
 import socket
-import struct
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 
 from hafw.errors import KernelError
-from hafw.kernel.netlink import (
-    NETLINK_NETFILTER,
-    NFTABLES,
-    attribute,
-    attributes,
-    each_attribute,
-    message,
-    messages,
-    text,
-)
+from hafw.kernel import netlink, uapi
+from hafw.kernel.netlink import attribute, attributes, be32, string, text
 from hafw.kernel.nft_dump import INET, TableContents
+from hafw.kernel.nft_messages import (
+    TABLE_ATTRIBUTE,
+    Expression,
+    name_chain,
+    nft_request,
+    pack_expression,
+    parse_expressions,
+    transaction,
+)
 
-_BEGIN, _END, _ERROR = 16, 17, 2
-_REQUEST, _CREATE_APPEND = 0x1, 0x400 | 0x800
-_NEWTABLE, _DELTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0, 2, 3, 6, 8
-_NEWSET, _NEWSETELEM, _NEWOBJ = 9, 12, 18
-_SET_ID = 10
-_NEVER_ZERO = {b"dynset\0": 6, b"osf\0": 3}
-"""NFTA_DYNSET_TIMEOUT and NFTA_OSF_FLAGS are listed as 0 where they must be left out."""
-_EXTHDR = b"exthdr\0"
-_EXTHDR_DREG, _EXTHDR_OFFSET, _EXTHDR_LEN, _EXTHDR_FLAGS, _EXTHDR_SREG = 1, 3, 4, 5, 7
-_WORDS = {
-    _NEWTABLE: "table", _NEWCHAIN: "chain", _NEWRULE: "rule", _NEWSET: "set",
-    _NEWSETELEM: "element", _NEWOBJ: "object",
-}  # fmt: skip
-_SO_SNDBUFFORCE = 32
+_NEVER_ZERO = {"dynset": uapi.NFTA_DYNSET_TIMEOUT, "osf": uapi.NFTA_OSF_FLAGS}
+"""Attributes of expressions that the kernel lists as 0, but refuses with that value."""
+_OBJECT_NAMES = {
+    uapi.NFT_MSG_NEWTABLE: "table",
+    uapi.NFT_MSG_NEWCHAIN: "chain",
+    uapi.NFT_MSG_NEWRULE: "rule",
+    uapi.NFT_MSG_NEWSET: "set",
+    uapi.NFT_MSG_NEWSETELEM: "element",
+    uapi.NFT_MSG_NEWOBJ: "object",
+}
 
 
 def make_batch(
@@ -52,133 +45,131 @@ def make_batch(
     kept: Collection[str],
     removed: Collection[str] = (),
 ) -> bytes:
-    """What gives these inet tables the contents. Of a table that is `kept` only the rules are
-    written anew: its sets keep their elements, its objects their counts. Afterwards there is none
-    that is `removed`. Pure."""
-    gone = [(INET, name) for name in (*removed, *replaced)]
-    batch = [without([*gone, *contents.beside]), _filled(INET, (*replaced, *kept), contents, kept)]
-    batch += [_filled(family, [name], made) for (family, name), made in contents.beside.items()]
+    """Build the messages that load `contents` into the inet tables `replaced` and `kept`.
+
+    In a `kept` table only the rules are replaced: its sets keep their elements, and its objects
+    their counts. The `removed` tables are deleted."""
+    deleted = [(INET, name) for name in (*removed, *replaced)]
+    batch = [
+        without([*deleted, *contents.beside]),
+        _fill(INET, (*replaced, *kept), contents, kept),
+    ]
+    batch += [_fill(family, [name], other) for (family, name), other in contents.beside.items()]
     return b"".join(batch)
 
 
 def without(tables: Iterable[tuple[int, str]]) -> bytes:
-    """After which there are no tables of these families and names, if there were any. Pure."""
-    named = [(attribute(1, name.encode() + b"\0"), family) for family, name in tables]
-    return b"".join(_make(_NEWTABLE, *table) + _remove(_DELTABLE, *table) for table in named)
+    """Build the messages that delete these tables, given by family and name, if they exist."""
+    # Adding a table first makes its deletion succeed in either case.
+    named = [(string(TABLE_ATTRIBUTE, name), family) for family, name in tables]
+    return b"".join(
+        _add(uapi.NFT_MSG_NEWTABLE, table, family)
+        + nft_request(uapi.NFT_MSG_DELTABLE, table, family=family)
+        for table, family in named
+    )
 
 
-def _filled(
+def _fill(
     family: int, tables: Iterable[str], contents: TableContents, kept: Collection[str] = ()
 ) -> bytes:
-    batch = [_make(_NEWTABLE, attribute(1, name.encode() + b"\0"), family) for name in tables]
-    batch += [_make(_NEWOBJ, made, family) for made in contents.objects]
-    for number, made in enumerate(contents.sets, 1):
-        batch.append(_make(_NEWSET, made + attribute(_SET_ID, struct.pack("!I", number)), family))
-    batch += [_make(_NEWCHAIN, made, family) for made in contents.chains]
-    # After the chains: the verdicts of a map may name them.
-    batch += [_make(_NEWSETELEM, made, family) for made in contents.elements]
-    for chain in contents.chains:
-        fields = attributes(chain)
-        if text(fields[1]) in kept:
-            batch.append(_remove(_DELRULE, attribute(1, fields[1]) + attribute(2, fields[3])))
-    batch += [_make(_NEWRULE, _settable(made), family) for made in contents.rules]
+    """Build the messages that add tables with their contents, flushing the chains of `kept`."""
+    batch = [_add(uapi.NFT_MSG_NEWTABLE, string(TABLE_ATTRIBUTE, name), family) for name in tables]
+    batch += [_add(uapi.NFT_MSG_NEWOBJ, one, family) for one in contents.objects]
+    for number, one in enumerate(contents.sets, 1):
+        batch.append(_add(uapi.NFT_MSG_NEWSET, one + be32(uapi.NFTA_SET_ID, number), family))
+    batch += [_add(uapi.NFT_MSG_NEWCHAIN, chain, family) for chain in contents.chains]
+    # Elements follow the chains, because the verdicts of a map may name a chain.
+    batch += [_add(uapi.NFT_MSG_NEWSETELEM, listed, family) for listed in contents.elements]
+    for chain in map(attributes, contents.chains):
+        if (table := text(chain[uapi.NFTA_CHAIN_TABLE])) in kept:
+            named = name_chain(table, text(chain[uapi.NFTA_CHAIN_NAME]))
+            batch.append(nft_request(uapi.NFT_MSG_DELRULE, named))
+    batch += [_add(uapi.NFT_MSG_NEWRULE, _loadable(rule), family) for rule in contents.rules]
     return b"".join(batch)
 
 
 def only_rule(table: str, chain: str, expression: bytes) -> bytes:
-    """What leaves a chain of an inet table with one rule of one expression. Pure."""
-    named = attribute(1, table.encode() + b"\0") + attribute(2, chain.encode() + b"\0")
-    rule = named + attribute(4, attribute(1, expression))
-    return _remove(_DELRULE, named) + _make(_NEWRULE, rule)
+    """Build the messages that replace the rules of an inet chain by one with one expression."""
+    named, item = name_chain(table, chain), attribute(uapi.NFTA_LIST_ELEM, expression)
+    rule = named + attribute(uapi.NFTA_RULE_EXPRESSIONS, item)
+    return nft_request(uapi.NFT_MSG_DELRULE, named) + _add(uapi.NFT_MSG_NEWRULE, rule)
 
 
 def table_with_object(table: str, name: str, kind: int, data: bytes) -> bytes:
-    """Return the messages that add an inet table and one stateful object in it. Pure."""
-    named = attribute(1, table.encode() + b"\0")
-    made = (
-        attribute(2, name.encode() + b"\0") + attribute(3, kind.to_bytes(4)) + attribute(4, data)
-    )
-    return _make(_NEWTABLE, named) + _make(_NEWOBJ, named + made)
+    """Build the messages that add an inet table and one stateful object in it."""
+    named = string(TABLE_ATTRIBUTE, table)
+    fields = string(uapi.NFTA_OBJ_NAME, name) + be32(uapi.NFTA_OBJ_TYPE, kind)
+    fields += attribute(uapi.NFTA_OBJ_DATA, data)
+    return _add(uapi.NFT_MSG_NEWTABLE, named) + _add(uapi.NFT_MSG_NEWOBJ, named + fields)
 
 
-def _settable(rule: bytes) -> bytes:
-    """Without what the kernel lists of an expression and does not take back."""
-    if not any(name in rule for name in (_EXTHDR, *_NEVER_ZERO)):
+def _loadable(rule: bytes) -> bytes:
+    """Return a dumped rule without the attributes that the kernel lists but does not accept."""
+    if not any(name in rule for name in (b"exthdr\0", b"dynset\0", b"osf\0")):
         return rule
     fields = attributes(rule)
-    expressions = b""
-    for kind, expression in each_attribute(fields.get(4, b"")):
-        parts = attributes(expression)
-        said = attributes(parts.get(2, b""))
-        if unwanted := _unwanted(parts[1], said):
-            content = b"".join(
-                attribute(*each) for each in said.items() if each[0] not in unwanted
-            )
-            expression = attribute(1, parts[1]) + attribute(2, content)
-        expressions += attribute(kind, expression)
-    fields[4] = expressions
-    return b"".join(attribute(*each) for each in fields.items())
+    expressions = parse_expressions(fields)
+    for expression in expressions:
+        for kind in _refused_attributes(expression):
+            expression.fields.pop(kind, None)
+    fields[uapi.NFTA_RULE_EXPRESSIONS] = b"".join(pack_expression(*one) for one in expressions)
+    return netlink.pack_attributes(fields)
 
 
-def _unwanted(name: bytes, said: dict[int, bytes]) -> tuple[int, ...]:
-    # nft_exthdr.c: what writes a TCP option has no flags; what removes one, no place either.
-    if name == _EXTHDR and _EXTHDR_DREG not in said:
-        return _EXTHDR_FLAGS, *(() if _EXTHDR_SREG in said else (_EXTHDR_OFFSET, _EXTHDR_LEN))
-    if name in _NEVER_ZERO and not any(said.get(_NEVER_ZERO[name], b"")):
+def _refused_attributes(expression: Expression) -> tuple[int, ...]:
+    """Return the types of the attributes that the kernel would refuse in a dumped expression."""
+    name, fields = expression
+    # nft_exthdr.c: writing a TCP option takes no flags, and removing one takes no position either.
+    if name == "exthdr" and uapi.NFTA_EXTHDR_DREG not in fields:
+        if uapi.NFTA_EXTHDR_SREG in fields:
+            return (uapi.NFTA_EXTHDR_FLAGS,)
+        return uapi.NFTA_EXTHDR_FLAGS, uapi.NFTA_EXTHDR_OFFSET, uapi.NFTA_EXTHDR_LEN
+    if name in _NEVER_ZERO and not expression.number(_NEVER_ZERO[name]):
         return (_NEVER_ZERO[name],)
     return ()
 
 
-def _make(kind: int, made: bytes, family: int = INET) -> bytes:
-    return message(
-        NFTABLES | kind, _REQUEST | _CREATE_APPEND, struct.pack("=BBH", family, 0, 0) + made
-    )
-
-
-def _remove(kind: int, named: bytes, family: int = INET) -> bytes:
-    return message(NFTABLES | kind, _REQUEST, struct.pack("=BBH", family, 0, 0) + named)
+def _add(kind: int, content: bytes, family: int = INET) -> bytes:
+    """Build the message that creates an nftables object, or appends a rule."""
+    return nft_request(kind, content, uapi.NLM_F_CREATE | uapi.NLM_F_APPEND, family)
 
 
 def send_batch(batch: bytes, *, commit: bool = True) -> None:
-    """One transaction, in the network namespace of the calling thread: all of it is in force
-    afterwards, or nothing. Without `commit` it is only checked. Raises KernelError."""
-    subsystem = struct.pack("!BBH", 0, 0, NFTABLES >> 8)
-    whole = message(_BEGIN, _REQUEST, subsystem) + batch
-    if commit:
-        whole += message(_END, _REQUEST, subsystem)
+    """Send messages to nftables as one transaction, which takes effect completely or not at all.
+
+    Without `commit` the kernel only checks them. Raises KernelError."""
+    whole = transaction(batch, commit=commit)
     try:
-        with socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER
-        ) as netlink:
-            netlink.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(whole))
-            netlink.send(whole)
-            _raise_refusal(netlink)
+        with netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=0) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, uapi.SO_SNDBUFFORCE, 2 * len(whole))
+            sock.send(whole)
+            with suppress(BlockingIOError):  # No reply means success.
+                _raise_first_error(sock.recv(1 << 18))
     except OSError as error:
         raise KernelError(
             error.errno or errno.EIO, "an nft transaction", "nftables", _hint(error.errno)
         ) from None
 
 
-def _raise_refusal(netlink: socket.socket) -> None:
-    """The first one; later ones are often its consequence."""
-    try:
-        answer = netlink.recv(1 << 18)
-    except BlockingIOError:
-        return
-    for kind, content in messages(answer):
-        code = -int(struct.unpack_from("=i", content)[0]) if kind == _ERROR else 0
-        if code:
-            raise KernelError(code, "an nft transaction", _about(content[4:]), _hint(code))
+def _raise_first_error(datagram: bytes) -> None:
+    """Raise KernelError for the first error in a reply. Later errors often follow from it."""
+    for kind, body in netlink.messages(datagram):
+        if kind == uapi.NLMSG_ERROR and (code := netlink.errno_of(body)):
+            # The refused message follows the four bytes of the errno.
+            raise KernelError(code, "an nft transaction", _describe(body[4:]), _hint(code))
 
 
-def _about(refused: bytes) -> str:
-    """What the refused message, which follows the error, wanted to make."""
-    for kind, content in messages(refused):
-        fields = attributes(content[4:])
-        words = [text(fields[number]) for number in (1, 2, 3) if number in fields]
-        return " ".join([_WORDS.get(kind - NFTABLES, "a removal"), *words[:2]])
+def _describe(refused: bytes) -> str:
+    """Return the kind, table and name of the object in a refused message, for an error text."""
+    for kind, body in netlink.messages(refused):
+        fields = attributes(body[netlink.NFGENMSG_BYTES :])
+        # NFTA_RULE_CHAIN has the same number as the name of a set or an object.
+        naming = (TABLE_ATTRIBUTE, uapi.NFTA_RULE_CHAIN, uapi.NFTA_CHAIN_NAME)
+        names = [text(fields[one]) for one in naming if one in fields]
+        return " ".join([_OBJECT_NAMES.get(kind - netlink.NFTABLES, "a removal"), *names[:2]])
     return "nftables"
 
 
 def _hint(code: int | None) -> str | None:
+    """Return advice for the errno of a failed transaction, if there is any."""
     return "root (CAP_NET_ADMIN) is needed" if code == errno.EPERM else None

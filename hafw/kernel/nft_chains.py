@@ -1,39 +1,36 @@
-"""Other people's base chains, and whether they can drop what we accept. Asked of the kernel by
-netlink: libnftables 1.0.6 ends the process on some foreign sets, and no set is read here.
+"""List the base chains of other programs, and find out whether they can drop what hafw accepts.
 
-linux/netfilter/nf_tables.h: dumps of NFT_MSG_GETCHAIN and NFT_MSG_GETRULE, all families. A chain
-drops if its policy does, or if a rule of it, or of a chain it jumps to, says drop, reject or
-queue, or looks a verdict up in a map (which may say drop).
+A chain can drop if its policy is drop. It also can if one of its rules, or a rule of a chain that
+it jumps to, drops, rejects, queues or uses a verdict map.
+
+The chains are read by netlink, without any set: libnftables 1.0.6 crashes on some foreign sets.
 """
 
 from __future__ import annotations
 
-import errno
-import struct
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from functools import cache
 
-from hafw.errors import KernelError
-from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import Attributes, attribute, attributes, dump_nftables, text
+from hafw.kernel.nft_messages import Expression, parse_expressions, parse_hook, parsing, signed
 from hafw.kernel.nft_tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX
-
-_GETCHAIN, _GETRULE = 4, 7
 
 _HOOKS = ("prerouting", "input", "forward", "output", "postrouting", "ingress")
 _ARP_HOOKS = ("input", "output", "forward")
 _NETDEV_HOOKS = ("ingress", "egress")
-_JUMPS = (-3, -4)
-_TARGETS = ("REJECT", "DROP", "NFQUEUE", "TARPIT")
-_OUR_WAY = ("inet", "ip", "ip6", "arp", "netdev")
-"""Families whose hooks our packets pass; a bridge's only if a segment is a bridge's port."""
+_DROPPING_TARGETS = ("REJECT", "DROP", "NFQUEUE", "TARPIT")
+_TRAVERSED_FAMILIES = ("inet", "ip", "ip6", "arp", "netdev")
+"""The families whose hooks our packets pass. They pass a bridge's only on a port of a bridge."""
 
 _Chain = tuple[str, str, str]
+"""Family, table and name."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignChain:
-    """`drops`: an accept of ours does not save a packet from it."""
+    """A base chain of another program. `drops` is True if it can drop what hafw accepts."""
 
     family: str
     table: str
@@ -51,80 +48,72 @@ class ForeignChain:
 
 
 def foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
-    """In the calling thread's network namespace; `ours` are inet tables. Raises KernelError, also
-    for an answer that is not understood."""
-    try:
-        return _foreign_base_chains(ours)
-    except (LookupError, struct.error) as error:
-        raise KernelError(
-            errno.EBADMSG, "a netlink dump", "nftables chains", f"not understood: {error}"
-        ) from None
+    """Return the base chains outside hafw's tables, sorted. `ours` names hafw's inet tables.
 
-
-def _foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
-    verdicts = cache(_verdicts)
+    Raises KernelError, also for a reply that cannot be parsed."""
+    summaries = cache(_summarize_chains)
     found = []
-    for family, chain in _dump(_GETCHAIN):
-        table, name = text(chain[1]), text(chain[3])
-        if (
-            4 not in chain
-            or table.startswith(FILE_TABLE_PREFIX)
-            or (family == "inet" and table in (*ours, BOOT_TABLE))
-        ):
-            continue
-        hook = attributes(chain[4])
-        policy = "drop" if 5 in chain and _number(chain[5]) == 0 else "accept"
-        drops = policy == "drop" or _reaches_drop((family, table, name), verdicts(chain[1]))
-        found.append(
-            ForeignChain(
-                family, table, name, _hook_name(family, _number(hook[1])), _number(hook[2]),
-                policy, drops and family in _OUR_WAY,
+    with parsing("nftables chains"):
+        for family, table, chain in dump_foreign_base_chains(ours):
+            name, (hook, priority) = text(chain[uapi.NFTA_CHAIN_NAME]), parse_hook(chain)
+            policy = "drop" if has_drop_policy(chain) else "accept"
+            drops = policy == "drop" or _reaches_drop(
+                (family, table, name), summaries(chain[uapi.NFTA_CHAIN_TABLE])
             )
-        )  # fmt: skip
+            drops = drops and family in _TRAVERSED_FAMILIES
+            hook_name = _hook_name(family, hook)
+            found.append(ForeignChain(family, table, name, hook_name, priority, policy, drops))
     return sorted(found, key=str)
 
 
-def _verdicts(name: bytes) -> dict[_Chain, tuple[bool, set[_Chain]]]:
-    """By chain of the tables so named: whether a rule of it can drop, and where it jumps."""
+def dump_foreign_base_chains(ours: Collection[str]) -> Iterator[tuple[str, str, Attributes]]:
+    """Yield the family, table and attributes of each base chain outside hafw's tables."""
+    for family, chain in list(_dump(uapi.NFT_MSG_GETCHAIN)):
+        table = text(chain[uapi.NFTA_CHAIN_TABLE])
+        is_ours = family == "inet" and table in (*ours, BOOT_TABLE)
+        if uapi.NFTA_CHAIN_HOOK in chain and not (is_ours or table.startswith(FILE_TABLE_PREFIX)):
+            yield family, table, chain
+
+
+def has_drop_policy(chain: Attributes) -> bool:
+    """Return True if the attributes of a chain say ``policy drop``."""
+    return (
+        uapi.NFTA_CHAIN_POLICY in chain and signed(chain[uapi.NFTA_CHAIN_POLICY]) == uapi.NF_DROP
+    )
+
+
+def _summarize_chains(name: bytes) -> dict[_Chain, tuple[bool, set[_Chain]]]:
+    """Return for each chain in the tables of this name whether it can drop, and where it jumps."""
     found: dict[_Chain, tuple[bool, set[_Chain]]] = {}
     table = text(name)
-    for family, rule in _dump(_GETRULE, attribute(1, name)):
-        chain = family, table, text(rule[2])
+    for family, rule in _dump(uapi.NFT_MSG_GETRULE, attribute(uapi.NFTA_RULE_TABLE, name)):
+        chain = family, table, text(rule[uapi.NFTA_RULE_CHAIN])
         drops, jumps = found.get(chain, (False, set()))
-        for kind, element in each_attribute(rule.get(4, b"")):
-            if kind == 1:
-                expression = attributes(element)
-                said, target = _verdict(text(expression[1]), attributes(expression.get(2, b"")))
-                drops = drops or said
-                jumps = jumps | {(family, table, target)} if target else jumps
+        for expression in parse_expressions(rule):
+            drops = drops or _can_drop(expression)
+            if target := expression.verdict()[1]:
+                jumps.add((family, table, target))
         found[chain] = drops, jumps
     return found
 
 
-def _verdict(name: str, fields: dict[int, bytes]) -> tuple[bool, str]:
-    """Whether an expression can drop; the chain it jumps to."""
-    match name:
-        case "reject" | "queue":
-            return True, ""
-        case "target":  # iptables-nft's x_tables targets.
-            return text(fields.get(1, b"")) in _TARGETS, ""
-        case "lookup":  # NFTA_LOOKUP_DREG 0: the verdict register, so a verdict map.
-            return 3 in fields and _number(fields[3]) == 0, ""
-        case "immediate":
-            verdict = attributes(attributes(fields.get(2, b"")).get(2, b""))
-            if 1 not in verdict:
-                return False, ""
-            code = _number(verdict[1])
-            if code in _JUMPS:
-                return False, text(verdict.get(2, b""))
-            return code == 0 or (code > 0 and code & 0xFF == 3), ""
-    return False, ""
+def _can_drop(expression: Expression) -> bool:
+    """Return True if an expression can drop, reject or queue a packet."""
+    code, _ = expression.verdict()
+    if code is not None:
+        return code == uapi.NF_DROP or (code > 0 and code & uapi.NF_VERDICT_MASK == uapi.NF_QUEUE)
+    return (
+        expression.name in ("reject", "queue")
+        or expression.xtables_target in _DROPPING_TARGETS
+        or expression.is_verdict_map
+    )
 
 
-def _reaches_drop(chain: _Chain, verdicts: dict[_Chain, tuple[bool, set[_Chain]]]) -> bool:
+def _reaches_drop(chain: _Chain, summaries: dict[_Chain, tuple[bool, set[_Chain]]]) -> bool:
+    """Return True if a rule of the chain, or of any chain that it reaches by jumps, can drop."""
     seen, waiting = {chain}, [chain]
     while waiting:
-        drops, jumps = verdicts.get(waiting.pop(), (False, set()))
+        drops, jumps = summaries.get(waiting.pop(), (False, set()))
         if drops:
             return True
         waiting += jumps - seen
@@ -133,16 +122,13 @@ def _reaches_drop(chain: _Chain, verdicts: dict[_Chain, tuple[bool, set[_Chain]]
 
 
 def _hook_name(family: str, number: int) -> str:
+    """Return nft's name for a hook number in a family."""
     names = {"arp": _ARP_HOOKS, "netdev": _NETDEV_HOOKS}.get(family, _HOOKS)
     return names[number] if number < len(names) else str(number)
 
 
-def _dump(kind: int, query: bytes = b"") -> Iterator[tuple[str, dict[int, bytes]]]:
-    """Family and attributes of every object."""
-    for number, content in dump_nftables(kind, 0, query):
+def _dump(kind: int, query: bytes = b"") -> Iterator[tuple[str, Attributes]]:
+    """Yield the family name and attributes of each object in an nftables dump of all families."""
+    for number, content in dump_nftables(kind, query=query):
         if (family := FAMILIES.get(number)) is not None:
             yield family, attributes(content)
-
-
-def _number(value: bytes) -> int:
-    return int(struct.unpack("!i", value[:4])[0])

@@ -1,78 +1,76 @@
-"""Other people's chains that let no new flow through, whatever hafw's policy accepts: Docker's
-FORWARD with its policy ``drop``, ufw's; and those that let no heartbeat in. In the calling
-thread's network namespace.
+"""Find chains of other programs that block all new flows, or the heartbeats of other nodes.
 
-Asked by netlink, as in `hafw.kernel.nft_chains`. A base chain of the hook *forward* that drops
-whatever comes to its end, by its policy or by a rule without a condition, is a dead end if none of
-the rules before that, nor of the chains they jump to, can accept the first packet of a TCP
-connection between our devices. The same of the hook *input* and another node's heartbeat. What
-is not understood of a rule counts as a match: so a chain is named only if it is certain.
-Expressions: linux/netfilter/nf_tables.h.
+Examples are Docker's FORWARD chain with its policy ``drop``, and the chains of ufw.
+
+A base chain is a *dead end* for a packet if it drops whatever reaches its end, by its policy or by
+an unconditional rule, and no earlier rule can accept the packet. Jumps are followed. On the hook
+*forward* the packet is the first one of a TCP connection between our interfaces. On *input* it is
+a heartbeat. A match that is not understood counts as true, so a reported chain certainly blocks.
 """
 
 from __future__ import annotations
 
-import errno
 import socket
 import struct
-import sys
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
-from hafw.errors import KernelError
-from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
-from hafw.kernel.nft_tables import BOOT_TABLE, FILE_TABLE_PREFIX
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, attributes, dump_nftables, host_number, string, text
+from hafw.kernel.nft_chains import dump_foreign_base_chains, has_drop_policy
+from hafw.kernel.nft_messages import Expression, parse_expressions, parse_hook, parsing
 
-_GETCHAIN, _GETRULE = 4, 7
-_FAMILIES = {1: (4, 6), 2: (4,), 10: (6,)}
-"""NFPROTO_INET, _IPV4 and _IPV6."""
-_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
-_HOOKS = {1: "input", 2: "forward"}
-_DROP, _ACCEPT = 0, 1
-_JUMPS = (-3, -4)
+_FAMILIES = {
+    "inet": (uapi.NFPROTO_INET, (4, 6)),
+    "ip": (uapi.NFPROTO_IPV4, (4,)),
+    "ip6": (uapi.NFPROTO_IPV6, (6,)),
+}
+"""The number of each family, and the IP versions that it filters."""
 _UNCONDITIONAL = {"counter", "log", "immediate", "reject", "target"}
-_IIF, _OIF, _IIFNAME, _OIFNAME, _L4PROTO = 4, 5, 6, 7, 16
-_PORT = -1
-"""No key of the kernel's: the destination port, which is loaded from the packet."""
-_PROTOCOL_BYTES = ((1, 9, 1), (1, 6, 1))
-"""Where IPv4's and IPv6's headers say it: base, offset, length."""
-_PORT_BYTES = (2, 2, 2)
-_EQUAL, _STATE = 0, 0
-"""NFT_CMP_EQ, NFT_CT_STATE."""
+_DESTINATION_PORT = -1
+"""A pseudo meta key, for the port that a payload expression loads."""
+_PAYLOAD_KEYS = {
+    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 9, 1): uapi.NFT_META_L4PROTO,
+    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 6, 1): uapi.NFT_META_L4PROTO,
+    (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2): _DESTINATION_PORT,
+}
+"""The meta key that is equivalent to a base, an offset and a length in the packet."""
 _ESTABLISHED, _NEW, _UNTRACKED = 2, 8, 64
-"""NF_CT_STATE_BIT; in x_tables' state mask they are the same."""
+"""The bits of ``ct state`` (NF_CT_STATE_BIT). The state mask of x_tables has the same."""
 
-Attributes = dict[int, bytes]
-Expressions = list[tuple[str, Attributes]]
-"""Of one rule: names and fields."""
+Expressions = list[Expression]
+"""The expressions of one rule."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadEnd:
-    """A chain, and the families (4, 6) that it drops."""
+    """A foreign chain that blocks all new flows or heartbeats of the IP versions `drops`."""
 
     family: str
     table: str
     chain: str
     drops: tuple[int, ...]
     by_rule: bool = False
+    """Whether an unconditional rule drops the packets, and not the chain's policy."""
     ports: tuple[int, ...] = ()
-    """hafw's own, if it is those that the chain drops."""
+    """The ports of hafw's own protocols, if the chain blocks heartbeats."""
 
     @property
     def why(self) -> str:
+        """A sentence that names the chain, and the command that unblocks it."""
         place = f"{self.family} {self.table} {self.chain}"
         if self.ports:
-            return f"chain {place} drops what the other nodes send: {self._let_in(place)}"
+            return f"chain {place} drops what the other nodes send: {self._accept_command(place)}"
         if self.by_rule:
-            mend = f"take that rule out: nft -a list chain {place}"
+            remedy = f"take that rule out: nft -a list chain {place}"
         elif self.table == "filter" and self.chain == "FORWARD":
-            mend = f"{'ip6tables' if self.family == 'ip6' else 'iptables'} -P FORWARD ACCEPT"
+            remedy = f"{'ip6tables' if self.family == 'ip6' else 'iptables'} -P FORWARD ACCEPT"
         else:
-            mend = f"nft 'add chain {place} {{ policy accept; }}'"
-        return f"chain {place} drops all new flows: {mend}"
+            remedy = f"nft 'add chain {place} {{ policy accept; }}'"
+        return f"chain {place} drops all new flows: {remedy}"
 
-    def _let_in(self, place: str) -> str:
+    def _accept_command(self, place: str) -> str:
+        """Return the shell command that makes the chain accept hafw's ports."""
         ports = [str(port) for port in self.ports]
         if self.table == "filter" and self.chain == "INPUT":
             return (
@@ -85,180 +83,150 @@ class DeadEnd:
 
 @dataclass(frozen=True, slots=True)
 class _Packet:
-    """What a chain is asked about. `states`: those it may have; `port`: None is any."""
+    """A hypothetical packet that chains are tested with. It may be in any of the ct `states`."""
 
-    hook: str
+    hook: int
     protocol: int
     devices: Collection[str]
     states: int = _NEW
     port: int | None = None
+    """The destination port, or None for any."""
 
 
 def dead_ends(ours: Collection[str], devices: Collection[str]) -> list[DeadEnd]:
-    """`ours`: inet tables; `devices`: those that flows come in and go out by. Raises KernelError,
-    also for an answer that is not understood."""
-    return _find(ours, _Packet("forward", socket.IPPROTO_TCP, devices))
+    """Return the chains of other programs that block all new flows between these interfaces.
+
+    `ours` names hafw's inet tables. Raises KernelError, also for a reply that cannot be parsed."""
+    return list(_blocking(ours, _Packet(uapi.NF_INET_FORWARD, socket.IPPROTO_TCP, devices)))
 
 
 def deaf_ends(
     ours: Collection[str], devices: Collection[str], ports: tuple[int, ...], *, tracked: bool
 ) -> list[DeadEnd]:
-    """Chains that drop the heartbeats of other nodes, which go over IPv4 to the first of `ports`.
-    `tracked`: no policy of hafw is here, which takes its own packets out of connection tracking:
-    then ``ct state established`` accepts them."""
+    """Return the chains of other programs that drop the heartbeats of other nodes.
+
+    Heartbeats go over IPv4 to the first of `ports`. They are `tracked` on a node without a policy,
+    and then ``ct state established`` accepts them. Raises KernelError."""
     states = _ESTABLISHED | _NEW if tracked else _UNTRACKED
-    packet = _Packet("input", socket.IPPROTO_UDP, devices, states, ports[0])
-    return [replace(end, ports=ports) for end in _find(ours, packet) if 4 in end.drops]
+    packet = _Packet(uapi.NF_INET_LOCAL_IN, socket.IPPROTO_UDP, devices, states, ports[0])
+    return [replace(end, ports=ports) for end in _blocking(ours, packet) if 4 in end.drops]
 
 
-def _find(ours: Collection[str], packet: _Packet) -> list[DeadEnd]:
-    try:
-        return list(_dead_ends(ours, packet))
-    except (LookupError, struct.error) as error:
-        raise KernelError(
-            errno.EBADMSG, "a netlink dump", "nftables chains", f"not understood: {error}"
-        ) from None
+def _blocking(ours: Collection[str], packet: _Packet) -> Iterator[DeadEnd]:
+    """Yield the foreign base chains that certainly drop the packet."""
+    with parsing("nftables chains"):
+        for family, table, chain in dump_foreign_base_chains(ours):
+            if family not in _FAMILIES or parse_hook(chain)[0] != packet.hook:
+                continue
+            (number, versions), name = _FAMILIES[family], text(chain[uapi.NFTA_CHAIN_NAME])
+            reader = _RuleReader(number, chain[uapi.NFTA_CHAIN_TABLE])
+            rules = reader.read(name)
+            end = next((place for place, rule in enumerate(rules) if _drops_all(rule)), None)
+            drops = has_drop_policy(chain) or end is not None
+            if drops and not reader.may_accept(rules[:end], packet):
+                yield DeadEnd(family, table, name, versions, end is not None)
 
 
-def _dead_ends(ours: Collection[str], packet: _Packet) -> Iterator[DeadEnd]:
-    for number, content in list(dump_nftables(_GETCHAIN)):
-        chain = attributes(content)
-        if number not in _FAMILIES or not {4, 5} <= chain.keys():
-            continue
-        table, name = text(chain[1]), text(chain[3])
-        if (number == 1 and table in (*ours, BOOT_TABLE)) or table.startswith(FILE_TABLE_PREFIX):
-            continue
-        if _HOOKS.get(_number(attributes(chain[4])[1])) != packet.hook:
-            continue
-        rules, by_policy = _Rules(number, chain[1]), _number(chain[5]) == _DROP
-        own = rules.of(name)
-        end = next((place for place, rule in enumerate(own) if _drops_all(rule)), None)
-        if (by_policy or end is not None) and not rules.accept(own[:end], packet):
-            yield DeadEnd(_NAMES[number], table, name, _FAMILIES[number], end is not None)
-
-
-class _Rules:
-    """Of one table, which may have very many: a chain is read when something jumps to it."""
+class _RuleReader:
+    """A reader of one table's rules. It reads a chain only when a rule jumps to that chain."""
 
     def __init__(self, family: int, table: bytes) -> None:
-        self._family, self._table = family, table
-        self._read = {""}
+        self._family, self._table = family, attribute(uapi.NFTA_RULE_TABLE, table)
+        self._visited = {""}
 
-    def of(self, chain: str) -> list[Expressions]:
-        self._read.add(chain)
-        query = attribute(1, self._table) + attribute(2, chain.encode() + b"\0")
-        found = []
-        for _, content in dump_nftables(_GETRULE, self._family, query):
-            rule = attributes(content)
-            elements = [attributes(value) for _, value in each_attribute(rule.get(4, b""))]
-            found.append([(text(each[1]), attributes(each.get(2, b""))) for each in elements])
-        return found
+    def read(self, chain: str) -> list[Expressions]:
+        """Read the rules of a chain from the kernel, and mark the chain as visited."""
+        self._visited.add(chain)
+        query = self._table + string(uapi.NFTA_RULE_CHAIN, chain)
+        dumped = dump_nftables(uapi.NFT_MSG_GETRULE, self._family, query)
+        return [parse_expressions(attributes(content)) for _, content in dumped]
 
-    def accept(self, rules: list[Expressions], packet: _Packet) -> bool:
-        """Whether one of them, or of the chains they jump to, may accept it."""
+    def may_accept(self, rules: list[Expressions], packet: _Packet) -> bool:
+        """Return True if one of the rules, or a chain that they jump to, may accept the packet."""
         for rule in rules:
-            for name, fields in rule if _may_match(rule, packet) else ():
-                accepts, target = _verdict(name, fields)
-                if accepts or (target not in self._read and self.accept(self.of(target), packet)):
+            for expression in rule if _may_match(rule, packet) else ():
+                _, target = expression.verdict()
+                if _can_accept(expression) or (
+                    target not in self._visited and self.may_accept(self.read(target), packet)
+                ):
                     return True
         return False
 
 
 def _drops_all(rule: Expressions) -> bool:
-    """It has no condition, and drops or rejects."""
-    names = {name for name, _ in rule}
-    return names <= _UNCONDITIONAL and any(
-        name == "reject"
-        or (name == "target" and text(fields.get(1, b"")) in ("DROP", "REJECT"))
-        or (name == "immediate" and _code(fields) == _DROP)
-        for name, fields in rule
+    """Return True if a rule has no condition, and drops or rejects."""
+    return {one.name for one in rule} <= _UNCONDITIONAL and any(
+        one.name == "reject"
+        or one.xtables_target in ("DROP", "REJECT")
+        or one.verdict()[0] == uapi.NF_DROP
+        for one in rule
     )
 
 
-def _code(fields: Attributes) -> int | None:
-    """Of a verdict; None: it is another value."""
-    verdict = attributes(attributes(fields.get(2, b"")).get(2, b""))
-    return _number(verdict[1]) if 1 in verdict else None
-
-
-def _verdict(name: str, fields: Attributes) -> tuple[bool, str]:
-    """Whether an expression may accept; the chain it jumps to."""
-    match name:
-        case "lookup":  # Into the verdict register: a map, which may say anything.
-            return 3 in fields and _number(fields[3]) == 0, ""
-        case "queue":
-            return True, ""
-        case "target":  # iptables-nft's x_tables targets.
-            return text(fields.get(1, b"")) == "NFQUEUE", ""
-        case "immediate":
-            code, verdict = _code(fields), attributes(attributes(fields.get(2, b"")).get(2, b""))
-            return code == _ACCEPT, text(verdict.get(2, b"")) if code in _JUMPS else ""
-    return False, ""
+def _can_accept(expression: Expression) -> bool:
+    """Return True if an expression accepts, or leaves the verdict to a map or a queue."""
+    queues = expression.name == "queue" or expression.xtables_target == "NFQUEUE"
+    return queues or expression.is_verdict_map or expression.verdict()[0] == uapi.NF_ACCEPT
 
 
 def _may_match(rule: Expressions, packet: _Packet) -> bool:
-    """False if the rule is for other devices, protocols, ports or states alone."""
+    """Return False if a rule applies only to other interfaces, protocols, ports or ct states."""
     loaded: dict[int, tuple[str, int]] = {}
     masks: dict[int, int] = {}
-    for name, fields in rule:
-        if name in ("meta", "ct") and 1 in fields:
-            loaded[_number(fields[1])] = name, _number(fields[2])
-            masks.pop(_number(fields[1]), None)
-        elif name == "payload" and 1 in fields:
-            place = tuple(_number(fields[at]) for at in (2, 3, 4))
-            read = _L4PROTO if place in _PROTOCOL_BYTES else _PORT if place == _PORT_BYTES else 0
-            loaded[_number(fields[1])] = "meta", read
-        elif name == "bitwise" and 4 in fields:
-            masks[_number(fields[2])] = _host_order(attributes(fields[4])[1])
+    for one in rule:
+        name, fields = one
+        # A ct expression has the same numbers for its register and its key as a meta expression.
+        if name in ("meta", "ct") and uapi.NFTA_META_DREG in fields:
+            loaded[one.number(uapi.NFTA_META_DREG)] = name, one.number(uapi.NFTA_META_KEY)
+            masks.pop(one.number(uapi.NFTA_META_DREG), None)
+        elif name == "payload" and uapi.NFTA_PAYLOAD_DREG in fields:
+            base, offset = one.number(uapi.NFTA_PAYLOAD_BASE), one.number(uapi.NFTA_PAYLOAD_OFFSET)
+            key = _PAYLOAD_KEYS.get((base, offset, one.number(uapi.NFTA_PAYLOAD_LEN)), 0)
+            loaded[one.number(uapi.NFTA_PAYLOAD_DREG)] = "meta", key
+        elif name == "bitwise" and uapi.NFTA_BITWISE_MASK in fields:
+            mask = host_number(one.value(uapi.NFTA_BITWISE_MASK))
+            masks[one.number(uapi.NFTA_BITWISE_DREG)] = mask
         elif name == "cmp":
-            register, equal = _number(fields[1]), _number(fields[2]) == _EQUAL
-            value = attributes(fields[3])[1]
-            what, key = loaded.get(register, ("", 0))
-            if what == "meta" and equal and not _is_meant(key, value, packet):
+            register, value = one.number(uapi.NFTA_CMP_SREG), one.value(uapi.NFTA_CMP_DATA)
+            equal = one.number(uapi.NFTA_CMP_OP) == uapi.NFT_CMP_EQ
+            source, key = loaded.get(register, ("", 0))
+            if source == "meta" and equal and not _meta_matches(key, value, packet):
                 return False
-            if what == "ct" and key == _STATE:
-                # ``ct state established,related`` is: (state & mask) != 0.
-                states = _host_order(value) if equal else masks.get(register, packet.states)
+            if source == "ct" and key == uapi.NFT_CT_STATE:
+                # ``ct state established,related`` compiles to (state & mask) != 0.
+                states = host_number(value) if equal else masks.get(register, packet.states)
                 if not states & packet.states:
                     return False
-        elif name == "match" and not _x_match(text(fields[1]), fields[3], packet):
-            return False
+        elif name == "match":
+            module, info = text(fields[uapi.NFTA_MATCH_NAME]), fields[uapi.NFTA_MATCH_INFO]
+            if not _xtables_matches(module, info, packet):
+                return False
     return True
 
 
-def _is_meant(key: int, value: bytes, packet: _Packet) -> bool:
-    """Whether ``meta KEY VALUE`` is true of the packet."""
-    if key == _L4PROTO:
+def _meta_matches(key: int, value: bytes, packet: _Packet) -> bool:
+    """Return True if ``meta KEY VALUE`` may be true of the packet."""
+    if key == uapi.NFT_META_L4PROTO:
         return value[:1] == bytes([packet.protocol])
-    if key == _PORT:
+    if key == _DESTINATION_PORT:
         return packet.port is None or value[:2] == packet.port.to_bytes(2)
-    if key in (_IIF, _OIF):
+    if key in (uapi.NFT_META_IIF, uapi.NFT_META_OIF):
         try:
-            return socket.if_indextoname(_host_order(value)) in packet.devices
+            return socket.if_indextoname(host_number(value)) in packet.devices
         except OSError:
             return False
-    if key not in (_IIFNAME, _OIFNAME):
+    if key not in (uapi.NFT_META_IIFNAME, uapi.NFT_META_OIFNAME):
         return True
-    # Without a zero at its end it is a beginning: ``docker*``.
+    # A name without a final NUL is a prefix, as in ``docker*``.
     return any((device.encode() + bytes(16)).startswith(value) for device in packet.devices)
 
 
-def _x_match(name: str, info: bytes, packet: _Packet) -> bool:
-    """Of iptables-nft. linux/netfilter/xt_conntrack.h, xt_conntrack_mtinfo3: flags, inverted
-    flags, states. xt_tcpudp.h, xt_udp: two source ports, two destination ports, what is inverted.
-    """
-    if name == "conntrack":
+def _xtables_matches(name: str, info: bytes, packet: _Packet) -> bool:
+    """Return True if an iptables match module with these settings may match the packet."""
+    if name == "conntrack":  # struct xt_conntrack_mtinfo3
         flags, inverted, states = struct.unpack_from("=HHH", info, 146)
         return not flags & 1 or bool(states & packet.states) is not bool(inverted & 1)
-    if name == "udp" and packet.port is not None:
-        _, _, low, high, inverted = struct.unpack_from("=HHHHB", info)
+    if name == "udp" and packet.port is not None:  # struct xt_udp
+        low, high, inverted = struct.unpack_from("=4xHHB", info)
         return (low <= packet.port <= high) is not bool(inverted & 2)
     return True
-
-
-def _host_order(value: bytes) -> int:
-    return int.from_bytes(value, sys.byteorder)
-
-
-def _number(value: bytes) -> int:
-    return int(struct.unpack("!i", value[:4])[0])

@@ -1,99 +1,116 @@
-"""Tables of ours as the kernel has them: to count, to compare, and to make them anew elsewhere.
+"""Read hafw's nftables tables from the kernel, to count, compare or copy their contents.
 
-Asked by netlink: nobody else's tables are read, and no library's version changes the answer. The
-kernel tells of an object in the attributes by which it is made (linux/netfilter/nf_tables.h); what
-it adds by itself, handles and uses, is left out.
+The tables are read by netlink, so no other table is touched and no library version affects the
+result. The kernel lists an object with the attributes that create it. The handles and use counts
+that it adds are left out.
 """
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import re
-import struct
-import sys
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
-from hafw.errors import KernelError
-from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import (
+    Attributes,
+    attribute,
+    attributes,
+    dump_nftables,
+    each_attribute,
+    host_number,
+    string,
+    text,
+)
+from hafw.kernel.nft_messages import TABLE_ATTRIBUTE, parsing
 from hafw.kernel.nft_tables import all_tables
 
-INET = 1
-_GETCHAIN, _GETRULE, _GETSET, _GETSETELEM, _GETOBJ = 4, 7, 10, 13, 19
-_CHAIN = (1, 3, 4, 5, 7)
-"""NFTA_CHAIN_*: table, name, hook, policy, type."""
-_RULE = (1, 2, 4, 7)
-"""NFTA_RULE_*: table, chain, expressions, user data."""
-_SET = (1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 15, 17, 18)
-"""NFTA_SET_*: all but the id and the handle."""
-_ELEMENTS = (1, 2, 3)
-_OBJECT = (1, 2, 3, 4)
-"""NFTA_OBJ_*: table, name, type, content."""
-_SET_ANONYMOUS, _SET_TIMEOUT, _SET_EVAL = 0x1, 0x10, 0x20
-_COUNTING_OBJECTS = (1, 2)
-"""NFT_OBJECT_COUNTER and _QUOTA."""
-_COUNTERS = [attribute(1, name) for name in (b"counter\0", b"quota\0", b"last\0")]
+INET = uapi.NFPROTO_INET
+# The attributes that create each kind of object.
+_CHAIN = (
+    uapi.NFTA_CHAIN_TABLE, uapi.NFTA_CHAIN_NAME, uapi.NFTA_CHAIN_HOOK, uapi.NFTA_CHAIN_POLICY,
+    uapi.NFTA_CHAIN_TYPE,
+)  # fmt: skip
+_RULE = (
+    TABLE_ATTRIBUTE,
+    uapi.NFTA_RULE_CHAIN,
+    uapi.NFTA_RULE_EXPRESSIONS,
+    uapi.NFTA_RULE_USERDATA,
+)
+_SET = [
+    kind
+    for kind in range(uapi.NFTA_SET_TABLE, uapi.NFTA_SET_EXPRESSIONS + 1)
+    if kind not in (uapi.NFTA_SET_ID, uapi.NFTA_SET_PAD, uapi.NFTA_SET_HANDLE)
+]
+_ELEMENTS = (TABLE_ATTRIBUTE, uapi.NFTA_SET_ELEM_LIST_SET, uapi.NFTA_SET_ELEM_LIST_ELEMENTS)
+_OBJECT_IDENTITY = (TABLE_ATTRIBUTE, uapi.NFTA_OBJ_NAME, uapi.NFTA_OBJ_TYPE)
+_OBJECT = (*_OBJECT_IDENTITY, uapi.NFTA_OBJ_DATA)
+
+_COUNTERS = [string(uapi.NFTA_EXPR_NAME, name) for name in ("counter", "quota", "last")]
 _COUNTING = re.compile(b"(%s)" % b"|".join(map(re.escape, _COUNTERS)))
-"""NFTA_EXPR_NAME of what changes with packets. The attribute behind it has the numbers."""
+"""Matches the name of an expression that packets change. The next attribute has its numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableContents:
-    """By kind, each object as the attributes that make it."""
+    """The contents of nftables tables. Each item is the netlink attributes that create it."""
 
     objects: list[bytes]
     sets: list[bytes]
     chains: list[bytes]
     elements: list[bytes]
-    """Lists of them, each of one set."""
+    """Each item is a list of elements of one set."""
     rules: list[bytes]
     beside: dict[tuple[int, str], TableContents] = field(default_factory=dict)
-    """Further tables, by family and name. They are not counted."""
+    """Further tables, by family and name. `counts` ignores them."""
 
     @property
     def counts(self) -> dict[str, int]:
-        """Anonymous sets are a part of their rule."""
-        named = [made for made in self.sets if not _flags(made) & _SET_ANONYMOUS]
+        """The numbers of chains, rules, named sets and stateful objects."""
+        named = [one for one in self.sets if not _set_flags(one) & uapi.NFT_SET_ANONYMOUS]
         found = {"chain": self.chains, "rule": self.rules, "set": named, "object": self.objects}
-        return {kind: len(made) for kind, made in found.items()}
+        return {kind: len(items) for kind, items in found.items()}
 
     def digest(self) -> str:
-        """16 hex digits over all that does not change by itself, as counters do, and the elements
-        of sets that have timeouts or take what packets add."""
-        changing = {_named(made) for made in self.sets if _is_changing(made)}
+        """Return a hash of the contents, as 16 hex digits, that traffic and time do not change.
+
+        Counters are left out, and so are the elements of dynamic sets and sets with timeouts."""
+        dynamic = {_set_key(one) for one in self.sets if _is_dynamic(one)}
         elements: list[bytes] = []
         for listed in self.elements:
-            if (name := _named(listed)) not in changing:
-                elements += [name + element for element in _uncounted(attributes(listed)[3])]
-        elements.sort()  # The kernel lists a hash as it lies.
+            if (key := _set_key(listed)) not in dynamic:
+                items = attributes(listed)[uapi.NFTA_SET_ELEM_LIST_ELEMENTS]
+                elements += [key + element for element in _elements_without_counters(items)]
+        elements.sort()  # The kernel lists a hash table in no defined order.
         digest = hashlib.sha256()
         for part in (
-            *map(_without_count, self.objects),
+            *map(_object_without_count, self.objects),
             *self.sets,
             *self.chains,
             *elements,
             *map(_without_counters, self.rules),
-            *sorted(f"{table} {made.digest()}".encode() for table, made in self.beside.items()),
+            *sorted(f"{table} {other.digest()}".encode() for table, other in self.beside.items()),
         ):
             digest.update(len(part).to_bytes(4) + part)
         return digest.hexdigest()[:16]
 
     def renamed(self, table: str) -> TableContents:
-        """As that of another table, whose name is the first attribute of each object."""
-        name = attribute(1, table.encode() + b"\0")
+        """Return a copy in which everything belongs to the table of this name."""
+        name = string(TABLE_ATTRIBUTE, table)
         objects, sets, chains, elements, rules = (
-            [name + _behind_first(made) for made in kind]
-            for kind in (self.objects, self.sets, self.chains, self.elements, self.rules)
+            [name + _skip_attribute(item) for item in items]
+            for items in (self.objects, self.sets, self.chains, self.elements, self.rules)
         )
         return TableContents(objects, sets, chains, elements, rules)
 
 
 def chain_names(tables: Collection[str]) -> dict[str, list[str]]:
-    """The chains of each of these inet tables that has any. Raises KernelError."""
+    """Return the chain names of each of these inet tables that has any. Raises KernelError."""
     found: dict[str, list[str]] = {}
-    for fields in _objects(_GETCHAIN, tables):
-        found.setdefault(text(fields[1]), []).append(text(fields[3]))
+    for chain in _dump(uapi.NFT_MSG_GETCHAIN, tables):
+        table, name = text(chain[uapi.NFTA_CHAIN_TABLE]), text(chain[uapi.NFTA_CHAIN_NAME])
+        found.setdefault(table, []).append(name)
     return found
 
 
@@ -104,95 +121,101 @@ def read_tables(
     changing: bool = True,
     unlisted: Collection[str] = (),
 ) -> TableContents:
-    """Of those tables that the calling thread's network namespace has. Without the elements of
-    `unlisted` sets and, unless `changing`, those that no digest has. Raises KernelError."""
+    """Read the contents of those of the named tables that exist. Raises KernelError.
+
+    The elements of the `unlisted` sets are skipped. Unless `changing` is set, so are the elements
+    of dynamic sets and of sets with timeouts."""
     tables = [name for name in tables if (family, name) in all_tables()]
-    try:
-        sets = list(_objects(_GETSET, tables, family))
-        chains = list(_objects(_GETCHAIN, tables, family))
-        wanted = [made for made in sets if text(made[2]) not in unlisted]
-        wanted = [made for made in wanted if changing or not _is_changing(_chosen(made, _SET))]
+    with parsing("nftables"):
+        sets = list(_dump(uapi.NFT_MSG_GETSET, tables, family))
+        chains = list(_dump(uapi.NFT_MSG_GETCHAIN, tables, family))
+        wanted = [one for one in sets if text(one[uapi.NFTA_SET_NAME]) not in unlisted]
+        wanted = [one for one in wanted if changing or not _is_dynamic(_select(one, _SET))]
         return TableContents(
-            objects=[_chosen(made, _OBJECT) for made in _objects(_GETOBJ, tables, family)],
-            sets=[_chosen(made, _SET) for made in sets],
-            chains=[_chosen(made, _CHAIN) for made in chains],
-            elements=[listed for made in wanted for listed in _elements(made, family)],
-            rules=[rule for made in chains for rule in _rules(made, family)],
+            objects=[_select(one, _OBJECT) for one in _dump(uapi.NFT_MSG_GETOBJ, tables, family)],
+            sets=[_select(one, _SET) for one in sets],
+            chains=[_select(chain, _CHAIN) for chain in chains],
+            elements=[listed for one in wanted for listed in _dump_elements(one, family)],
+            rules=[rule for chain in chains for rule in _dump_rules(chain, family)],
         )
-    except (LookupError, struct.error) as error:
-        raise KernelError(
-            errno.EBADMSG, "a netlink dump", "nftables", f"not understood: {error}"
-        ) from None
 
 
-def _objects(kind: int, tables: Collection[str], family: int = INET) -> Iterator[dict[int, bytes]]:
-    """Of one table after the other. The kernel narrows the dumps of rules, sets and objects by
-    itself, all by attribute 1, the table, and those of chains not at all."""
+def _dump(kind: int, tables: Collection[str], family: int = INET) -> Iterator[Attributes]:
+    """Yield the attributes of the chains, sets or stateful objects of one table after another."""
     for name in tables:
         wanted = name.encode() + b"\0"
-        for _, content in dump_nftables(kind, family, attribute(1, wanted)):
+        for _, content in dump_nftables(kind, family, attribute(TABLE_ATTRIBUTE, wanted)):
             fields = attributes(content)
-            if fields[1] == wanted:
+            if fields[TABLE_ATTRIBUTE] == wanted:  # The kernel does not filter a dump of chains.
                 yield fields
 
 
-def _rules(chain: dict[int, bytes], family: int) -> Iterator[bytes]:
-    """Chain by chain: a dump takes the square of its length."""
-    query = attribute(1, chain[1]) + attribute(2, chain[3])
-    for _, content in dump_nftables(_GETRULE, family, query):
-        yield _chosen(attributes(content), _RULE)
+def _dump_rules(chain: Attributes, family: int) -> Iterator[bytes]:
+    """Yield the rules of one chain. A dump of a whole table would take quadratic time."""
+    query = attribute(uapi.NFTA_RULE_TABLE, chain[uapi.NFTA_CHAIN_TABLE])
+    query += attribute(uapi.NFTA_RULE_CHAIN, chain[uapi.NFTA_CHAIN_NAME])
+    for _, content in dump_nftables(uapi.NFT_MSG_GETRULE, family, query):
+        yield _select(attributes(content), _RULE)
 
 
-def _elements(made: dict[int, bytes], family: int) -> Iterator[bytes]:
-    query = attribute(1, made[1]) + attribute(2, made[2])
-    for _, content in dump_nftables(_GETSETELEM, family, query):
+def _dump_elements(of_set: Attributes, family: int) -> Iterator[bytes]:
+    """Yield the elements of one set, in the lists in which the kernel sends them."""
+    query = attribute(TABLE_ATTRIBUTE, of_set[uapi.NFTA_SET_TABLE])
+    query += attribute(uapi.NFTA_SET_ELEM_LIST_SET, of_set[uapi.NFTA_SET_NAME])
+    for _, content in dump_nftables(uapi.NFT_MSG_GETSETELEM, family, query):
         fields = attributes(content)
-        if fields.get(3):
-            yield _chosen(fields, _ELEMENTS)
+        if fields.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS):
+            yield _select(fields, _ELEMENTS)
 
 
-def _chosen(fields: dict[int, bytes], numbers: Collection[int]) -> bytes:
-    return b"".join(attribute(number, fields[number]) for number in numbers if number in fields)
+def _select(fields: Attributes, kinds: Collection[int]) -> bytes:
+    """Encode only the attributes of the given types, in that order."""
+    return b"".join(attribute(kind, fields[kind]) for kind in kinds if kind in fields)
 
 
-def _named(made: bytes) -> bytes:
-    """Table and name of a set, or of a list of elements."""
-    fields = attributes(made)
-    return fields[1] + fields[2]
+def _set_key(item: bytes) -> bytes:
+    """Return the table and set name of a set or a list of elements, joined as a dictionary key."""
+    fields = attributes(item)
+    return fields[uapi.NFTA_SET_TABLE] + fields[uapi.NFTA_SET_NAME]
 
 
-def _flags(made: bytes) -> int:
-    return int(struct.unpack("!I", attributes(made).get(3, bytes(4)))[0])
+def _set_flags(item: bytes) -> int:
+    """Return the NFT_SET_* flags of a set."""
+    return int.from_bytes(attributes(item).get(uapi.NFTA_SET_FLAGS, b""))
 
 
-def _is_changing(made: bytes) -> bool:
-    return bool(_flags(made) & (_SET_TIMEOUT | _SET_EVAL))
+def _is_dynamic(item: bytes) -> bool:
+    """Return True if the elements of a set can expire, or packets can add elements."""
+    return bool(_set_flags(item) & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL))
 
 
-def _uncounted(elements: bytes) -> list[bytes]:
-    """Each of a list. Most often all are as long as the first, and nothing counts."""
-    size = int.from_bytes(elements[:2], sys.byteorder)
+def _elements_without_counters(elements: bytes) -> list[bytes]:
+    """Split a list of set elements, and strip the values of their counters."""
+    # The fast path: all elements are as long as the first, and none has a counter.
+    size = host_number(elements[:2])
     alike = all(len({*elements[at::size]}) == 1 for at in (0, 1)) and size % 4 == 0
     if alike and not any(name in elements for name in _COUNTERS):
         return [elements[at + 4 : at + size] for at in range(0, len(elements), size)]
     return [_without_counters(element) for _, element in each_attribute(elements)]
 
 
-def _without_count(made: bytes) -> bytes:
-    fields = attributes(made)
-    (kind,) = struct.unpack("!I", fields[3])
-    return _chosen(fields, _OBJECT[:3]) if kind in _COUNTING_OBJECTS else made
+def _object_without_count(item: bytes) -> bytes:
+    """Strip the data of a named counter or quota. Other stateful objects are returned whole."""
+    fields = attributes(item)
+    kind = int.from_bytes(fields[uapi.NFTA_OBJ_TYPE])
+    counts = kind in (uapi.NFT_OBJECT_COUNTER, uapi.NFT_OBJECT_QUOTA)
+    return _select(fields, _OBJECT_IDENTITY) if counts else item
 
 
-def _without_counters(made: bytes) -> bytes:
-    """Of a rule or an element."""
-    parts = _COUNTING.split(made)
+def _without_counters(item: bytes) -> bytes:
+    """Strip the data of the counter, quota and last expressions from a rule or an element."""
+    parts = _COUNTING.split(item)
     if len(parts) == 1:
-        return made
-    parts[2::2] = map(_behind_first, parts[2::2])
+        return item
+    parts[2::2] = map(_skip_attribute, parts[2::2])
     return b"".join(parts)
 
 
-def _behind_first(listed: bytes) -> bytes:
-    """Attributes without the first."""
-    return listed[int.from_bytes(listed[:2], sys.byteorder) + 3 & ~3 :]
+def _skip_attribute(content: bytes) -> bytes:
+    """Return encoded attributes without the first one."""
+    return content[host_number(content[:2]) + 3 & ~3 :]

@@ -28,7 +28,10 @@ _Form = Callable[[list[str]], Any]
 
 
 def with_listable_masks(document: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of the document with the same meaning. Raises KernelError."""
+    """Return an equivalent document whose ``ct event set`` rules nft can list and load again.
+
+    Raises KernelError.
+    """
     commands = list(document["nftables"])
     for at, command in enumerate(commands):
         rule = command.get("add", {}).get("rule")
@@ -42,6 +45,7 @@ def with_listable_masks(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def _has_keyword(expression: dict[str, Any]) -> bool:
+    """Return True if a statement sets a ct event mask with a name that nft's grammar refuses."""
     mangle = expression.get("mangle")
     if mangle is None or mangle["key"] != _KEY:
         return False
@@ -49,27 +53,36 @@ def _has_keyword(expression: dict[str, Any]) -> bool:
 
 
 def _statement(form: _Form, names: list[str]) -> dict[str, Any]:
+    """Build a ``ct event set`` statement for these events, with the mask written in `form`."""
     return {"mangle": {"key": _KEY, "value": form(names)}}
 
 
 def _bits(names: list[str]) -> int:
+    """Return the bit mask of the named conntrack events."""
     return sum(1 << _EVENTS.index(name) for name in set(names))
 
 
 def _as_arithmetic(names: list[str]) -> dict[str, Any]:
-    """Without the shift, nft would list the operands of ``|`` with a comma between them."""
+    """Write an event mask as ``(meta length & 0 | MASK << 1) >> 1``, which nft lists in numbers.
+
+    Without the shift, nft would list the operands of ``|`` with a comma between them.
+    """
     zero = {"&": [{"meta": {"key": "length"}}, 0]}
     return {">>": [{"|": [zero, _bits(names) << 1]}, 1]}
 
 
 def _as_map(names: list[str]) -> dict[str, Any]:
+    """Write an event mask as a map that gives the same mask for IPv4 and IPv6."""
     both = [[family, _bits(names)] for family in ("ipv4", "ipv6")]
     return {"map": {"key": {"meta": {"key": "nfproto"}}, "data": {"set": both}}}
 
 
 @cache
 def _best_form() -> _Form:
-    """Return the first form whose listing nft loads, or the plain names if there is none."""
+    """Return the first way of writing an event mask whose listing this nft can load again.
+
+    If there is none, the plain names are used.
+    """
     forms: tuple[_Form, ...] = (list, _as_arithmetic, _as_map)
     with empty_namespace() as apart, entered(apart), Nftables() as nft:
         for number, form in enumerate(forms):

@@ -1,5 +1,8 @@
-"""Rules that send packets to a queue, on kernels with nft's `queue` and on those that only have
-the target NFQUEUE of xtables (by nft_compat), which libnftables cannot write."""
+"""Write the rules that send packets to a classifier's queue.
+
+Some kernels lack nft's `queue` and have only the xtables target NFQUEUE, through nft_compat.
+libnftables cannot write that target, so these rules are sent by netlink.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,15 @@ import struct
 from collections.abc import Mapping
 
 from hafw.errors import KernelError
-from hafw.kernel.netlink import attribute
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, be32, pack_attributes, string
 from hafw.kernel.nft_batch import only_rule, send_batch
 
 
 def write_queues(table: str, chains: Mapping[str, tuple[int, bool]]) -> None:
-    """Replace the rules of each chain by one: the queue's number, and whether packets pass while
-    nobody has it. In the calling thread's network namespace. Raises KernelError."""
+    """Replace the rules of each chain by one rule that queues packets. Raises KernelError.
+
+    `chains` gives the queue number, and whether packets pass while no program reads the queue."""
     if not chains:
         return
     for expression in (_queue, _target):
@@ -28,16 +33,15 @@ def write_queues(table: str, chains: Mapping[str, tuple[int, bool]]) -> None:
 
 
 def _queue(number: int, bypass: bool) -> bytes:
-    """NFTA_QUEUE_NUM, _TOTAL and _FLAGS."""
-    return _expression(b"queue\0", *(struct.pack("!H", value) for value in (number, 1, bypass)))
+    """Encode nft's `queue` expression."""
+    values = {uapi.NFTA_QUEUE_NUM: number, uapi.NFTA_QUEUE_TOTAL: 1, uapi.NFTA_QUEUE_FLAGS: bypass}
+    data = pack_attributes({kind: value.to_bytes(2) for kind, value in values.items()})
+    return string(uapi.NFTA_EXPR_NAME, "queue") + attribute(uapi.NFTA_EXPR_DATA, data)
 
 
 def _target(number: int, bypass: bool) -> bytes:
-    """NFTA_TARGET_NAME, _REV and _INFO: struct xt_NFQ_info_v3."""
-    settings = struct.pack("=HHH2x", number, 1, bypass)
-    return _expression(b"target\0", b"NFQUEUE\0", struct.pack("!I", 3), settings)
-
-
-def _expression(name: bytes, *values: bytes) -> bytes:
-    content = b"".join(attribute(kind, value) for kind, value in enumerate(values, 1))
-    return attribute(1, name) + attribute(2, content)
+    """Encode the expression that calls the xtables target NFQUEUE."""
+    data = string(uapi.NFTA_TARGET_NAME, "NFQUEUE") + be32(uapi.NFTA_TARGET_REV, 3)
+    settings = struct.pack("=HHH2x", number, 1, bypass)  # struct xt_NFQ_info_v3
+    data += attribute(uapi.NFTA_TARGET_INFO, settings)
+    return string(uapi.NFTA_EXPR_NAME, "target") + attribute(uapi.NFTA_EXPR_DATA, data)

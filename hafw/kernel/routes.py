@@ -1,73 +1,72 @@
-"""The routes that somebody set, of the main table and of others: not the kernel's own for
-addresses, nor a routing daemon's, which come and go. In the calling thread's network namespace.
+"""Read the configured routes, and set the routes of uplinks, in the calling thread's namespace.
 
-`RTM_GETROUTE` (rtnetlink(7)) with NETLINK_GET_STRICT_CHK: the kernel picks the table and the
-protocol (net/ipv4/fib_frontend.c, ip_valid_fib_dump_req), so a table with all routes of the
-Internet costs a walk in the kernel and nothing here.
+Routes of routing daemons are never read. With NETLINK_GET_STRICT_CHK the kernel filters a dump by
+table and protocol (ip_valid_fib_dump_req), so a full Internet table costs nothing in this process.
 """
 
 from __future__ import annotations
 
 import errno
 import socket
-import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from hafw.errors import KernelError
-from hafw.kernel.netlink import attribute, change_routing
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, change_routing, dump_datagrams, open_socket, u32
+from hafw.kernel.rtnetlink import IP_VERSIONS, parse_route, route_header
 from hafw.kernel.rules import FAMILIES, OF_UPLINKS
 
-SET_BY = {3: "boot", 4: "static", 9: "ra", 16: "dhcp", 196: "zstatic"}
-"""rtnetlink.h, RTPROT_*: by hand, by the system's network files, by an advertisement, by DHCP, and
-FRR's static ones. All other numbers are the kernel's or a routing daemon's."""
+_RTPROT_ZSTATIC = 196
+"""The protocol of FRR's static routes."""
+SET_BY = {
+    uapi.RTPROT_BOOT: "boot",
+    uapi.RTPROT_STATIC: "static",
+    uapi.RTPROT_RA: "ra",
+    uapi.RTPROT_DHCP: "dhcp",
+    _RTPROT_ZSTATIC: "zstatic",
+}
+"""The protocols of configured routes. All others belong to the kernel or to a routing daemon."""
 ROUTES_MAX = 4096
-"""Of one family and protocol. Who has more of them does not set them by hand."""
-
-_HEADER = struct.Struct("=IHHII")
-_ROUTE = struct.Struct("=8BI")
-_ATTRIBUTE = struct.Struct("=HH")
-_NEXT_HOP = struct.Struct("=HBBi")
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26
-_CREATE_OR_REPLACE, _RTN_UNICAST, _RTNH_F_ONLINK, _ANY_SCOPE = 0x500, 1, 4, 255
-_NLM_F_REQUEST_DUMP = 0x1 | 0x300
-_SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
-MAIN = 254
-_ALL_TABLES, _RTPROT_KERNEL = 0, 2
-_DST, _OIF, _GATEWAY, _MULTIPATH, _TABLE, _VIA = 1, 4, 5, 9, 15, 18
-_RECEIVE_BYTES = 1 << 17
-_ANSWER_S = 1.0
-_KINDS = {1: "", 6: "blackhole", 7: "unreachable", 8: "prohibit", 9: "throw"}
-"""RTN_*, of those that are set by hand; unicast is not said."""
+"""Reading stops after this many routes of one family and protocol."""
+MAIN = uapi.RT_TABLE_MAIN
+_KINDS = {
+    uapi.RTN_UNICAST: "",
+    uapi.RTN_BLACKHOLE: "blackhole",
+    uapi.RTN_UNREACHABLE: "unreachable",
+    uapi.RTN_PROHIBIT: "prohibit",
+    uapi.RTN_THROW: "throw",
+}
+"""The types of route that apply to forwarded packets, as `ip route` prints them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`via`: the routers, which are the same for all gateways where the devices have other names;
-    sorted. `kind`: empty, or ``blackhole`` and the like."""
+    """A route in a form that gateways can compare, even if their interfaces have other names."""
 
     family: int
-    """4 or 6."""
+    """The IP version, 4 or 6."""
     to: str
     via: tuple[str, ...]
+    """The sorted addresses of the routers, or the interface names if `on_link`."""
     set_by: str
     kind: str = ""
-
+    """Empty for a unicast route, or a type such as ``blackhole``."""
     on_link: bool = False
-    """`via` are devices: what is there needs no router."""
+    """Whether the destination is reached without a router."""
     table: int = MAIN
     ifindex: int = field(default=0, compare=False)
-    """Of the first next hop."""
+    """The interface of the first next hop."""
 
     @property
     def default(self) -> bool:
+        """Whether this is a unicast default route of the main table."""
         return self.to in ("0.0.0.0/0", "::/0") and not self.kind and self.table == MAIN
 
 
 def read_routes(others: Iterable[int] = ()) -> list[Route]:
-    """Of the main table and `others`, in a stable order. Raises KernelError."""
+    """Return the configured routes of the main table and `others`, sorted. Raises KernelError."""
     try:
         names = dict(socket.if_nameindex())
     except OSError as error:
@@ -87,129 +86,84 @@ def read_local_routes() -> list[Route]:
     return [
         route
         for family in (socket.AF_INET, socket.AF_INET6)
-        for protocol in (_RTPROT_KERNEL, *SET_BY, OF_UPLINKS)
-        for route in _dump(family, _ALL_TABLES, protocol, {})
+        for protocol in (uapi.RTPROT_KERNEL, *SET_BY, OF_UPLINKS)
+        for route in _dump(family, uapi.RT_TABLE_UNSPEC, protocol, {})
     ]
 
 
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
-    """Device and router of what `set_uplink_route` wrote. Raises KernelError."""
+    """Return the interface index and router of an uplink table's route. Raises KernelError."""
     for route in _dump(FAMILIES[family], table, OF_UPLINKS, {}):
         return route.ifindex, "" if route.on_link else ",".join(route.via)
     return None
 
 
 def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> None:
-    """The default route of a table: by a device and a router ("" for none), which need not be in a
-    network of that device. None removes it. Raises KernelError."""
+    """Set the default route of an uplink's table, or delete it if `way` is None.
+
+    `way` is an interface index and a router, or "" for no router. The router need not be in a
+    network of the interface. Raises KernelError."""
     ifindex, router = way or (0, "")
-    scope, flags = 0 if way else _ANY_SCOPE, _RTNH_F_ONLINK if router else 0
-    body = _ROUTE.pack(FAMILIES[family], 0, 0, 0, 0, OF_UPLINKS, scope, _RTN_UNICAST, flags)
-    body += attribute(_TABLE, struct.pack("=I", table))
-    body += attribute(_OIF, struct.pack("=I", ifindex))
-    body += attribute(_GATEWAY, ip_address(router).packed) if router else b""
-    request = (_RTM_NEWROUTE, _CREATE_OR_REPLACE) if way else (_RTM_DELROUTE, 0)
-    change_routing(*request, body, f"the IPv{family} default route of table {table}")
+    body = route_header(
+        FAMILIES[family],
+        protocol=OF_UPLINKS,
+        scope=uapi.RT_SCOPE_UNIVERSE if way else uapi.RT_SCOPE_NOWHERE,
+        kind=uapi.RTN_UNICAST,
+        flags=uapi.RTNH_F_ONLINK if router else 0,
+    )
+    body += u32(uapi.RTA_TABLE, table) + u32(uapi.RTA_OIF, ifindex)
+    body += attribute(uapi.RTA_GATEWAY, ip_address(router).packed) if router else b""
+    replace = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
+    kind, flags = (uapi.RTM_NEWROUTE, replace) if way else (uapi.RTM_DELROUTE, 0)
+    change_routing(kind, flags, body, f"the IPv{family} default route of table {table}")
 
 
 def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list[Route]:
-    body = _ROUTE.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
-    body += _ATTRIBUTE.pack(8, _TABLE) + struct.pack("=I", table)
-    request = (
-        _HEADER.pack(_HEADER.size + len(body), _RTM_GETROUTE, _NLM_F_REQUEST_DUMP, 1, 0) + body
-    )
+    """Read the routes of one address family, table and protocol. Raises KernelError."""
+    query = route_header(family, protocol=protocol) + u32(uapi.RTA_TABLE, table)
     found: list[Route] = []
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as asking:
-            asking.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
-            asking.settimeout(_ANSWER_S)
-            asking.send(request)
-            while len(found) < ROUTES_MAX:
-                routes, error = parse_routes(asking.recv(_RECEIVE_BYTES), family, names)
-                found += routes
-                if error is not None:
-                    # ENOENT: nothing was ever written into the table.
-                    if error not in (0, errno.ENOENT, errno.EAFNOSUPPORT):
-                        raise KernelError(error, "a list of the routes", f"table {table}")
+        with open_socket(uapi.NETLINK_ROUTE, timeout_s=1) as sock:
+            sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_GET_STRICT_CHK, 1)
+            for received in dump_datagrams(sock, uapi.RTM_GETROUTE, query):
+                found += routes_in(received, family, names)
+                if len(found) >= ROUTES_MAX:
                     break
     except OSError as error:
-        raise KernelError(
-            error.errno or errno.EIO, "a list of the routes", f"table {table}"
-        ) from None
+        # ENOENT means that the table has never had a route.
+        if error.errno not in (errno.ENOENT, errno.EAFNOSUPPORT):
+            code = error.errno or errno.EIO
+            raise KernelError(code, "a list of the routes", f"table {table}") from None
     return found
 
 
-def parse_routes(
-    buffer: bytes, family: int, names: dict[int, str]
-) -> tuple[list[Route], int | None]:
-    """Of one datagram; the errno if the dump ends in it, 0 for a good end."""
-    found: list[Route] = []
-    at = 0
-    while at + _HEADER.size <= len(buffer):
-        length, kind, _, _, _ = _HEADER.unpack_from(buffer, at)
-        if length < _HEADER.size or at + length > len(buffer):
-            break
-        body = buffer[at + _HEADER.size : at + length]
-        if kind in (_NLMSG_DONE, _NLMSG_ERROR):
-            code = struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
-            return found, -code
-        if kind == _RTM_NEWROUTE and len(body) >= _ROUTE.size:
-            route = _route(body, family, names)
-            if route is not None:
-                found.append(route)
-        at += (length + 3) & ~3
-    return found, None
+def routes_in(
+    received: Iterable[tuple[int, bytes]], family: int, names: dict[int, str]
+) -> list[Route]:
+    """Convert rtnetlink messages to routes, skipping local and multicast routes.
 
-
-def _route(body: bytes, family: int, names: dict[int, str]) -> Route | None:
-    """None: of another family (without IPv6 the kernel answers for all), or no route for packets
-    that are passed on (local, multicast)."""
-    of, bits, _, _, table, protocol, _, kind, _ = _ROUTE.unpack_from(body)
-    if of != family or kind not in _KINDS:
-        return None
-    said = dict(_attributes(body[_ROUTE.size :]))
-    if _MULTIPATH in said:
-        hops = list(_next_hops(said[_MULTIPATH]))
-    else:
-        hops = [(struct.unpack("=I", said[_OIF])[0] if _OIF in said else 0, said)]
-    routers = [_router(more) for _, more in hops]
-    on_link = not any(routers)
-    via = [names.get(index, f"device {index}") for index, _ in hops] if on_link else routers
-    bare = bytes(4 if family == socket.AF_INET else 16)
-    return Route(
-        4 if family == socket.AF_INET else 6,
-        f"{ip_address(said.get(_DST, bare))}/{bits}",
-        () if _KINDS[kind] else tuple(sorted(via)),
-        SET_BY.get(protocol, str(protocol)),
-        _KINDS[kind],
-        on_link and not _KINDS[kind],
-        struct.unpack("=I", said[_TABLE])[0] if _TABLE in said else table,
-        hops[0][0] if hops else 0,
-    )
-
-
-def _router(said: dict[int, bytes]) -> str:
-    """RTA_VIA is one of the other family, after the number of that."""
-    address = said.get(_GATEWAY) or said.get(_VIA, b"")[2:]
-    return str(ip_address(address)) if address else ""
-
-
-def _next_hops(buffer: bytes) -> Iterator[tuple[int, dict[int, bytes]]]:
-    """``struct rtnexthop``, each with its attributes."""
-    at = 0
-    while at + _NEXT_HOP.size <= len(buffer):
-        length, _, _, index = _NEXT_HOP.unpack_from(buffer, at)
-        if length < _NEXT_HOP.size:
-            return
-        yield index, dict(_attributes(buffer[at + _NEXT_HOP.size : at + length]))
-        at += (length + 3) & ~3
-
-
-def _attributes(buffer: bytes) -> Iterator[tuple[int, bytes]]:
-    at = 0
-    while at + _ATTRIBUTE.size <= len(buffer):
-        length, kind = _ATTRIBUTE.unpack_from(buffer, at)
-        if length < _ATTRIBUTE.size:
-            return
-        yield kind & 0x3FFF, buffer[at + _ATTRIBUTE.size : at + length]
-        at += (length + 3) & ~3
+    Other families are skipped too: a kernel without IPv6 answers an IPv6 dump with all of them.
+    `names` maps interface indexes to names."""
+    routes = []
+    for kind, body in received:
+        route = parse_route(body) if kind == uapi.RTM_NEWROUTE else None
+        if route is None or route.family != family or route.kind not in _KINDS:
+            continue
+        hops, unicast = route.next_hops(), route.kind == uapi.RTN_UNICAST
+        via = [str(ip_address(router)) if router else "" for _, router in hops]
+        if on_link := not any(via):
+            via = [names.get(index, f"device {index}") for index, _ in hops]
+        to = route.attributes.get(uapi.RTA_DST, bytes(4 if family == socket.AF_INET else 16))
+        routes.append(
+            Route(
+                family=IP_VERSIONS[family],
+                to=f"{ip_address(to)}/{route.prefix_length}",
+                via=tuple(sorted(via)) if unicast else (),
+                set_by=SET_BY.get(route.protocol, str(route.protocol)),
+                kind=_KINDS[route.kind],
+                on_link=on_link and unicast,
+                table=route.table,
+                ifindex=hops[0][0] if hops else 0,
+            )
+        )
+    return routes

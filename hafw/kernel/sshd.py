@@ -75,6 +75,7 @@ def ssh_connection() -> str:
 
 
 def _server_processes() -> Iterator[tuple[str, set[int]]]:
+    """Yield the command line and the socket inodes of each process of an ssh server."""
     for process in _PROC.glob("[0-9]*"):
         with suppress(OSError):  # The process has ended.
             command = (process / "cmdline").read_bytes().decode(errors="replace")
@@ -85,6 +86,7 @@ def _server_processes() -> Iterator[tuple[str, set[int]]]:
 
 
 def _socket_inodes(process: Path) -> Iterator[int]:
+    """Yield the inodes of the sockets that a process has open, given its directory in /proc."""
     for descriptor in (process / "fd").iterdir():
         with suppress(OSError):
             if found := re.fullmatch(r"socket:\[(\d+)\]", os.readlink(descriptor)):
@@ -92,7 +94,9 @@ def _socket_inodes(process: Path) -> Iterator[int]:
 
 
 def _activated_ports() -> set[int]:
-    """Ask systemd, because a socket-activated server may not have been started yet."""
+    """Return the ports of systemd's socket units for ssh, whose server may not have started
+    yet.
+    """
     if not _BOOTED.is_dir():
         return set()
     command = ["systemctl", "show", "--property=Listen", *_SOCKET_UNITS]

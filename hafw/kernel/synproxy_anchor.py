@@ -16,17 +16,16 @@ that reuses the ports of a replica.
 
 from __future__ import annotations
 
-from hafw.kernel.netlink import attribute
+from hafw.kernel import uapi
+from hafw.kernel.netlink import be32
 from hafw.kernel.nft_batch import send_batch, table_with_object
 
 SYNPROXY_TABLE = "hafw_synproxy"
-_OBJECT_SYNPROXY = 10
-_SYNPROXY_FLAGS = 3
 
 
 def keep_synproxy_hook() -> None:
-    """Add the table in the calling thread's network namespace, unless it is there already.
+    """Add the table that keeps the SYNPROXY hook registered, unless it exists.
 
     Raises KernelError."""
-    no_flags = attribute(_SYNPROXY_FLAGS, bytes(4))
-    send_batch(table_with_object(SYNPROXY_TABLE, "anchor", _OBJECT_SYNPROXY, no_flags))
+    no_flags = be32(uapi.NFTA_SYNPROXY_FLAGS, 0)
+    send_batch(table_with_object(SYNPROXY_TABLE, "anchor", uapi.NFT_OBJECT_SYNPROXY, no_flags))

@@ -1,10 +1,8 @@
-"""The sysctls a gateway needs, set, checked and explained. /proc/sys/net is of the network
-namespace of the reading thread.
+"""Read, check and set the sysctls that a gateway needs, in the calling thread's namespace.
 
-Strict TCP (`tcp_loose`, `be_liberal` off) is what makes replication provable: with the kernel's
-defaults a connection is picked up mid-stream without any replica. For ARP and reverse path the
-kernel takes the larger of ``all`` and the device's value (Documentation/networking/ip-sysctl.rst),
-so both are set.
+Strict TCP tracking (`tcp_loose` and `be_liberal` off) makes replication testable: by default the
+kernel picks up a connection mid-stream without any replica. For ARP and the reverse path filter
+the kernel uses the larger of ``all`` and the interface's value (ip-sysctl.rst), so both are set.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ _ROOT = Path("/proc/sys")
 
 @dataclass(frozen=True, slots=True)
 class Sysctl:
-    """A key, written with slashes as below /proc/sys, the value it must have, and why."""
+    """A required sysctl: its path below /proc/sys, the value that it must have, and the reason."""
 
     key: str
     value: str
@@ -61,13 +59,15 @@ _FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
 
 
 def device_sysctls(template: Iterable[Sysctl], device: str) -> list[Sysctl]:
-    """`PHYSICAL`, `VIRTUAL` or `WITH_IPV6` for one device; of IPv6 nothing where the kernel has
-    none."""
+    """Fill an interface's name into a template such as `PHYSICAL`, `VIRTUAL` or `WITH_IPV6`.
+
+    IPv6 settings are left out if the kernel has no IPv6.
+    """
     return [Sysctl(s.key.format(device), s.value, s.why) for s in template if _has_family(s.key)]
 
 
 def read(key: str) -> str:
-    """KernelError if there is no such key here."""
+    """Return the value of a sysctl. Raises KernelError if the key does not exist."""
     try:
         fd = os.open(f"{_ROOT}/{key}", os.O_RDONLY)  # A file object costs several times as much.
         try:
@@ -81,7 +81,7 @@ def read(key: str) -> str:
 
 
 def write(key: str, value: str) -> None:
-    """KernelError if there is no such key here or it may not be written."""
+    """Set a sysctl. Raises KernelError if the key does not exist or is not writable."""
     try:
         (_ROOT / key).write_text(value)
     except OSError as error:
@@ -91,6 +91,7 @@ def write(key: str, value: str) -> None:
 
 
 def _hint(key: str, error: OSError) -> str | None:
+    """Return advice for an error in reading or writing a sysctl, if there is any."""
     if isinstance(error, FileNotFoundError):
         if "/netfilter/" in key:
             return "the kernel needs connection tracking (modprobe nf_conntrack)"
@@ -103,12 +104,12 @@ def _hint(key: str, error: OSError) -> str | None:
 
 
 def differences(wanted: Iterable[Sysctl]) -> list[Sysctl]:
-    """Those whose value is another one. KernelError if a key is missing."""
+    """Return the wanted sysctls that have another value in the kernel. Raises KernelError."""
     return [sysctl for sysctl in wanted if read(sysctl.key) != sysctl.value]
 
 
 def apply(wanted: Iterable[Sysctl]) -> list[Sysctl]:
-    """Set what differs; returns what was set. KernelError."""
+    """Set the wanted sysctls that have another value, and return those. Raises KernelError."""
     changed = differences(wanted)
     for sysctl in changed:
         write(sysctl.key, sysctl.value)
@@ -116,13 +117,12 @@ def apply(wanted: Iterable[Sysctl]) -> list[Sysctl]:
 
 
 def enable_forwarding(devices: Iterable[str] = ()) -> list[str]:
-    """Let this node forward, both families; call it once a policy is loaded. Returns the keys
-    that said otherwise, as sysctl(8) writes them. KernelError.
+    """Enable IPv4 and IPv6 forwarding, and return the changed keys as sysctl(8) writes them.
 
-    Before a policy is loaded a forwarding node is an open router, so node set-up does not do it.
-    `devices` are those that must take part: each has a switch of its own, which follows the one of
-    the machine only when that one changes (net/ipv4/devinet.c, inet_forward_change). In IPv6 it
-    decides whether the device calls itself a router.
+    Call this only after a policy is loaded, or the node is an open router. The `devices` are set
+    too: an interface's setting follows the global one only when that changes
+    (inet_forward_change). In IPv6 it decides whether the interface announces itself as a router.
+    Raises KernelError.
     """
     keys = [key for key in _FORWARDING if _has_family(key)]
     keys += [
@@ -135,14 +135,13 @@ def enable_forwarding(devices: Iterable[str] = ()) -> list[str]:
 
 
 def disable_forwarding() -> list[str]:
-    """Forward nothing, whatever a single device says. Returns the keys that said otherwise.
-    KernelError.
+    """Disable forwarding globally and on every interface, and return the changed keys.
 
-    net/ipv4/devinet.c, inet_forward_change: a node that does not forward is made to accept
-    redirects; it is a gateway still, and forwards again in a moment.
+    The kernel then accepts redirects (inet_forward_change). This function switches them off again,
+    because the node is still a gateway. Raises KernelError.
     """
     changed = _write_all([key for key in _FORWARDING if _has_family(key)], "0")
-    # net/ipv4/route.c and net/ipv6/ip6_output.c: these alone are asked for a packet.
+    # The forwarding path checks only these per-interface settings (route.c, ip6_output.c).
     for pattern in ("net/ipv4/conf/*/forwarding", "net/ipv6/conf/*/force_forwarding"):
         keys = [str(path.relative_to(_ROOT)) for path in sorted(_ROOT.glob(pattern))]
         changed += _write_all(keys, "0")
@@ -152,15 +151,17 @@ def disable_forwarding() -> list[str]:
 
 
 def has_ipv6() -> bool:
-    """A kernel that was started with ``ipv6.disable=1`` has no net/ipv6 and forwards none."""
+    """Return True unless the kernel lacks IPv6, as it does when booted with ``ipv6.disable=1``."""
     return (_ROOT / "net/ipv6").is_dir()
 
 
 def _has_family(key: str) -> bool:
+    """Return False for an IPv6 sysctl on a kernel without IPv6, and True otherwise."""
     return not key.startswith("net/ipv6/") or has_ipv6()
 
 
 def _write_all(keys: Iterable[str], value: str) -> list[str]:
+    """Set sysctls to one value, and return the changed keys as sysctl(8) writes them."""
     changed = []
     for key in keys:
         try:
@@ -170,10 +171,10 @@ def _write_all(keys: Iterable[str], value: str) -> list[str]:
         except KernelError as error:
             if error.errno != errno.ENOENT or "/conf/" not in key:
                 raise
-            # The device went a moment ago.
+            # The interface has just been deleted.
     return changed
 
 
 def as_typed(key: str) -> str:
-    """As sysctl(8) takes it: ``net.ipv4.conf.lan0/10.forwarding`` for the device lan0.10."""
+    """Convert a path below /proc/sys to the notation of sysctl(8), swapping slashes and dots."""
     return key.translate(str.maketrans("/.", "./"))

@@ -17,7 +17,6 @@ from ipaddress import ip_interface
 from itertools import pairwise
 from pathlib import Path
 
-from cluster.machine.route_lookup import matching_prefixes
 from hafw.config.gated_devices import judged_devices
 from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices
@@ -40,6 +39,7 @@ from hafw.kernel.netlink import (
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft_batch import send_batch
 from hafw.kernel.nftables import Nftables
+from hafw.kernel.rtnetlink import matching_prefixes
 from hafw.kernel.rules import uplink_rules
 from hafw.node.machine.uplinks import keep_routes, loaded_uplinks
 from hafw.policy.loaded import send_ruleset

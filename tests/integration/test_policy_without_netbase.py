@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.kernel.nft_protocols import NUMBERS, with_protocol_numbers
+from hafw.kernel.nftables import PROTOCOL_NUMBERS, with_protocol_numbers
 from hafw.policy.file.fields import IP_PROTOCOLS
 
 pytestmark = pytest.mark.integration
@@ -33,7 +33,7 @@ def test_the_kernel_gets_the_same_rules():
 
 
 def test_every_protocol_that_a_policy_can_name_has_its_number():
-    assert IP_PROTOCOLS.items() <= NUMBERS.items()
+    assert IP_PROTOCOLS.items() <= PROTOCOL_NUMBERS.items()
 
 
 def test_a_named_set_of_protocols_is_converted_and_an_interface_is_not():

@@ -83,7 +83,15 @@ def test_the_cores_stand_apart(top):
     other = {"cluster": "sync", "sync": "cluster"}[top]
     kernel = {
         f"hafw.kernel.{name}"
-        for name in ("bpf", "device_list", "nat_anchor", "netlink", "nft_tables")
+        for name in (
+            "bpf",
+            "device_list",
+            "nat_anchor",
+            "netlink",
+            "nft_tables",
+            "rtnetlink",
+            "uapi",
+        )
     }
     for path in modules(top):
         for name in imports_of(path):

@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 from cluster.lease.events import LeaseParams
 from cluster.lease.wire import REASON_CHARS_MAX
 from cluster.machine.needs import Machine, Needs, Port, networks
-from cluster.machine.rtnetlink import (
-    ALL_DEVICES,
-    AddressSeen,
-    ForwardingSeen,
-    LinkSeen,
-    Seen,
-    parse,
-)
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
+from hafw.kernel.rtnetlink import (
+    ALL_DEVICES,
+    AddressMessage,
+    ForwardingMessage,
+    InterfaceMessage,
+    LinkMessage,
+)
+from hafw.kernel.rtnetlink import parse_interface_datagram as parse
 
 UP, NO_CARRIER, DOWN = 0x11043, 0x1003, 0x1002
 GROUP = 1
@@ -86,13 +86,16 @@ def test_links_are_read_with_their_carrier():
     buffer = link(2, "lan0", UP) + link(3, "wan0", NO_CARRIER) + link(4, "x", DOWN)
     assert parse(buffer) == (
         [
-            LinkSeen(2, "lan0", True, True),
-            LinkSeen(3, "wan0", True, False),
-            LinkSeen(4, "x", False, False),
+            LinkMessage(2, "lan0", True, True),
+            LinkMessage(3, "wan0", True, False),
+            LinkMessage(4, "x", False, False),
         ],
         False,
     )
-    assert parse(link(2, "lan0", UP, kind=17)) == ([LinkSeen(2, "lan0", True, True, True)], False)
+    assert parse(link(2, "lan0", UP, kind=17)) == (
+        [LinkMessage(2, "lan0", True, True, True)],
+        False,
+    )
     assert parse(link(2, "lan0", UP, kind=17, family=7)) == ([], False), "a bridge port"
     assert parse(struct.pack("=IHHIII", 20, 3, 0, 1, 0, 0)) == ([], True)
 
@@ -100,12 +103,14 @@ def test_links_are_read_with_their_carrier():
 def test_addresses_and_forwarding_are_read():
     four, six = bytes([192, 0, 2, 1]), ip_interface("2001:db8::1/64").ip.packed
     assert parse(address(2, "192.0.2.1/24") + address(2, "2001:db8::1/64", kind=21))[0] == [
-        AddressSeen(2, four, 24), AddressSeen(2, six, 64, gone=True),
+        AddressMessage(2, four, 24), AddressMessage(2, six, 64, gone=True),
     ]  # fmt: skip
     peer = struct.pack("=BBBBi", 2, 32, 0, 0, 5) + attribute(1, bytes(4)) + attribute(2, four)
-    assert parse(message(20, peer))[0] == [AddressSeen(5, four, 32)], "its own, not the far end's"
+    assert parse(message(20, peer))[0] == [AddressMessage(5, four, 32)], (
+        "its own, not the far end's"
+    )
     assert parse(netconf(2, -1, on=False) + netconf(10, 7, on=True))[0] == [
-        ForwardingSeen(4, ALL_DEVICES, False), ForwardingSeen(6, 7, True),
+        ForwardingMessage(4, ALL_DEVICES, False), ForwardingMessage(6, 7, True),
     ]  # fmt: skip
 
 
@@ -122,15 +127,15 @@ def machine(text=CLUSTER, node="gw1"):
     made = Machine(
         Needs.from_config(validate(parse_document("cluster.yaml", text), ClusterConfig), node)
     )
-    told: list[Seen] = [
-        LinkSeen(LAN, "lan0", True, True, mac=LAN_MAC),
-        LinkSeen(VIRTUAL, "hv7-lan", True, True, mac=MAC),
-        LinkSeen(4, "dmz0", True, True),
+    told: list[InterfaceMessage] = [
+        LinkMessage(LAN, "lan0", True, True, mac=LAN_MAC),
+        LinkMessage(VIRTUAL, "hv7-lan", True, True, mac=MAC),
+        LinkMessage(4, "dmz0", True, True),
     ]
     for index, texts in ADDRESSES.items():
         told += parse(b"".join(address(index, text) for text in texts))[0]
     for family in (4, 6):
-        told += [ForwardingSeen(family, index, True) for index in (ALL_DEVICES, LAN, VIRTUAL)]
+        told += [ForwardingMessage(family, index, True) for index in (ALL_DEVICES, LAN, VIRTUAL)]
     made.take(told)
     return made
 
@@ -200,15 +205,15 @@ def test_a_missing_interface_is_the_only_reason():
 def test_what_the_groups_do_not_need_does_not_matter():
     found = machine()
     assert not found.take(parse(link(9, "veth0", UP) + address(9, "10.0.0.1/8"))[0])
-    assert not found.take([ForwardingSeen(4, 9, False)])
+    assert not found.take([ForwardingMessage(4, 9, False)])
     # The segment has no VIP: nothing is forwarded there for a group.
-    found.take([AddressSeen(4, bytes([203, 0, 113, 1]), 24, gone=True)])
+    found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24, gone=True)])
     assert found.unfit() == ()
 
 
 def test_in_a_family_without_a_vip_nothing_is_needed():
     found = machine(CLUSTER.replace(', "2001:db8:1::fe"', ""))
-    found.take([ForwardingSeen(6, ALL_DEVICES, False)])
+    found.take([ForwardingMessage(6, ALL_DEVICES, False)])
     found.take(parse(address(LAN, "2001:db8:1::1/64", kind=21))[0])
     assert found.unfit() == ()
 
@@ -237,7 +242,7 @@ def test_a_repair_of_many_vips_is_told_in_few_words():
     said = set()
     for octet in range(240, 255):
         said.add(found.unfit())
-        found.take([AddressSeen(VIRTUAL, bytes([192, 0, 2, octet]), 32)])
+        found.take([AddressMessage(VIRTUAL, bytes([192, 0, 2, octet]), 32)])
     assert found.unfit() == ()
     assert len(said) <= 3
 
@@ -252,9 +257,9 @@ def test_a_segment_with_a_routers_next_hop_and_no_vip_is_needed_as_well():
     assert [why for _, why in found.unfit()] == [
         "dmz0 lacks 203.0.113.1/24: ip addr add 203.0.113.1/24 dev dmz0"
     ]
-    found.take([AddressSeen(4, bytes([203, 0, 113, 1]), 24)])
+    found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24)])
     assert found.unfit() == ()
-    found.take([ForwardingSeen(4, 4, False)])
+    found.take([ForwardingMessage(4, 4, False)])
     assert [why for _, why in found.unfit()] == [
         "dmz0 forwards no IPv4: sysctl -w net.ipv4.conf.dmz0.forwarding=1"
     ]
