@@ -5,17 +5,14 @@ from __future__ import annotations
 import re
 from enum import Enum, auto
 
-Value = str | int | float | list[str | int]
+Value = str | bool | int | float | list[str | int]
 
 
 class FieldType(Enum):
     """What a field holds, alone or in a list."""
 
-    NODE = auto()
-    """A node's name. hafw-leased, which knows no names, gives the id."""
-    GROUP = auto()
-    """A group's name. hafw-leased gives the index."""
     NAME = auto()
+    """One word, such as the name of a node, a group or a daemon."""
     INTERFACE = auto()
     ADDRESS = auto()
     """An IP address, with or without a prefix length."""
@@ -24,6 +21,8 @@ class FieldType(Enum):
     NUMBER = auto()
     MEASURE = auto()
     """A number that changes while the condition lasts, such as an age or a count."""
+    FLAG = auto()
+    """True or false. It is not printed, and only selects a part of the text."""
     TEXT = auto()
     """Free text, such as an error of the kernel. Code never looks into it."""
 
@@ -35,16 +34,16 @@ _PATTERNS = {
     FieldType.FOREIGN_CHAIN: rf"(?:ip6?|inet|bridge) (?!hafw){_WORD} {_WORD}",
 }
 _NAMES = {
-    FieldType.NODE: "node peer other peers",
-    FieldType.GROUP: "group",
-    FieldType.NAME: "segment link daemon role state program classifier counter device sysctl",
+    FieldType.NAME: "classifier counter daemon device digest group link mode node "
+    "observer other other_digest peer peers program role segment state stored_by sysctl",
     FieldType.INTERFACE: "interface",
     FieldType.ADDRESS: "address network router",
     FieldType.FOREIGN_CHAIN: "chain",
-    FieldType.NUMBER: "family pid ports mtu size cpu version own_version era own_era voter_set "
-    "voters key generation uplink table lease_ms",
-    FieldType.MEASURE: "count age_s left_s needed_ms percent",
-    FieldType.TEXT: "text error reason file what",
+    FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
+    "node_id own_era own_version pid port ports size table uplink version voter_set voters",
+    FieldType.MEASURE: "age_s count left_s limit needed_ms other_count percent",
+    FieldType.FLAG: "answers fast ipv6 more newer several settled witness",
+    FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 
@@ -56,8 +55,10 @@ def is_valid(name: str, value: Value) -> bool:
     kind = FIELD_TYPES[name]
     if kind in (FieldType.NUMBER, FieldType.MEASURE):
         return isinstance(value, int | float)
+    if kind is FieldType.FLAG:
+        return isinstance(value, bool)
     if not isinstance(value, str):
-        return isinstance(value, int) and kind in (FieldType.NODE, FieldType.GROUP)
+        return False
     if kind is FieldType.TEXT or not value:
         return True
     return re.fullmatch(_PATTERNS.get(kind, _WORD), value, re.ASCII) is not None

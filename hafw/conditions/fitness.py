@@ -5,13 +5,22 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import Follows, Kind, Severity
+from collections.abc import Iterable
+
+from hafw.conditions.model import FAILURE, Follows, Kind
 
 
-def _reason(code: str, text: str, remedy: str, *follows: Follows, inline: bool = True) -> Kind:
+def _reason(
+    code: str,
+    text: str,
+    remedy: str,
+    *follows: Follows,
+    extra: Iterable[str] = (),
+    inline: bool = True,
+) -> Kind:
     """Declare a reason whose remedy is to be carried out on the unfit node."""
     remedy = "on {node}: " + remedy
-    return Kind(code, Severity.FAILURE, text, remedy, follows=follows, inline=inline)
+    return Kind(code, FAILURE, text, remedy, extra=extra, follows=follows, inline=inline)
 
 
 _HAFWD_REPAIRS = "hafwd mends it, or: `systemctl restart hafwd`"
@@ -41,4 +50,48 @@ INTERFACE_FORWARDING_OFF = _reason(
     "interface_forwarding_off",
     "{interface} forwards no IPv4",
     "`sysctl -w net.ipv4.conf.{interface}.forwarding=1`",
+)
+ADDRESS_MISSING = _reason(
+    "address_missing",
+    "{interface} lacks {address} of segment {segment}",
+    "`ip addr add {address} dev {interface}`",
+    extra=["family"],
+)
+LINK_LOCAL_MISSING = _reason(
+    "link_local_missing",
+    "{interface} lacks a link-local address",
+    "`ip addr add {address} dev {interface}`",
+)
+ROUTE_MISSING = _reason(
+    "route_missing",
+    "no route to {network} on {interface}",
+    "`ip route add {network} dev {interface}`",
+)
+DEFAULT_ROUTE_MISSING = _reason(
+    "default_route_missing",
+    "no [IPv6{ipv6}|IPv4] default route, a peer has one",
+    "`ip[ -6{ipv6}] route add default via [{router}`|ROUTER` (ROUTER: as on another gateway)]",
+)
+
+# ---- virtual MAC interfaces, which hafwd repairs -----------------------------------------------
+
+VMAC_MISSING = _reason("vmac_missing", "{interface} is missing", _HAFWD_REPAIRS)
+VMAC_DOWN = _reason("vmac_down", "{interface} is down", _HAFWD_REPAIRS)
+VMAC_WRONG_MAC = _reason("vmac_wrong_mac", "{interface} has another MAC", _HAFWD_REPAIRS)
+VIP_MISSING = _reason(
+    "vip_missing", "{interface} lacks {address}[ and others{more}]", _HAFWD_REPAIRS
+)
+GATE_MISSING = _reason("gate_missing", "{interface} has no gate", _HAFWD_REPAIRS)
+
+# ---- found by hafwd, which tells hafw-leased ---------------------------------------------------
+
+_DROPS = "chain {chain} drops all new flows"
+RULE_DROPS_FLOWS = _reason(
+    "rule_drops_flows", _DROPS, "take that rule out: `nft -a list chain {chain}`"
+)
+CHAIN_DROPS_FLOWS = _reason(
+    "chain_drops_flows", _DROPS, "`nft 'add chain {chain} {{ policy accept; }}'`"
+)
+IPTABLES_DROPS_FLOWS = _reason(
+    "iptables_drops_flows", _DROPS, "`[ip6tables{ipv6}|iptables] -P FORWARD ACCEPT`"
 )

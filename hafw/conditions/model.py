@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from string import Formatter
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,9 +15,11 @@ from hafw.conditions.fields import FIELD_TYPES, FieldType, Value
 KINDS: dict[str, Kind] = {}
 """The kinds of all imported catalogue modules, by code."""
 
-_OPTIONAL = re.compile(r"\[([^][]*)\]")
+_OPTIONAL = re.compile(r"\[([^][|]*)\|?([^][]*)\]")
 _NUMBER = re.compile(r"(?<![\w.:/-])\d+(\.\d+)?(?![\w.:/])")
 """A number that is not part of a name or an address."""
+_COMMAND = re.compile(r"(?:on \{(\w+)\}: )?`([^`]*)`[,;]? ?(.*)")
+"""The template of a remedy that starts with a command."""
 
 
 class Severity(StrEnum):
@@ -30,12 +33,23 @@ class Severity(StrEnum):
     """Information that does not make the cluster unhealthy."""
 
 
+FAILURE, WARNING, NOTE = Severity.FAILURE, Severity.WARNING, Severity.NOTE
+
+
 class Subject(StrEnum):
     """What a condition is about. The subject's name is the ``scope`` in `hafwctl status`."""
 
     NODE = "node"
     GROUP = "group"
     CLUSTER = "cluster"
+
+
+class Command(NamedTuple):
+    """A command line, the node to type it on, and the rest of the remedy."""
+
+    node: str
+    line: str
+    advice: str
 
 
 class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -84,7 +98,16 @@ class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def remedy(self, node: str) -> str:
         """Return what to do if `node` has this condition; empty if there is nothing to add."""
-        return render(self.kind.remedy, {"node": node, **self.fields})
+        return render(self.kind.remedy, {**self.fields, "node": node})
+
+    def command(self, node: str) -> Command | None:
+        """Return the remedy in parts, if it starts with a command to type."""
+        fields: dict[str, Value] = {**self.fields, "node": node}
+        parts = _COMMAND.fullmatch(_choose_parts(self.kind.remedy, fields))
+        if parts is None:
+            return None
+        place, line, rest = parts.groups()
+        return Command(str(fields[place or "node"]), render(line, fields), render(rest, fields))
 
     def replace(self, **fields: Value) -> Condition:
         """Return a copy in which these fields have new values."""
@@ -96,21 +119,40 @@ class Follows:
 
     Each keyword names a field of the cause and the field of the consequence that must be equal to
     it, or contain it; ``node`` is the node that has the condition. `where` gives fields of the
-    cause a fixed value. ``Follows("policy_missing", node="peer")`` reads: the node in my field
-    ``peer`` has the condition ``policy_missing``.
+    cause a fixed value, and `only` those of the consequence. ``Follows("policy_missing",
+    node="peer")`` reads: the node in my field ``peer`` has the condition ``policy_missing``.
     """
 
-    def __init__(self, code: str, where: Mapping[str, Value] | None = None, **same: str) -> None:
-        self.code, self.where, self.same = code, where or {}, same
+    def __init__(
+        self,
+        code: str,
+        *,
+        where: Mapping[str, Value] | None = None,
+        only: Mapping[str, Value] | None = None,
+        **same: str,
+    ) -> None:
+        self.code, self.where, self.only, self.same = code, where or {}, only or {}, same
+
+    def links(self, cause: Mapping[str, Value], consequence: Mapping[str, Value]) -> bool:
+        """Return True if two conditions with these fields, ``node`` included, meet the rule."""
+
+        def has(field: Value, value: Value) -> bool:
+            return value in field if isinstance(field, list) else value == field
+
+        return (
+            self.where.items() <= cause.items()
+            and self.only.items() <= consequence.items()
+            and all(has(consequence[own], cause[theirs]) for theirs, own in self.same.items())
+        )
 
 
 class Kind:
     """An entry of the catalogue. Call it with its fields to make a `Condition`.
 
     `text` and `remedy` are `str.format` templates, and their placeholders are the fields; `extra`
-    names fields that neither shows. A part in square brackets is left out if a field in it is
-    empty or 0. In `remedy`, ``{node}`` is the node that has the condition, and a command stands in
-    backticks. With `inline`, the remedy is also appended to the sentence.
+    names fields that neither shows. ``[A]`` is left out if a field in A is empty, 0 or false, and
+    ``[A|B]`` then shows B. In `remedy`, ``{node}`` is the node that has the condition, and a
+    command stands in backticks. With `inline`, the remedy is also appended to the sentence.
     """
 
     def __init__(
@@ -156,25 +198,29 @@ def placeholders(template: str) -> list[str]:
 
 def render(template: str, fields: Mapping[str, Value]) -> str:
     """Fill in a template of the catalogue, as `Kind` describes it."""
-
-    def optional(part: re.Match[str]) -> str:
-        return part[1] if all(fields[name] for name in placeholders(part[1])) else ""
-
     words = []
-    for literal, name, spec, _ in Formatter().parse(_OPTIONAL.sub(optional, template)):
+    for literal, name, spec, _ in Formatter().parse(_choose_parts(template, fields)):
         words.append(literal.replace("`", ""))
         if name:
-            words.append(_format(name, fields[name], spec or ""))
+            words.append(_format(fields[name], spec or ""))
     return "".join(words)
 
 
-def _format(name: str, value: Value, spec: str) -> str:
+def _choose_parts(template: str, fields: Mapping[str, Value]) -> str:
+    """Resolve the square brackets of a template."""
+    return _OPTIONAL.sub(
+        lambda part: part[1] if all(fields[name] for name in placeholders(part[1])) else part[2],
+        template,
+    )
+
+
+def _format(value: Value, spec: str) -> str:
     """Format one field. For a field that holds a list, `spec` is the separator."""
     if isinstance(value, list):
-        return (spec or ", ").join(_format(name, item, "") for item in value)
-    if isinstance(value, str):
-        return value
-    return f"node {value}" if FIELD_TYPES[name] is FieldType.NODE else format(value, spec)
+        return (spec or ", ").join(map(str, value))
+    if isinstance(value, bool):
+        return ""
+    return value if isinstance(value, str) else format(value, spec)
 
 
 def sentences(conditions: Iterable[Condition]) -> list[str]:
@@ -184,3 +230,8 @@ def sentences(conditions: Iterable[Condition]) -> list[str]:
 
 UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}")
 """A sentence from a daemon or a peer of another release, which sent no code that is known here."""
+
+
+def as_condition(reason: Condition | str) -> Condition:
+    """Return the condition itself, or a plain sentence as an unclassified one."""
+    return UNCLASSIFIED(text=reason) if isinstance(reason, str) else reason

@@ -30,6 +30,7 @@ cluster.gate hafw.classifier
 cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
 hafw.config sync.wire
 cluster hafw sync.native
+hafw.conditions
 """
 """A package imports from those on lower lines."""
 FUNCTION_LINES_MAX = 70

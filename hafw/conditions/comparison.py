@@ -1,0 +1,114 @@
+"""The conditions that status finds by comparing several nodes. No peer may report one."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Subject
+from hafw.conditions.status import RESTART_HAFWD
+
+SPLIT_BRAIN = Kind(
+    "split_brain",
+    FAILURE,
+    "TWO ACTIVE NODES: {peers: and } have their gates open",
+    "on {peer}: `systemctl stop hafwd`",
+    subject=Subject.GROUP,
+)
+HOLDER_DISPUTED = Kind(
+    "holder_disputed",
+    FAILURE,
+    "nodes disagree about the holder: {text}",
+    subject=Subject.GROUP,
+    extra=["peers"],
+    follows=[Follows("other_keys", where={"daemon": "leased"}, peer="peers")],
+)
+"""`peers` has each node without which the others would agree."""
+
+# ---- reports -----------------------------------------------------------------------------------
+
+REPORTS_MISSING = Kind(
+    "reports_missing", FAILURE, "its hafwd has not reported for {age_s:.0f} s", RESTART_HAFWD
+)
+MORE_PROBLEMS = Kind(
+    "more_problems", FAILURE, "{count} more problem[s{several}]", "on {node}: `hafwctl status`"
+)
+
+# ---- summaries of several `link_unreachable`, in the text output -------------------------------
+
+_CHECK_CABLE = "`ip -br link`; then cable and switch port"
+
+NODE_LINK_CUT = Kind(
+    "node_link_cut", FAILURE, "not heard by {peers} on link {link}", "on {node}: " + _CHECK_CABLE
+)
+LINK_CUT = Kind(
+    "link_cut",
+    FAILURE,
+    "link {link} is cut between [{several}several nodes: {peers}|{peers: and }]",
+    "on these nodes: " + _CHECK_CABLE,
+)
+
+# ---- what should be equal on all gateways ------------------------------------------------------
+
+_MAY_DIFFER = ", or name it in cluster.yaml (may_differ)"
+_ADD_ROUTE = "[`{command}`|add the {route}]" + _MAY_DIFFER
+_APPLY = "on {other} or {peer}, where policy.yaml is right: `hafwctl policy apply`"
+
+CLUSTER_FILE_DIFFERS = Kind(
+    "cluster_file_differs",
+    WARNING,
+    "{peer} runs with another cluster.yaml than {other}",
+    "copy the right one to both, and restart hafwd on {peer}",
+)
+POLICIES_DIFFER = Kind(
+    "policies_differ",
+    WARNING,
+    "the nodes have different policies loaded: {text}",
+    _APPLY,
+    subject=Subject.CLUSTER,
+)
+POLICY_DIFFERS = Kind(
+    "policy_differs",
+    WARNING,
+    "{peer} has another policy in force ({digest}) than {other} ({other_digest})",
+    _APPLY,
+)
+ROUTES_DIFFER = Kind(
+    "routes_differ",
+    WARNING,
+    "{peer} has other routes than {other} ({count} and {other_count})",
+    "compare `ip route` and `ip -6 route` on both" + _MAY_DIFFER,
+)
+ROUTES_LACKING = Kind(
+    "routes_lacking",
+    WARNING,
+    "{peer} lacks {what}, which {other} has[, and has {text}]",
+    "on {peer}: " + _ADD_ROUTE,
+)
+ROUTES_EXTRA = Kind(
+    "routes_extra", WARNING, "{peer} has {what}, which {other} lacks", "on {other}: " + _ADD_ROUTE
+)
+SYSCTLS_DIFFER = Kind(
+    "sysctls_differ",
+    WARNING,
+    "on {peer} {what}[ and {count} more differ]; on {other} {text}",
+    "on {peer}: `sysctl -w {sysctl}={size}`, and in /etc/sysctl.d",
+)
+MTUS_DIFFER = Kind(
+    "mtus_differ",
+    WARNING,
+    "{peer} has another MTU than {other} on {what}[ and {count} more]: connections with large "
+    "packets may hang after a failover",
+    "set the same MTU on {peer} and {other}, with `ip link set INTERFACE mtu N` and in the "
+    "network configuration",
+)
+SAME_MAC = Kind(
+    "same_mac",
+    WARNING,
+    "{peer} has the same MAC address on {link} as {other}, {address}: packets for one reach the "
+    "other",
+    "on {peer}: rm /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup; reboot",
+)
+RELEASES_DIFFER = Kind(
+    "releases_differ",
+    NOTE,
+    "the nodes run different releases of hafw: {text}",
+    subject=Subject.CLUSTER,
+)

@@ -1,0 +1,168 @@
+"""The conditions of hafw-leased, except the reasons for being unfit."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
+
+# ---- groups ------------------------------------------------------------------------------------
+
+UPSTREAM_CHECK_FAILS = Kind(
+    "upstream_check_fails", FAILURE, "group {group}: the upstream check of segment {segment} fails"
+)
+DAMPED = Kind(
+    "damped",
+    WARNING,
+    "group {group}: {peer} is damped after {count} losses ({reason}): not preferred, "
+    "[{left_s:.0f} s of quiet are missing|the fault lasts]; to prefer it again at once: hafwctl "
+    "node undamp {peer}",
+)
+DAMPED_BY_PEERS = Kind(
+    "damped_by_peers",
+    WARNING,
+    "group {group}: {peer} is damped, as {peers} has counted",
+    follows=[Follows("damped", group="group", peer="peer")],
+)
+HELD_ALONE = Kind(
+    "held_alone",
+    FAILURE,
+    "group {group}: held alone, {peer} does not answer: if it lives, both may be ACTIVE",
+)
+ACTIVE_WITHOUT_SYNCD = Kind(
+    "active_without_syncd",
+    FAILURE,
+    "group {group}: this node is ACTIVE and its syncd has been silent for {age_s:.1f} s",
+)
+TAKEN_UNSYNCED = Kind(
+    "taken_unsynced",
+    WARNING,
+    "group {group}: taken unsynced, because no synced candidate was heard",
+)
+
+# ---- peers -------------------------------------------------------------------------------------
+
+DUPLICATE_NODE = Kind(
+    "duplicate_node",
+    FAILURE,
+    "another machine runs as {peer}: stop one of the two at once, both may be ACTIVE",
+)
+HEARTBEAT_VERSION_DIFFERS = Kind(
+    "heartbeat_version_differs",
+    FAILURE,
+    "{peer} runs [a newer{newer}|an older] hafw, whose heartbeats this one cannot read (version "
+    "{version}, here {own_version}): the two count as lost to each other until they have the same "
+    "release",
+)
+ERA_IMPLAUSIBLE = Kind(
+    "era_implausible",
+    FAILURE,
+    "{peer} names era {era}, ours is {own_era}: one of the two era files is damaged; on the node "
+    "that differs from the others stop hafwd, write a number just above the others' era into the "
+    "file, start hafwd",
+)
+
+# ---- voters ------------------------------------------------------------------------------------
+
+FOUNDERS_DIFFER = Kind(
+    "founders_differ",
+    FAILURE,
+    "a node with another voter set {voter_set} is heard: its cluster.yaml names other founders",
+)
+VOTERS_UNKNOWN = Kind(
+    "voters_unknown",
+    FAILURE,
+    "this node is new and votes once it knows the voters: it waits for a node that does, or for "
+    "all of cluster.yaml to be heard and new, too[ (missing: {peers}). If one cannot come, take "
+    "it out of cluster.yaml on all the others and restart hafwd there; it is added once it is "
+    "there]",
+)
+VOTER_NOT_CONFIGURED = Kind(
+    "voter_not_configured",
+    FAILURE,
+    "node {node_id} is in voter set {voter_set} and not in cluster.yaml: it is never heard and "
+    "counts as lost; take it out (hafwctl cluster voters --remove node{node_id}), or put it back "
+    "into the file",
+)
+VOTERS_FILE_LOST = Kind(
+    "voters_file_lost",
+    FAILURE,
+    "this node has lost its voters file, or was installed anew, and does not vote: take it out of "
+    "the voters and in again while it runs (hafwctl cluster voters --remove, then --add)",
+)
+VOTER_SETS_CONFLICT = Kind(
+    "voter_sets_conflict",
+    FAILURE,
+    "two different voter sets {next_voter_set} are stored: set {voter_set} goes on, until enough "
+    "of its voters are heard for one of the two to give way",
+)
+NOT_A_VOTER = Kind("not_a_voter", NOTE, "this node does not vote: set {voter_set} is {peers}")
+PEERS_NOT_VOTERS = Kind(
+    "peers_not_voters",
+    NOTE,
+    "in cluster.yaml and not in voter set {voter_set}: {peers} (hafwctl node join there, or "
+    "hafwctl cluster voters --add)",
+)
+VOTER_SET_CHANGING = Kind(
+    "voter_set_changing",
+    NOTE,
+    "voter set {voter_set} ({peers}) follows, stored by {stored_by}: [{settled}in force in "
+    "{left_s:.1f} s|majorities of both sets have not stored it yet]",
+)
+TWO_NODE_QUORUM = Kind(
+    "two_node_quorum",
+    NOTE,
+    "two nodes without a witness (quorum: two-node): if all links and segments between them are "
+    "cut, both forward",
+)
+
+# ---- files -------------------------------------------------------------------------------------
+
+ERA_FILE_UNWRITABLE = Kind(
+    "era_file_unwritable",
+    FAILURE,
+    "the era file cannot be written, this node does not vote: {error}",
+)
+VOTERS_FILE_UNWRITABLE = Kind(
+    "voters_file_unwritable", FAILURE, "the voters file cannot be written: {error}"
+)
+STATE_FILES_RESTORED = Kind(
+    "state_files_restored", FAILURE, "somebody removed {file}: written again"
+)
+STATE_FILES_LOST = Kind(
+    "state_files_lost",
+    FAILURE,
+    "somebody removed {file}, and hafw-leased cannot write it again ({error}): do not restart it "
+    "before it can; see: df {directory}",
+)
+
+# ---- timing ------------------------------------------------------------------------------------
+
+LEASE_TOO_SHORT = Kind(
+    "lease_too_short",
+    WARNING,
+    "the lease of {lease_ms} ms is too short for this machine: heartbeat + 2 round trips + loop "
+    "delay need {needed_ms:.0f} ms",
+    "`hafwctl timers`",
+)
+CLOCK_RATE = Kind(
+    "clock_rate",
+    WARNING,
+    "the clock runs {percent:.1f}% too [fast{fast}|slow], leases allow {limit:.0f}%: limit the "
+    "slew of the time daemon (chrony: maxslewrate 5000)",
+)
+LOOP_NOT_PINNED = Kind(
+    "loop_not_pinned",
+    WARNING,
+    "the lease loop cannot be bound to CPU {cpu} ({error}): policy loads may hold it up",
+)
+LOOP_MEMORY_UNLOCKED = Kind(
+    "loop_memory_unlocked",
+    WARNING,
+    "the memory of the lease loop is not locked (mlockall: {error}): paging may hold it up; it "
+    "needs CAP_IPC_LOCK",
+)
+LOOP_NOT_REALTIME = Kind(
+    "loop_not_realtime",
+    WARNING,
+    "the lease loop is not real-time (SCHED_FIFO: {error}): other processes may hold it up; it "
+    "needs CAP_SYS_NICE",
+)

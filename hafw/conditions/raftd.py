@@ -1,0 +1,39 @@
+"""The conditions of hafw-raftd."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, Follows, Kind
+
+NO_LEADER = Kind(
+    "raft_no_leader",
+    FAILURE,
+    "no Raft leader for {age_s:.0f} s: members, orders and history are read-only; leases and "
+    "forwarding go on",
+    follows=[
+        Follows("other_keys", where={"daemon": "raftd"}, peer="node"),
+        Follows("peer_unreachable", node="node"),
+    ],
+)
+RECOVERING = Kind(
+    "raft_recovering",
+    FAILURE,
+    "this node does not vote in Raft until a leader is heard out: {reason}",
+)
+JOURNAL_REMOVED = Kind(
+    "raft_journal_removed",
+    FAILURE,
+    "somebody removed the journal in {directory}: hafw-raftd has all of it in memory only. While "
+    "the other nodes are up, type: kill {pid} (hafwd starts it again, and it fetches everything "
+    "from them); one node after the other",
+)
+DUPLICATE_PEER = Kind(
+    "raft_duplicate_peer",
+    FAILURE,
+    "two machines run as node {peer}: one of them counts, the other is refused; stop it",
+)
+CONFIG_DIFFERS = Kind(
+    "raft_config_differs",
+    FAILURE,
+    "cluster.yaml of this node differs from what the cluster has agreed on, which is that of the "
+    "Raft leader ({peer})",
+)

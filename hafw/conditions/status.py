@@ -1,0 +1,190 @@
+"""The conditions that status derives from the facts of one node: daemons, gates, peers, policy."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, WARNING, Follows, Kind, Subject
+
+_HAFWD_DOWN = Follows("hafwd_down", node="node")
+_BY_LEASED = {"daemon": "leased"}
+
+# ---- groups ------------------------------------------------------------------------------------
+
+_START_VOTERS = (
+    "[a majority of the {voters} voters is needed, and {observer} does not hear {peers: and }: "
+    "start them, or mend the links to them]"
+)
+
+NO_ACTIVE_NODE = Kind(
+    "no_active_node",
+    FAILURE,
+    "no node is ACTIVE: nobody's gate is open",
+    _START_VOTERS,
+    subject=Subject.GROUP,
+)
+NO_MAJORITY = Kind(
+    "no_majority",
+    FAILURE,
+    "not known who is ACTIVE: {peer} hears no majority of the voters",
+    _START_VOTERS,
+    subject=Subject.GROUP,
+)
+HOLDER_UNKNOWN = Kind(
+    "holder_unknown",
+    FAILURE,
+    "not known who is ACTIVE: leased of {peer} cannot be asked",
+    "on another node: `hafwctl status`",
+    subject=Subject.GROUP,
+)
+GATES_UNKNOWN = Kind(
+    "gates_unknown",
+    FAILURE,
+    "not known who is ACTIVE: neither gates nor leased can be read",
+    subject=Subject.GROUP,
+)
+ACTIVE_GATE_CLOSED = Kind(
+    "active_gate_closed",
+    FAILURE,
+    "leased of {peer} believes it is ACTIVE, but its gate is {text}",
+    subject=Subject.GROUP,
+)
+BACKUP_GATE_OPEN = Kind(
+    "backup_gate_open",
+    FAILURE,
+    "gate of {peer} is open, but its leased [{answers}does not believe it is ACTIVE|cannot be "
+    "asked]",
+    subject=Subject.GROUP,
+)
+
+# ---- daemons -----------------------------------------------------------------------------------
+
+RESTART_HAFWD = "on {node}: `systemctl restart hafwd`; what it says: journalctl -u hafwd"
+
+HAFWD_DOWN = Kind("hafwd_down", FAILURE, "hafwd is down[: {reason}]", RESTART_HAFWD)
+HAFWD_SILENT = Kind("hafwd_silent", FAILURE, "hafwd is silent[: {reason}]", RESTART_HAFWD)
+DAEMON_DOWN = Kind(
+    "daemon_down",
+    FAILURE,
+    "hafw-{daemon} is down[: {reason}]",
+    follows=[_HAFWD_DOWN, Follows("policy_missing", only=_BY_LEASED, node="node")],
+)
+DAEMON_SILENT = Kind("daemon_silent", FAILURE, "hafw-{daemon} is silent[: {reason}]")
+DAEMON_STOPPED = Kind(
+    "daemon_stopped",
+    FAILURE,
+    "{program} is silent: the process is stopped (SIGSTOP or a debugger)",
+    "on {node}: `kill -CONT {pid}`",
+    extra=["daemon"],
+)
+DAEMON_NOT_READY = Kind(
+    "daemon_not_ready", FAILURE, "{program} is {state}[: {reason}]", extra=["daemon"]
+)
+NODE_UNKNOWN = Kind("node_unknown", FAILURE, "nothing is known of it: {reason}")
+
+# ---- gates and virtual MAC interfaces ----------------------------------------------------------
+
+GATE_UNREADABLE = Kind(
+    "gate_unreadable", FAILURE, "the gate cannot be read: {error}", follows=[_HAFWD_DOWN]
+)
+GATE_ALWAYS_PASSES = Kind(
+    "gate_always_passes",
+    FAILURE,
+    "UNSAFE: this gate always passes (a drill's variant): no exclusivity",
+)
+DEVICE_MISSING = Kind(
+    "device_missing",
+    FAILURE,
+    "virtual MAC device {interface} is missing",
+    follows=[_HAFWD_DOWN, Follows("vmac_missing", node="node", interface="interface")],
+)
+DEVICE_DOWN = Kind(
+    "device_down",
+    FAILURE,
+    "virtual MAC device {interface} is down",
+    follows=[Follows("vmac_down", node="node", interface="interface")],
+)
+DEVICE_UP_UNGATED = Kind(
+    "device_up_ungated",
+    FAILURE,
+    "virtual MAC device {interface} is up WITHOUT the gate: it counts as open",
+)
+DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC device {interface} has no gate")
+
+# ---- peers and voters --------------------------------------------------------------------------
+
+PEER_UNREACHABLE = Kind(
+    "peer_unreachable",
+    FAILURE,
+    "no heartbeat from {peer} on any link",
+    "if {peer} is up, there: `journalctl -u hafwd`",
+    follows=[
+        Follows("policy_missing", node="peer"),
+        Follows("chain_drops_heartbeats", node="node"),
+        Follows("iptables_drops_heartbeats", node="node"),
+        Follows("other_keys", where=_BY_LEASED, peer="node"),
+        Follows("other_keys", where=_BY_LEASED, peer="peer"),
+        Follows("keys_differ", where=_BY_LEASED, peer="node", other="peer"),
+        Follows("keys_differ", where=_BY_LEASED, peer="peer", other="node"),
+    ],
+)
+LINK_UNREACHABLE = Kind(
+    "link_unreachable",
+    FAILURE,
+    "no heartbeat from {peer} on link {link}",
+    follows=[
+        rule
+        for side in ("node", "peer")
+        for rule in (
+            Follows("segment_no_carrier", node=side, segment="link"),
+            Follows("segment_no_interface", node=side, segment="link"),
+            # Heartbeats go over IPv4.
+            Follows("address_missing", where={"family": 4}, node=side, segment="link"),
+            Follows("interface_missing", node=side, segment="link"),
+            Follows("interface_missing", node=side, link="link"),
+        )
+    ],
+)
+LINK_FLAPPING = Kind(
+    "link_flapping",
+    WARNING,
+    "link[s{several}] {link: and } came and went {count} times in the last 5 minutes",
+    "look at cable, switch port and driver, at both ends: `ip -s link; dmesg`",
+)
+VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet")
+CANNOT_VOTE = Kind(
+    "cannot_vote",
+    FAILURE,
+    "[this node does not vote: set {voter_set} is {peers}|cannot vote]",
+    "`hafwctl cluster voters`",
+)
+
+# ---- replication -------------------------------------------------------------------------------
+
+NOT_SYNCED = Kind(
+    "not_synced",
+    FAILURE,
+    "not synced for group {group}: [{reason}|unsaid]",
+    follows=[Follows("other_keys", where=_BY_LEASED, peer="node")],
+)
+STALE_ENTRIES = Kind("stale_entries", WARNING, "{count} stale entries in group {group}")
+
+# ---- policy ------------------------------------------------------------------------------------
+
+_APPLY = "[mend the file, then: `hafwctl policy apply {file}`]"
+
+POLICY_MISSING = Kind(
+    "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]
+)
+POLICY_KEPT = Kind(
+    "policy_kept",
+    FAILURE,
+    "the new policy failed, [generation {generation}|what was loaded from {file}] is kept"
+    "[: {error}]",
+    _APPLY,
+)
+POLICY_GONE = Kind(
+    "policy_gone",
+    FAILURE,
+    "the policy's tables are gone from the kernel[: {error}]",
+    follows=[_HAFWD_DOWN],
+)
+POLICY_LOADING = Kind("policy_loading", WARNING, "the policy is being loaded[: {error}]")

@@ -1,0 +1,126 @@
+"""The conditions of hafw-syncd."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
+
+# ---- flows -------------------------------------------------------------------------------------
+
+HOLDER_NOT_SYNCED = Kind("holder_not_synced", FAILURE, "group {group}: held, but {reason}")
+DIGESTS_DIFFER = Kind(
+    "digests_differ",
+    WARNING,
+    "group {group}: digests differ from the holder's after {count} repairs; all is fetched again",
+)
+FLOWS_LOST_MARK = Kind(
+    "flows_lost_mark",
+    WARNING,
+    "group {group}: {count} flows left it unheard and are replicated no more; does somebody "
+    "else's rule set the ct mark without a mask? Its upper 16 bits are hafw's",
+)
+FLOW_MARKS_RESTORED = Kind(
+    "flow_marks_restored",
+    WARNING,
+    "group {group}: {count} flows had lost their ct mark before this node took over, and have it "
+    "again; does somebody else's rule or tool set it without a mask? Its upper 16 bits are hafw's",
+)
+REPLICA_MARKS_RESTORED = Kind(
+    "replica_marks_restored",
+    WARNING,
+    "group {group}: the ct mark of {count} replicas was changed by somebody else and is set "
+    "again; who sets it must leave its upper 16 bits, which are hafw's",
+)
+CONNTRACK_FLUSHED = Kind(
+    "conntrack_flushed",
+    FAILURE,
+    "the conntrack table was flushed (conntrack -F?): {count} flows were put back. To end flows "
+    "use conntrack -D, with a filter",
+)
+EVENT_FILTER_FAILED = Kind(
+    "event_filter_failed", FAILURE, "{error}: the echo of every replica is read"
+)
+SLOW_CODEC = Kind(
+    "slow_codec", NOTE, "replication costs several times the CPU: its codec is the {text}"
+)
+
+# ---- links -------------------------------------------------------------------------------------
+
+_PATH = "[sync link {link}][segment {segment}] ({interface})"
+_DROPPED_BY_FILTER = [
+    Follows(code, node=side)
+    for code in ("chain_drops_heartbeats", "iptables_drops_heartbeats")
+    for side in ("node", "peer")
+]
+
+SYNC_LINK_UNUSABLE = Kind(
+    "sync_link_unusable", FAILURE, "sync link {link} ({interface}, {address}): {error}"
+)
+SYNC_LINKS_CUT = Kind(
+    "sync_links_cut",
+    FAILURE,
+    "all sync links to {peer} are cut: replication goes over segment {segment} ({interface})",
+    follows=_DROPPED_BY_FILTER,
+)
+SYNC_UNICAST_LOST = Kind(
+    "sync_unicast_lost",
+    FAILURE,
+    "the sync links from {peer} pass multicast and no unicast: replication goes over segment "
+    "{segment} ({interface})",
+)
+SYNC_MULTICAST_LOST = Kind(
+    "sync_multicast_lost",
+    WARNING,
+    "sync link {link} ({interface}): multicast to {address} does not reach {peer}, unicast does, "
+    "so all is sent to it by unicast. Does a switch snoop IGMP without a querier? Or set "
+    "sync.transport to unicast",
+)
+SYNC_PATH_MTU = Kind(
+    "sync_path_mtu",
+    WARNING,
+    _PATH + ": datagrams of more than {size} bytes do not reach {peer}; what lies between carries "
+    "an MTU of less than {mtu}. All datagrams are made smaller meanwhile",
+)
+SNAPSHOT_SERVER_FAILED = Kind("snapshot_server_failed", FAILURE, "snapshot server {what}: {error}")
+
+# ---- hand-off ----------------------------------------------------------------------------------
+
+HANDOFF_FAILED = Kind(
+    "handoff_failed", FAILURE, "group {group}: flows cannot be handed off: {error}"
+)
+DISPATCH_MTU_TOO_SMALL = Kind(
+    "dispatch_mtu_too_small",
+    FAILURE,
+    "group {group}: link {link} is too narrow for dispatched packets",
+    "on {node}: `ip link set {interface} mtu {mtu}`",
+    inline=True,
+)
+DISPATCH_LINK_FAILS = Kind(
+    "dispatch_link_fails",
+    FAILURE,
+    "group {group}: link {link} carries no dispatched packets to {peer}: it has to pass an MTU of "
+    "{mtu}, and frames from more than one MAC address",
+)
+
+# ---- the sync key ------------------------------------------------------------------------------
+
+KEY_FILE_REFUSED = Kind("key_file_refused", FAILURE, "{error}")
+KEY_ROTATION_MISSED = Kind(
+    "key_rotation_missed",
+    FAILURE,
+    "what {peer} sends is refused: it is sealed with key {key}, which {observer} does not have; "
+    "one of the two missed a rotation: compare hafwctl key show on both, then on the one behind: "
+    "hafwctl key rotate accept --node NODE --from COPY",
+)
+KEY_ROTATIONS_CONFLICT = Kind(
+    "key_rotations_conflict",
+    FAILURE,
+    "two rotations of the sync key were begun: {peer} has another key {key} ({other_digest}) than "
+    "{observer} ({digest}); abort one: hafwctl key rotate abort --node {observer}, or --node "
+    "{peer}",
+)
+KEY_ROTATION_UNDER_WAY = Kind(
+    "key_rotation_under_way",
+    NOTE,
+    "a rotation of the sync key is under way, {state} here: opens with keys {text}, seals with "
+    "{key}; see hafwctl key show",
+)
