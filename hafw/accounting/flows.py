@@ -12,8 +12,6 @@ that never had a replica                      yes
 by hafw-syncd (a replica, or to be made anew) no
 else                                          if this node holds the flow's group
 ============================================= ==========================================
-
-Numbers are those of linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -39,31 +37,45 @@ from hafw.flow import (
     MARK_MASK,
     SYNCD_PORT,
 )
+from hafw.kernel import netlink, uapi
 
 PROTOCOL_NAMES = {n: str(n) for n in range(256)} | {n: name for name, n in PROTOCOLS.items()}
 BY_SYNCD = struct.pack("=I", SYNCD_PORT)
-ATTRIBUTES_AT = 20
+ATTRIBUTES_AT = netlink.HEADER_BYTES + netlink.NFGENMSG_BYTES
 _Path = tuple[int, ...]
+
+
+def _under(nest: _Path, *kinds: int) -> list[_Path]:
+    """Return the paths of these attributes within a nested attribute."""
+    return [(*nest, kind) for kind in kinds]
+
+
+_IP = uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_IP
+_REPLY_IP = uapi.CTA_TUPLE_REPLY, uapi.CTA_TUPLE_IP
+_PROTO = uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_PROTO
+_REPLY_PROTO = uapi.CTA_TUPLE_REPLY, uapi.CTA_TUPLE_PROTO
+_ICMP_IDS = uapi.CTA_PROTO_ICMP_ID, uapi.CTA_PROTO_ICMPV6_ID
+_ICMP_CODES = uapi.CTA_PROTO_ICMP_CODE, uapi.CTA_PROTO_ICMPV6_CODE
 _VALUES: dict[str, Sequence[_Path]] = {
-    "src": [(1, 1, 1), (1, 1, 3)],
-    "dst": [(1, 1, 2), (1, 1, 4)],
-    "nat_src": [(2, 1, 2), (2, 1, 4)],
-    "nat_dst": [(2, 1, 1), (2, 1, 3)],
-    "protocol": [(1, 2, 1)],
-    "mark": [(8,)],
-    "start": [(20, 1)],
-    "packets": [(9, 1)],
-    "reply_packets": [(10, 1)],
-    "bytes": [(9, 2)],
-    "reply_bytes": [(10, 2)],
-    "sport": [(1, 2, 2), (1, 2, 4), (1, 2, 7)],
-    "dport": [(1, 2, 3), (1, 2, 6), (1, 2, 9)],
-    "nat_sport": [(2, 2, 3), (2, 2, 4), (2, 2, 7)],
-    "nat_dport": [(2, 2, 2)],
-    "icmp_type": [(1, 2, 5), (1, 2, 8)],
-    "status": [(3,)],
-    "zone": [(18,), (1, 3)],
-    "stop": [(20, 2)],
+    "src": _under(_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
+    "dst": _under(_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
+    "nat_src": _under(_REPLY_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
+    "nat_dst": _under(_REPLY_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
+    "protocol": _under(_PROTO, uapi.CTA_PROTO_NUM),
+    "mark": [(uapi.CTA_MARK,)],
+    "start": [(uapi.CTA_TIMESTAMP, uapi.CTA_TIMESTAMP_START)],
+    "packets": [(uapi.CTA_COUNTERS_ORIG, uapi.CTA_COUNTERS_PACKETS)],
+    "reply_packets": [(uapi.CTA_COUNTERS_REPLY, uapi.CTA_COUNTERS_PACKETS)],
+    "bytes": [(uapi.CTA_COUNTERS_ORIG, uapi.CTA_COUNTERS_BYTES)],
+    "reply_bytes": [(uapi.CTA_COUNTERS_REPLY, uapi.CTA_COUNTERS_BYTES)],
+    "sport": _under(_PROTO, uapi.CTA_PROTO_SRC_PORT, *_ICMP_IDS),
+    "dport": _under(_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_CODES),
+    "nat_sport": _under(_REPLY_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_IDS),
+    "nat_dport": _under(_REPLY_PROTO, uapi.CTA_PROTO_SRC_PORT),
+    "icmp_type": _under(_PROTO, uapi.CTA_PROTO_ICMP_TYPE, uapi.CTA_PROTO_ICMPV6_TYPE),
+    "status": [(uapi.CTA_STATUS,)],
+    "zone": [(uapi.CTA_ZONE,), (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_ZONE)],
+    "stop": [(uapi.CTA_TIMESTAMP, uapi.CTA_TIMESTAMP_STOP)],
 }
 """In the order in which `_Layouts.read` gives them, and the attributes that may hold each. The
 ports of ICMP are its id and its code."""
@@ -110,15 +122,12 @@ def as_text(flows: list[Flow]) -> list[Flow]:
     return flows
 
 
-def _walk(message: bytes, at: int, end: int, path: _Path) -> Iterator[tuple[_Path, int, int]]:
-    """Path, place and length of attributes."""
-    while at < end:
-        length, kind = struct.unpack_from("=HH", message, at)
-        assert length >= 4, message
-        yield (inner := (*path, kind & 0x3FFF)), at, length
+def _walk(message: bytes, start: int, end: int, path: _Path) -> Iterator[tuple[_Path, int, int]]:
+    """Yield the path, offset and length of each attribute, descending into `_NESTS`."""
+    for kind, at, length in netlink.attribute_spans(message, start, end):
+        yield (inner := (*path, kind)), at, length
         if inner in _NESTS:
-            yield from _walk(message, at + 4, at + length, inner)
-        at += length + -length % 4
+            yield from _walk(message, at + netlink.ATTRIBUTE_HEADER_BYTES, at + length, inner)
 
 
 class _Layouts:

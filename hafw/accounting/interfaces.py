@@ -6,18 +6,11 @@ Conntrack does not record interfaces. The routing table is asked instead, as by
 
 from __future__ import annotations
 
-import socket
-import struct
-import sys
-from contextlib import suppress
-
-from hafw.kernel.netlink import attribute, attributes, message, messages
+from hafw.kernel import netlink, uapi
+from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.rules import uplink_mark
 
 CACHED_MAX = 1 << 16
-_REQUEST, _NEWROUTE, _GETROUTE = 0x1, 24, 26
-_RTA_DST, _RTA_OIF, _RTA_MARK = 1, 4, 16
-_RTMSG = struct.Struct("=BB10x")
 _UPLINK_SHIFT, _UPLINK_ID_MAX = 8, 0x7F
 """Where a ct mark holds the flow's uplink (`hafw.policy.file.marks`)."""
 
@@ -26,8 +19,7 @@ class Interfaces:
     """Route lookups with a cache. The constructor raises OSError."""
 
     def __init__(self) -> None:
-        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-        self.socket = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
+        self.socket = netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=0)
         self._cache: dict[tuple[bytes, int], int] = {}
 
     def towards(self, address: bytes, ct_mark: int) -> int:
@@ -44,13 +36,9 @@ class Interfaces:
         self._cache.clear()
 
     def _look_up(self, address: bytes, uplink: int) -> int:
-        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
-        request = _RTMSG.pack(family, 8 * len(address)) + attribute(_RTA_DST, address)
-        request += attribute(_RTA_MARK, uplink_mark(uplink).to_bytes(4, sys.byteorder))
-        with suppress(OSError):
-            self.socket.send(message(_GETROUTE, _REQUEST, request))
-            for kind, body in messages(self.socket.recv(4096)):
-                if kind == _NEWROUTE:
-                    found = attributes(body[_RTMSG.size :])
-                    return int.from_bytes(found.get(_RTA_OIF, b""), sys.byteorder)
-        return 0
+        """Ask the kernel for the interface towards an address by an uplink. 0 means no route."""
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
+        try:
+            return lookup_route(self.socket, address, mark).ifindex
+        except OSError:
+            return 0

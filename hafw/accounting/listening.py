@@ -7,15 +7,15 @@ What finds no room in a queue is dropped, and counted.
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import islice, repeat
+from itertools import repeat
 
 from hafw.accounting.flows import ATTRIBUTES_AT, BY_SYNCD
-from hafw.kernel.netlink import NETLINK_NETFILTER, attribute, attributes, message, messages
+from hafw.kernel import netlink, uapi
+from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message, messages
 from hafw.socket_filter import Line, assemble, attach_filter
 
 QUEUE_BYTES = 128 << 20
@@ -23,20 +23,16 @@ QUEUE_BYTES = 128 << 20
 expired flows in bursts."""
 LOG_QUEUE_BYTES = 4 << 20
 SLICE = 1000
-_SO_RCVBUFFORCE, _SO_MEMINFO, _SOL_NETLINK, _NO_ENOBUFS = 33, 55, 270, 5
-_DESTROY_GROUP = 1 << 2
-_ERROR, _DONE, _CT_NEW, _CT_GET, _CT_GET_CTRZERO = 2, 3, 0x100, 0x101, 0x103
-_LOG_PACKET, _LOG_CONFIG, _LOG_SEQUENCE = 0x400, 0x401, 12
-_REQUEST, _DUMP = 0x1, 0x300
+_CT_NEW = CTNETLINK | uapi.IPCTNL_MSG_CT_NEW
+_KEY_ATTRIBUTES = (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY, uapi.CTA_ZONE)
+_COPY_BYTES, _LOG_DELAY_CENTISECONDS = 256, 1
 
 
 def netfilter_socket(queue_bytes: int = 4 << 20) -> socket.socket:
-    """Raises OSError, as all here does."""
-    made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, queue_bytes)
-    made.setsockopt(_SOL_NETLINK, _NO_ENOBUFS, 1)
-    made.setblocking(False)
-    return made
+    """Open a non-blocking netfilter socket that drops silently when full. Raises OSError."""
+    sock = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=0, receive_bytes=queue_bytes)
+    sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_NO_ENOBUFS, 1)
+    return sock
 
 
 def _waiting(sock: socket.socket, most: int, size: int) -> list[bytes]:
@@ -52,9 +48,10 @@ def _without_replicas() -> bytes:
     load, load_x, number, number_x, to_x, equals = 0x20, 0x40, 0x00, 0x01, 0x07, 0x15
     find, find_inside = (load, "", "", 0xFFFFF00C), (load, "", "", 0xFFFFF010)
     lines: list[Line | str] = [(load, "", "", 12), (equals, "", "pass", int.from_bytes(BY_SYNCD))]
-    for counters, if_none in ((9, ""), (10, "drop")):
+    for counters, if_none in ((uapi.CTA_COUNTERS_ORIG, ""), (uapi.CTA_COUNTERS_REPLY, "drop")):
         lines += [(number, "", "", ATTRIBUTES_AT), (number_x, "", "", counters), find]
-        lines += [(equals, "drop", "", 0), (number_x, "", "", 1), find_inside, (to_x, "", "", 0)]
+        lines += [(equals, "drop", "", 0), (number_x, "", "", uapi.CTA_COUNTERS_PACKETS)]
+        lines += [find_inside, (to_x, "", "", 0)]
         lines += [(load_x, "", "", 4), (equals, "", "pass", 0)]
         lines += [(load_x, "", "", 8), (equals, if_none, "pass", 0)]
     return assemble(lines)
@@ -66,14 +63,14 @@ class Ends:
     def __init__(self, queue_bytes: int = QUEUE_BYTES) -> None:
         self.socket = netfilter_socket(queue_bytes)
         attach_filter(self.socket, _without_replicas())
-        self.socket.bind((0, _DESTROY_GROUP))
+        self.socket.bind((0, 1 << uapi.NFNLGRP_CONNTRACK_DESTROY - 1))
         self._dropped = 0
 
     def read(self) -> list[bytes]:
         return _waiting(self.socket, SLICE, 1024)
 
     def take_lost(self) -> int:
-        meminfo = self.socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36)
+        meminfo = self.socket.getsockopt(socket.SOL_SOCKET, uapi.SO_MEMINFO, 36)
         before, self._dropped = self._dropped, struct.unpack("=9I", meminfo)[8]
         return (self._dropped - before) % (1 << 32)
 
@@ -83,32 +80,26 @@ def take_counts(has_news: Callable[[bytes], bool]) -> Iterator[list[bytes]]:
     dump that zeroes loses the counts of every entry that does not fit its datagram."""
     with netfilter_socket() as dump, netfilter_socket() as asking:
         dump.settimeout(5)
-        dump.send(message(_CT_GET, _REQUEST | _DUMP, bytes(4)))
-        kind = _CT_NEW
-        while kind != _DONE:
-            requests = []
-            for kind, content in messages(dump.recv(1 << 15)):
-                if kind == _ERROR:
-                    _raise_if_refused(content)
-                if kind == _CT_NEW and has_news(bytes(16) + content):
-                    requests.append(message(_CT_GET_CTRZERO, _REQUEST, _key(content)))
+        get, get_and_zero = uapi.IPCTNL_MSG_CT_GET, uapi.IPCTNL_MSG_CT_GET_CTRZERO
+        dumped = netlink.dump_datagrams(
+            dump, CTNETLINK | get, netlink.nfgenmsg(), check_done=False
+        )
+        for received in dumped:
+            requests = [
+                message(CTNETLINK | get_and_zero, uapi.NLM_F_REQUEST, _key(content))
+                for kind, content in received
+                if kind == _CT_NEW and has_news(bytes(HEADER_BYTES) + content)
+            ]
             if requests:
                 asking.send(b"".join(requests))
             answers = _waiting(asking, len(requests), 4096)
-            yield [one for one in answers if struct.unpack_from("=4xH", one)[0] == _CT_NEW]
+            yield [one for one in answers if netlink.message_type(one) == _CT_NEW]
 
 
 def _key(content: bytes) -> bytes:
-    """Family, tuples and zone, with which an entry of a dump begins (ctnetlink_fill_info)."""
-    at = 4
-    while (head := struct.unpack_from("=HH", content, at))[1] & 0x3FFF in (1, 2, 18):
-        at += head[0] + -head[0] % 4
-    return content[:at]
-
-
-def _raise_if_refused(content: bytes) -> None:
-    if code := -struct.unpack_from("=i", content)[0]:
-        raise OSError(code, os.strerror(code))
+    """Return the family, tuples and zone that begin a dumped entry (ctnetlink_fill_info)."""
+    spans = netlink.attribute_spans(content, NFGENMSG_BYTES, len(content))
+    return content[: next(at for kind, at, _ in spans if kind not in _KEY_ATTRIBUTES)]
 
 
 class LogGroup:
@@ -117,15 +108,17 @@ class LogGroup:
     def __init__(self, group: int, queue_bytes: int = LOG_QUEUE_BYTES) -> None:
         self.socket = netfilter_socket(queue_bytes)
         self._next = self._lost = 0
-        # NFULA_CFG_CMD: bind; _MODE: copy 256 bytes; _TIMEOUT: 10 ms; _FLAGS: number them.
-        wanted = {1: b"\1", 2: struct.pack("!IBx", 256, 2), 4: (1).to_bytes(4), 6: b"\0\1"}
-        body = struct.pack("!2xH", group) + b"".join(attribute(*w) for w in wanted.items())
+        settings = {
+            uapi.NFULA_CFG_TIMEOUT: _LOG_DELAY_CENTISECONDS,
+            uapi.NFULA_CFG_FLAGS: uapi.NFULNL_CFG_F_SEQ.to_bytes(2),
+        }
         try:
-            self.socket.send(message(_LOG_CONFIG, _REQUEST, body))
+            body = netlink.nflog_config(group, _COPY_BYTES, settings)
+            netlink.send_request(self.socket, netlink.NFLOG | uapi.NFULNL_MSG_CONFIG, body)
             with suppress(BlockingIOError):
-                for kind, content in islice(messages(self.socket.recv(64, socket.MSG_PEEK)), 1):
-                    if kind == _ERROR:
-                        _raise_if_refused(content)
+                kind, content = next(messages(self.socket.recv(64, socket.MSG_PEEK)))
+                if kind == uapi.NLMSG_ERROR:
+                    netlink.raise_for_errno(content)
         except OSError as error:
             self.socket.close()
             if error.errno in (errno.EPERM, errno.EBUSY):
@@ -134,12 +127,12 @@ class LogGroup:
 
     def read(self) -> list[dict[int, bytes]]:
         found = [
-            attributes(content[4:])
+            netlink.attributes(content[NFGENMSG_BYTES:])
             for datagram in _waiting(self.socket, 16, 1 << 16)
             for kind, content in messages(datagram)
-            if kind == _LOG_PACKET
+            if kind == netlink.NFLOG | uapi.NFULNL_MSG_PACKET
         ]
-        for number in (int.from_bytes(s[_LOG_SEQUENCE]) for s in found if _LOG_SEQUENCE in s):
+        for number in (int.from_bytes(s[uapi.NFULA_SEQ]) for s in found if uapi.NFULA_SEQ in s):
             self._lost += (number - self._next) % (1 << 32)
             self._next = number + 1
         return found

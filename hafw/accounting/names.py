@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,12 +11,11 @@ from hafw.accounting.listening import netfilter_socket
 from hafw.accounting.terms import MASK_KEY, NAMES_SET, log_key
 from hafw.errors import KernelError, StateError
 from hafw.instance import write_atomically
-from hafw.kernel import netlink
-from hafw.kernel.netlink import attribute, attributes
+from hafw.kernel import netlink, uapi
+from hafw.kernel.nft_messages import element_key, parse_comment, read_elements
 from hafw.root_helper import AsRoot
 
 POLICIES_MAX = 32
-_INET, _GETSETELEM, _GETGEN = 1, 13, 16
 
 
 class Naming(msgspec.Struct):
@@ -61,8 +59,9 @@ class RuleNames:
     def look(self, *, now_ns: int) -> None:
         """Two system calls, unless the ruleset has changed."""
         with suppress(OSError, KernelError, StateError):
-            self.socket.send(netlink.message(netlink.NFTABLES | _GETGEN, 1, bytes(4)))
-            if (generation := self.socket.recv(256)) == self._generation:
+            get_generation = netlink.NFTABLES | uapi.NFT_MSG_GETGEN
+            generation = netlink.request(self.socket, get_generation, netlink.nfgenmsg())
+            if generation == self._generation:
                 return
             names = _in_kernel()
             self._generation = generation
@@ -77,12 +76,10 @@ class RuleNames:
 
 
 def _in_kernel() -> dict[int, str]:
-    query = attribute(1, b"hafw_policy\0") + attribute(2, NAMES_SET.encode() + b"\0")
-    names = {}
-    for _, content in netlink.dump_nftables(_GETSETELEM, _INET, query):
-        for _, element in netlink.each_attribute(attributes(content).get(3, b"")):
-            said = attributes(element)
-            comment = said.get(6, bytes(2))  # Its type, its length, its text.
-            key = int.from_bytes(attributes(said[1])[1], sys.byteorder)
-            names[key] = netlink.text(comment[2 : 2 + comment[1]])
-    return names
+    """Read the rule names from the comments of the set that the policy keeps for them."""
+    return {
+        netlink.host_number(element_key(element)): parse_comment(
+            element.get(uapi.NFTA_SET_ELEM_USERDATA, b"")
+        )
+        for element in read_elements("hafw_policy", NAMES_SET)
+    }

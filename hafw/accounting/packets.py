@@ -14,9 +14,9 @@ import msgspec
 
 from hafw.accounting.flows import PROTOCOL_NAMES
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP
+from hafw.kernel import uapi
 from hafw.kernel.netlink import text
 
-_HEADER, _IN, _OUT, _MAC, _PAYLOAD, _PREFIX = 1, 4, 5, 8, 9, 10
 _WITH_PORTS = (6, 17, 33, 132, 136)
 _EXTENSIONS, _FRAGMENT = (0, 43, 44, 60), 44
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
@@ -51,15 +51,18 @@ def read_packet(
     *,
     now_ns: int,
 ) -> Packet:
-    prefix, mac = text(said.get(_PREFIX, b"")), said.get(_MAC, b"")
-    came, left = (device_of(int.from_bytes(said[k])) if k in said else None for k in (_IN, _OUT))
+    prefix, mac = text(said.get(uapi.NFULA_PREFIX, b"")), said.get(uapi.NFULA_HWADDR, b"")
+    came, left = (
+        device_of(int.from_bytes(said[k])) if k in said else None
+        for k in (uapi.NFULA_IFINDEX_INDEV, uapi.NFULA_IFINDEX_OUTDEV)
+    )
     made = Packet(
         node, rule_of(group, prefix), now_ns // 1_000_000, group, prefix.rstrip(), came, left,
         mac[4 : 4 + int.from_bytes(mac[:2])].hex(":") or None,
     )  # fmt: skip
-    if said.get(_HEADER, b"")[:2] in (b"\x08\x00", b"\x86\xdd", b"\0\0"):
+    if said.get(uapi.NFULA_PACKET_HDR, b"")[:2] in (b"\x08\x00", b"\x86\xdd", b"\0\0"):
         with suppress(struct.error, IndexError):
-            _headers(made, said.get(_PAYLOAD, b""))
+            _headers(made, said.get(uapi.NFULA_PAYLOAD, b""))
     return made
 
 

@@ -8,14 +8,13 @@ is left. nf_conntrack_hash_resize holds all locks, and lookups may miss meanwhil
 
 from __future__ import annotations
 
-import socket
 import time
 from dataclasses import dataclass
 
 from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
 from hafw.kernel import sysctl
 from hafw.kernel.figures import conntrack_failures
-from hafw.kernel.netlink import NETLINK_NETFILTER
+from hafw.kernel.nft_tables import asking_socket
 from hafw.node.status.remedies import FAILURE, LOOK
 
 WATCH_S = 1.0
@@ -49,8 +48,7 @@ class Table:
 
 
 def conntrack(examined: Examined) -> Said:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kept:
-        kept.settimeout(5)
+    with asking_socket() as kept:
         before, first, begun = conntrack_failures(kept), _size("count"), time.monotonic()
         time.sleep(WATCH_S)
         failures, count = conntrack_failures(kept), _size("count")

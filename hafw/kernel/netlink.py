@@ -26,6 +26,7 @@ NETLINK_NETFILTER = uapi.NETLINK_NETFILTER
 NFTABLES = uapi.NFNL_SUBSYS_NFTABLES << 8
 """The upper byte of the type of an nf_tables message. The lower byte is an NFT_MSG_*."""
 CTNETLINK = uapi.NFNL_SUBSYS_CTNETLINK << 8
+NFLOG = uapi.NFNL_SUBSYS_ULOG << 8
 HEADER_BYTES, NFGENMSG_BYTES, ATTRIBUTE_HEADER_BYTES = 16, 4, 4
 
 Attributes = dict[int, bytes]
@@ -64,6 +65,11 @@ def messages(datagram: bytes) -> Iterator[tuple[int, bytes]]:
     return ((kind, body) for kind, _, body in messages_with_flags(datagram))
 
 
+def message_type(datagram: bytes) -> int:
+    """Return the type of the first message in a netlink datagram, or 0 if it is empty."""
+    return host_number(datagram[4:6])
+
+
 def errno_of(body: bytes) -> int:
     """Return the errno in the body of an NLMSG_ERROR or NLMSG_DONE message. 0 means success."""
     return -int.from_bytes(body[:4], sys.byteorder, signed=True)
@@ -78,6 +84,13 @@ def raise_for_errno(body: bytes) -> None:
 def nfgenmsg(family: int = 0, resource: int = 0) -> bytes:
     """Build the header with which the body of every netfilter message begins."""
     return struct.pack("!BxH", family, resource)
+
+
+def nflog_config(group: int, copy_bytes: int, settings: Mapping[int, bytes | int]) -> bytes:
+    """Build the body that binds a socket to an NFLOG group, with further NFULA_CFG_* settings."""
+    bind = attribute(uapi.NFULA_CFG_CMD, bytes([uapi.NFULNL_CFG_CMD_BIND]))
+    mode = attribute(uapi.NFULA_CFG_MODE, struct.pack("!IBx", copy_bytes, uapi.NFULNL_COPY_PACKET))
+    return nfgenmsg(resource=group) + bind + mode + pack_attributes(settings)
 
 
 # ---- attributes ---------------------------------------------------------------------------------

@@ -112,6 +112,11 @@ def parse_elements(content: bytes) -> Iterator[Attributes]:
     return list_items(attributes(content).get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
 
 
+def element_key(element: Attributes) -> bytes:
+    """Return the key in the attributes of a set element, or b"" for a catch-all element."""
+    return data_value(element.get(uapi.NFTA_SET_ELEM_KEY, b""))
+
+
 def name_set(table: str, name: str) -> bytes:
     """Build the attributes that select a set in a request about its elements."""
     return string(TABLE_ATTRIBUTE, table) + string(uapi.NFTA_SET_ELEM_LIST_SET, name)

@@ -10,25 +10,17 @@ from __future__ import annotations
 import errno
 import shutil
 import socket
-import struct
 
 from pyroute2 import IPRoute, NetlinkError
 
 from hafw.errors import KernelError, StateError
+from hafw.kernel import netlink, uapi
 from hafw.lab.namespaces import call_in, namespace_path
 from hafw.lab.patience import run_patiently
 from hafw.paths import NodePaths
 
 TABLE_PREFIX = "hafw_"
 NFT_WAIT_S = 30
-ACK_WAIT_S = 30
-
-NETLINK_NETFILTER = 12
-NFNL_SUBSYS_CTNETLINK = 1
-NFNL_SUBSYS_CTNETLINK_EXP = 2
-DELETE = 2  # IPCTNL_MSG_CT_DELETE and IPCTNL_MSG_EXP_DELETE
-NLM_F_REQUEST_ACK = 0x5
-NLMSG_ERROR = 2
 
 
 def remove_vmac_devices(namespace: str) -> list[str]:
@@ -92,19 +84,10 @@ def _delete_tables(namespace: str) -> None:
 
 def _flush_conntrack() -> None:
     """One delete without a tuple flushes the table (nf_conntrack_netlink.c, ctnetlink_del)."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as netlink:
-        netlink.settimeout(ACK_WAIT_S)
-        netlink.bind((0, 0))
-        for subsystem in (NFNL_SUBSYS_CTNETLINK_EXP, NFNL_SUBSYS_CTNETLINK):
-            kind = subsystem << 8 | DELETE
-            nfgenmsg = struct.pack("=BBH", socket.AF_UNSPEC, 0, 0)
-            header = struct.pack("=IHHII", 16 + len(nfgenmsg), kind, NLM_F_REQUEST_ACK, 1, 0)
-            netlink.send(header + nfgenmsg)
-            answer = netlink.recv(4096)
-            code = struct.unpack_from("=i", answer, 16)[0]
-            assert struct.unpack_from("=H", answer, 4)[0] == NLMSG_ERROR, answer
-            if code != 0:
-                raise KernelError(-code, "the flush of the conntrack table", "this node")
+    expectations = uapi.NFNL_SUBSYS_CTNETLINK_EXP << 8 | uapi.IPCTNL_MSG_EXP_DELETE
+    for kind in (expectations, netlink.CTNETLINK | uapi.IPCTNL_MSG_CT_DELETE):
+        if code := netlink.try_request(uapi.NETLINK_NETFILTER, kind, 0, netlink.nfgenmsg()):
+            raise KernelError(code, "the flush of the conntrack table", "this node")
 
 
 def _flush_neighbours() -> None:

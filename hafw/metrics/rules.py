@@ -15,8 +15,18 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 
+from hafw.kernel import uapi
 from hafw.kernel.figures import dump_chunks
-from hafw.kernel.netlink import NFTABLES, attribute, attributes, each_attribute, text
+from hafw.kernel.netlink import (
+    NFTABLES,
+    attribute,
+    attributes,
+    each_attribute,
+    nfgenmsg,
+    string,
+    text,
+)
+from hafw.kernel.nft_messages import TABLE_ATTRIBUTE, list_items, parse_comment
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
 from hafw.node.status.document import Tables
 
@@ -24,9 +34,10 @@ SHARE = 0.003
 WAIT_S = 0.01
 WORK_S, PAUSE_S = 0.004, 0.012
 
-_GETTABLE, _GETCHAIN, _GETRULE, _GETSET, _GETSETELEM, _GETOBJ = 1, 4, 7, 10, 13, 19
-_SET_MAP, _OBJECT_COUNTER = 0x8, 1
-_COUNTER = attribute(1, b"counter\0")
+_COUNTER = string(uapi.NFTA_EXPR_NAME, "counter")
+_COUNTS = {uapi.NFTA_COUNTER_BYTES, uapi.NFTA_COUNTER_PACKETS}
+_SELECTORS = (TABLE_ATTRIBUTE, uapi.NFTA_RULE_CHAIN)
+"""The attributes that narrow a dump. NFTA_SET_ELEM_LIST_SET has the number of the second."""
 _TITLED = re.compile(r"([a-z_.]+)\.\d+: (.+)")
 _MAY_BE_TITLED = re.compile(rb"\.\d+: ")
 
@@ -84,8 +95,11 @@ class RuleCounters:
                 for key, counter in _counters(place, said):
                     if key in counts or len(counts) < self._most:
                         size, packets = counts.get(key, (0, 0))
-                        size += int.from_bytes(counter[1])
-                        counts[key] = size, packets + int.from_bytes(counter[2])
+                        size += int.from_bytes(counter[uapi.NFTA_COUNTER_BYTES])
+                        counts[key] = (
+                            size,
+                            packets + int.from_bytes(counter[uapi.NFTA_COUNTER_PACKETS]),
+                        )
                         places[place] = None
                     else:
                         left_out.add(hash(key))
@@ -103,23 +117,28 @@ class RuleCounters:
 
     async def _all_places(self) -> AsyncIterator[Place]:
         for family in FAMILIES:
-            for kind in (_GETTABLE, _GETCHAIN, _GETSET):
+            for kind in (uapi.NFT_MSG_GETTABLE, uapi.NFT_MSG_GETCHAIN, uapi.NFT_MSG_GETSET):
                 async for said in self._dump(kind, family):
                     fields = attributes(said)
-                    table = fields[1]
+                    table = fields[TABLE_ATTRIBUTE]
                     if not text(table).startswith((*OWN_TABLES, FILE_TABLE_PREFIX)):
                         continue
-                    if kind == _GETTABLE:
-                        yield _GETOBJ, family, table, b""
-                    elif kind == _GETCHAIN:
-                        yield _GETRULE, family, table, fields[3]
-                    elif int.from_bytes(fields.get(3, b"")) & _SET_MAP and _is_compiled(table):
-                        yield _GETSETELEM, family, table, fields[2]
+                    if kind == uapi.NFT_MSG_GETTABLE:
+                        yield uapi.NFT_MSG_GETOBJ, family, table, b""
+                    elif kind == uapi.NFT_MSG_GETCHAIN:
+                        yield uapi.NFT_MSG_GETRULE, family, table, fields[uapi.NFTA_CHAIN_NAME]
+                    elif (
+                        _is_compiled(table)
+                        and int.from_bytes(fields.get(uapi.NFTA_SET_FLAGS, b"")) & uapi.NFT_SET_MAP
+                    ):
+                        yield uapi.NFT_MSG_GETSETELEM, family, table, fields[uapi.NFTA_SET_NAME]
 
     async def _dump(self, kind: int, family: int, *names: bytes) -> AsyncIterator[bytes]:
-        query = b"".join(attribute(at, name) for at, name in enumerate(names, 1) if name)
+        query = b"".join(
+            attribute(at, name) for at, name in zip(_SELECTORS, names, strict=False) if name
+        )
         begun = time.thread_time()
-        for chunk in dump_chunks(self._kept, NFTABLES | kind, bytes((family, 0, 0, 0)) + query):
+        for chunk in dump_chunks(self._kept, NFTABLES | kind, nfgenmsg(family) + query):
             for said in chunk:
                 yield said
             self._cost_s += time.thread_time() - begun
@@ -135,29 +154,36 @@ def _is_compiled(table: bytes) -> bool:
 
 def _in_order(place: Place) -> int:
     """If there are too many, elements of maps are left out first."""
-    return (_GETOBJ, _GETRULE, _GETSETELEM).index(place[0])
+    return (uapi.NFT_MSG_GETOBJ, uapi.NFT_MSG_GETRULE, uapi.NFT_MSG_GETSETELEM).index(place[0])
 
 
 def _counters(place: Place, said: bytes) -> Iterator[tuple[Key, dict[int, bytes]]]:
-    """Of one message, with their attributes: NFTA_COUNTER_BYTES is 1, _PACKETS 2."""
+    """Yield the key and the attributes of each named or commented counter in one message."""
     kind, table, compiled = place[0], text(place[2]), _is_compiled(place[2])
-    if kind != _GETOBJ and compiled and not _MAY_BE_TITLED.search(said):
+    if kind != uapi.NFT_MSG_GETOBJ and compiled and not _MAY_BE_TITLED.search(said):
         return
     fields = attributes(said)
-    if kind == _GETOBJ:
-        if int.from_bytes(fields[3]) == _OBJECT_COUNTER:
-            yield (True, table, text(fields[2])), attributes(fields[4])
+    if kind == uapi.NFT_MSG_GETOBJ:
+        if int.from_bytes(fields[uapi.NFTA_OBJ_TYPE]) == uapi.NFT_OBJECT_COUNTER:
+            yield (
+                (True, table, text(fields[uapi.NFTA_OBJ_NAME])),
+                attributes(fields[uapi.NFTA_OBJ_DATA]),
+            )
         return
-    if kind == _GETRULE:  # User data, and expressions.
-        found = [(fields.get(7, b""), fields.get(4, b""))]
+    if kind == uapi.NFT_MSG_GETRULE:
+        found = [
+            (fields.get(uapi.NFTA_RULE_USERDATA, b""), fields.get(uapi.NFTA_RULE_EXPRESSIONS, b""))
+        ]
     else:
-        elements = (attributes(one) for _, one in each_attribute(fields.get(3, b"")))
-        found = [(element.get(6, b""), element.get(7, b"")) for element in elements]
-    for noted, expressions in found:
-        behind = next(each_attribute(expressions.partition(_COUNTER)[2]), (0, b""))
-        counter = attributes(behind[1])
-        if len(noted) > 2 and noted[0] == 0 and counter.keys() >= {1, 2}:
-            comment = text(noted[2 : 2 + noted[1]])  # Behind its type, 0, and its length.
+        elements = list_items(fields.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+        found = [
+            (one.get(uapi.NFTA_SET_ELEM_USERDATA, b""), one.get(uapi.NFTA_SET_ELEM_EXPR, b""))
+            for one in elements
+        ]
+    for user_data, expressions in found:
+        _, data = next(each_attribute(expressions.partition(_COUNTER)[2]), (0, b""))
+        counter = attributes(data)
+        if counter.keys() >= _COUNTS and (comment := parse_comment(user_data)):
             if not compiled:
                 yield (False, table, comment), counter
             elif titled := _TITLED.fullmatch(comment):

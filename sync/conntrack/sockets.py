@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 
 from hafw.errors import KernelError
 from hafw.flow import Expectation, FlowEntry, FlowKey
+from hafw.kernel import netlink, uapi
 from hafw.socket_filter import attach_filter
 from sync.conntrack.event_filter import event_filter
 from sync.conntrack.expectations import (
@@ -75,12 +76,8 @@ CONNTRACK_GROUPS = (1, 2, 3)
 EXPECTATION_GROUPS = (4, 5, 6)
 """NFNLGRP_CONNTRACK_EXP_NEW, _UPDATE, _DESTROY."""
 
-_NETLINK_NETFILTER = 12
-_SO_RCVBUFFORCE = 33
 _SIOCGSKNS = 0x894C
 _CLONE_NEWNET = 0x40000000
-_SOL_NETLINK = 270
-_NETLINK_CAP_ACK = 10
 _MESSAGE_BYTES_MAX = 16 << 10  # No event is nearly as long; recv() would cut a longer one.
 _EVENT_BUFFER_BYTES = 256 << 10
 _CT_DELETE, _EXP_DELETE = 0x0102, 0x0202
@@ -102,13 +99,11 @@ class Overrun(KernelError):  # noqa: N818 - the kernel's word for it, and not a 
 
 def _open(groups: Sequence[int], rcvbuf_bytes: int, port: int = 0) -> socket.socket:
     try:
-        sock = socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER
-        )
+        sock = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=None)
     except OSError as error:
         raise KernelError(error.errno or 0, "a socket", "NETLINK_NETFILTER") from error
     try:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, rcvbuf_bytes)
+        sock.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, rcvbuf_bytes)
         sock.bind((port, sum(1 << (group - 1) for group in groups)))
     except OSError as error:
         sock.close()
@@ -243,7 +238,7 @@ class RequestSocket(_Socket):
         """It gets `port` if that is free."""
         super().__init__(_open((), rcvbuf_bytes, port))
         # Errors then carry the header of the request, not all of it.
-        self._sock.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
+        self._sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_CAP_ACK, 1)
         self._sock.setblocking(False)
         self._buffer = bytearray(DUMP_BUFFER_BYTES)
         self._seq = 1

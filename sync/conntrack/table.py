@@ -17,7 +17,9 @@ import msgspec
 
 from hafw.errors import KernelError
 from hafw.flow import SENTINELS, FlowEntry, FlowKey
-from hafw.kernel.netlink import attribute, dump, message
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, dump, message, nfgenmsg
+from hafw.kernel.rtnetlink import DUMP_REQUESTS
 from sync.conntrack import attributes as nl
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import Gather, RequestSocket
@@ -25,8 +27,7 @@ from sync.conntrack.sockets import Gather, RequestSocket
 _Byte = Annotated[int, msgspec.Meta(ge=0, le=0xFF)]
 _Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 _Word = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
-_NETWORK = {18: 16, 22: 8, 26: 12, 34: 12}
-"""RTM_GETLINK, _GETADDR, _GETROUTE and _GETRULE, and the sizes of their headers."""
+_NETWORK = (uapi.RTM_GETLINK, uapi.RTM_GETADDR, uapi.RTM_GETROUTE, uapi.RTM_GETRULE)
 _MESSAGES_PER_CHUNK = 200
 
 
@@ -67,7 +68,7 @@ class DumpFilter(msgspec.Struct, frozen=True):
                 flags += attribute(kind, struct.pack("=I", bits))
         if flags:
             body += attribute(nl.CTA_FILTER | nl.NLA_F_NESTED, flags)
-        head = bytes((self.family, 0, 0, 0))
+        head = nfgenmsg(self.family)
         return message(nl.CT_GET, nl.NLM_F_REQUEST | nl.NLM_F_DUMP, head + body)
 
 
@@ -104,8 +105,9 @@ class Table:
     def network(self) -> Iterator[bytes]:
         """Devices, addresses, routes and their rules, as rtnetlink's messages: what it takes to
         tell these flows' ways (`hafw.trace.twin`)."""
-        for kind, size in _NETWORK.items():
-            found = (message(k, 0, body) for k, body in dump(0, kind, bytes(size), "the network"))
+        for kind in _NETWORK:
+            dumped = dump(uapi.NETLINK_ROUTE, kind, DUMP_REQUESTS[kind], "the network")
+            found = (message(answer, 0, body) for answer, body in dumped)
             with self._requests.namespace():  # Where its socket is opened.
                 chunk = next(found, b"")
             while chunk:

@@ -15,16 +15,11 @@ from typing import NamedTuple
 
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, Tuple
+from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, dump
 
-NETLINK_XFRM = 6
-XFRMGRP_EXPIRE, XFRMGRP_POLICY = 0x2, 0x8
-_NEWPOLICY, _GETPOLICY = 0x13, 0x15
 _POLICY = struct.Struct("=16s16s8xHBB116xBB6x")
 """xfrm_userpolicy_info: destination, source, family, their prefix lengths, direction, action."""
-_XFRM_POLICY_MAX = 3
-"""Higher directions belong to the policies of single sockets."""
-_XFRMA_TMPL, _XFRMA_IF_ID = 5, 31
 
 
 class Selector(NamedTuple):
@@ -51,8 +46,9 @@ def parse_policy(body: bytes) -> Selector | None:
         _POLICY.unpack_from(body)
     )
     found = attributes(body[_POLICY.size :])
-    bypasses = not blocks and _XFRMA_TMPL not in found
-    if direction >= _XFRM_POLICY_MAX or bypasses or any(found.get(_XFRMA_IF_ID, b"")):
+    bypasses = not blocks and uapi.XFRMA_TMPL not in found
+    # Higher directions belong to the policies of single sockets.
+    if direction >= uapi.XFRM_POLICY_MAX or bypasses or any(found.get(uapi.XFRMA_IF_ID, b"")):
         return None
     size = 4 if family == AF_INET else 16
     return Selector(
@@ -67,12 +63,12 @@ def parse_policy(body: bytes) -> Selector | None:
 def read_selectors() -> frozenset[Selector]:
     """Read the selectors of the calling thread's network namespace. Raises KernelError."""
     try:
-        policies = list(dump(NETLINK_XFRM, _GETPOLICY, b"", "IPsec policies"))
+        policies = list(dump(uapi.NETLINK_XFRM, uapi.XFRM_MSG_GETPOLICY, b"", "IPsec policies"))
     except KernelError as error:
         if error.errno != errno.EPROTONOSUPPORT:
             raise
         return frozenset()  # The kernel has no IPsec.
-    selectors = (parse_policy(body) for kind, body in policies if kind == _NEWPOLICY)
+    selectors = (parse_policy(body) for kind, body in policies if kind == uapi.XFRM_MSG_NEWPOLICY)
     return frozenset(filter(None, selectors))
 
 

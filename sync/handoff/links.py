@@ -23,8 +23,10 @@ from contextlib import suppress
 
 import msgspec
 
+from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of, mtu_of
-from hafw.kernel.netlink import attributes, dump
+from hafw.kernel.netlink import dump
+from hafw.kernel.rtnetlink import DUMP_REQUESTS, parse_root_qdisc
 from sync.handoff.programs import LANES, PROBE, PROBE_BACK, dispatch_address
 from sync.handoff.site import Site
 from sync.handoff.tables import mac_bytes
@@ -38,7 +40,7 @@ QUEUE_S = 0.005
 _TOKEN_AT, _TOKEN_BYTES = 28, 8
 _SENT = struct.Struct("=d")
 _TIMESPEC = struct.Struct("@ll")
-_SO_TIMESTAMPNS, _GETQDISC, _TCA_STATS, _TC_H_ROOT = 35, 38, 3, 0xFFFFFFFF
+_SO_TIMESTAMPNS = 35
 
 
 class Way(msgspec.Struct):
@@ -139,10 +141,10 @@ class Links:
     def _queued_devices(self) -> set[int]:
         """Return the devices whose root queueing discipline holds packets, or has dropped some."""
         before, self._drops, found = self._drops, {}, set()
-        for _, body in dump(socket.NETLINK_ROUTE, _GETQDISC, bytes(20), "queueing disciplines"):
-            ifindex, parent = struct.unpack_from("=4xI4xI", body)  # struct tcmsg
-            if parent == _TC_H_ROOT and (stats := attributes(body[20:]).get(_TCA_STATS)):
-                drops, packets = struct.unpack_from("=12xI12xI", stats)  # struct tc_stats
+        query = DUMP_REQUESTS[uapi.RTM_GETQDISC]
+        for _, body in dump(uapi.NETLINK_ROUTE, uapi.RTM_GETQDISC, query, "queueing disciplines"):
+            if qdisc := parse_root_qdisc(body):
+                ifindex, drops, packets = qdisc
                 self._drops[ifindex] = drops
                 if packets > 1 or drops > before.get(ifindex, drops):
                     found.add(ifindex)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
 from zlib import crc32
@@ -17,15 +16,10 @@ from zlib import crc32
 import msgspec
 
 from hafw.flow import IPPROTO_TCP, IPPROTO_UDP, FlowEntry, Tuple
+from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of
-from hafw.kernel.netlink import attribute, attributes, dump, message
-from sync.handoff.ipsec import (
-    NETLINK_XFRM,
-    XFRMGRP_EXPIRE,
-    XFRMGRP_POLICY,
-    IpsecPolicies,
-    read_selectors,
-)
+from hafw.kernel.netlink import attribute, u32
+from sync.handoff.ipsec import IpsecPolicies, read_selectors
 from sync.handoff.site import Site
 
 IPSEC = "flows that an IPsec policy covers stay on the director"
@@ -41,16 +35,9 @@ UPLINK_IDS, UPLINK_SHIFT = 0x7F, 8
 OF_UPLINKS = 141
 """The protocol of the uplinks' rules, as in `hafw.kernel.rules`."""
 
-# linux/rtnetlink.h and linux/fib_rules.h.
-_NEWROUTE, _GETROUTE, _NEWRULE, _DELRULE, _GETRULE = 24, 26, 32, 33, 34
-_DST, _SRC, _IIF, _OIF, _GATEWAY, _MARK, _VIA, _ENCAP = 1, 2, 3, 4, 5, 16, 18, 22
-_IP_PROTO, _SPORT, _DPORT = 27, 28, 29
-_FRA_FWMARK, _FRA_PROTOCOL = 10, 21
-_REQUEST, _UNICAST, _LINK_MESSAGES = 1, 1, (16, 17)
-_GROUPS = sum(1 << group - 1 for group in (1, 5, 7, 8, 9, 11, 19, 24, 25, 32))
-"""RTNLGRP_*: links; addresses, routes, rules and settings of both families; next hops. The kernel
-removes the IPv4 routes of a link or an address without a message of their own."""
-_EVENTS_PER_POLL = 64
+_GROUPS = (*rtnetlink.INTERFACE_GROUPS, *rtnetlink.ROUTING_GROUPS, uapi.RTNLGRP_NEXTHOP)
+"""The kernel removes the IPv4 routes of a link or an address without a message of their own."""
+_NEXT_HOP = (uapi.RTA_GATEWAY, uapi.RTA_VIA, uapi.RTA_ENCAP)
 _NO_ROUTE, _OTHER_DEVICE = b"none", b"other"
 
 
@@ -73,24 +60,9 @@ def ingress_of(path: int) -> int:
     return path >> 32 & 0xFFFF
 
 
-def _netlink(protocol: int, groups: int = 0) -> socket.socket:
-    """Open a non-blocking netlink socket that is subscribed to `groups`."""
-    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
-    opened.bind((0, groups))
-    return opened
-
-
 def _event_kinds(events: socket.socket) -> set[int]:
     """Read pending events and return their message types. 0 stands for events that were lost."""
-    kinds = set()
-    for _ in range(_EVENTS_PER_POLL):
-        try:
-            kinds.add(struct.unpack_from("=H", events.recv(16), 4)[0])
-        except BlockingIOError:
-            break
-        except OSError:
-            kinds.add(0)
-    return kinds
+    return set(map(netlink.message_type, netlink.notifications(events, netlink.HEADER_BYTES)))
 
 
 class Routing:
@@ -101,11 +73,12 @@ class Routing:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._requests = _netlink(socket.NETLINK_ROUTE)
-        self._route_events = _netlink(socket.NETLINK_ROUTE, _GROUPS)
+        self._requests = netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=0)
+        self._route_events = netlink.open_socket(uapi.NETLINK_ROUTE, _GROUPS, timeout_s=0)
         self._ipsec_events: socket.socket | None = None
         try:
-            self._ipsec_events = _netlink(NETLINK_XFRM, XFRMGRP_POLICY | XFRMGRP_EXPIRE)
+            groups = uapi.XFRMNLGRP_POLICY, uapi.XFRMNLGRP_EXPIRE
+            self._ipsec_events = netlink.open_socket(uapi.NETLINK_XFRM, groups, timeout_s=0)
         except OSError as error:
             if error.errno != errno.EPROTONOSUPPORT:
                 raise
@@ -133,12 +106,12 @@ class Routing:
         changed.
         """
         self.version += bool(kinds)
-        if not kinds.isdisjoint((0, *_LINK_MESSAGES)):
+        if not kinds.isdisjoint((0, uapi.RTM_NEWLINK, uapi.RTM_DELLINK)):
             segments = self._site.segments
             self._own = [index_of(segment.device) for segment in segments]
             self._virtual = [index_of(segment.virtual) for segment in segments]
             self._places = {index: place for place, index in enumerate(self._own) if index}
-        if not kinds.isdisjoint((0, _NEWRULE, _DELRULE)):
+        if not kinds.isdisjoint((0, uapi.RTM_NEWRULE, uapi.RTM_DELRULE)):
             self._read_marks()
         if ipsec and (selectors := read_selectors()) != self._ipsec.selectors:
             self.version += 1
@@ -153,11 +126,12 @@ class Routing:
         compared for each of the other marks.
         """
         marks, uplinks = {0}, set[int]()
-        for kind, body in dump(socket.NETLINK_ROUTE, _GETRULE, bytes(12), "rules for routes"):
-            found = attributes(body[12:]) if kind == _NEWRULE else {}
-            if _FRA_FWMARK in found:
-                of_uplink = found.get(_FRA_PROTOCOL) == bytes([OF_UPLINKS])
-                (uplinks if of_uplink else marks).add(struct.unpack("=I", found[_FRA_FWMARK])[0])
+        query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETRULE]
+        for _, body in netlink.dump(
+            uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, query, "rules for routes"
+        ):
+            if (rule := rtnetlink.parse_rule(body)) and rule.mark:
+                (uplinks if rule.protocol == OF_UPLINKS else marks).add(rule.mark)
         self._marks, self._uplink_marks = sorted(marks), uplinks
 
     @property
@@ -184,8 +158,9 @@ class Routing:
         ):
             if place >= len(devices) or not devices[place]:
                 return NO_SEGMENT
-            request = _request(sent, answered, devices[place])
-            hops = {mark: self._next_hop(request, mark | uplink) for mark in self._marks}
+            # A packet is routed after its destination is translated, and before its source is.
+            packet = sent.src, answered.src, _selectors(sent, answered, devices[place])
+            hops = {mark: self._next_hop(*packet, mark | uplink) for mark in self._marks}
             if _OTHER_DEVICE in hops.values() or set(hops.values()) == {_NO_ROUTE}:
                 return NO_SEGMENT
             # A mark that changes nothing for this flow need not be known to the other node.
@@ -193,37 +168,28 @@ class Routing:
             checksum = crc32(b"".join(mark.to_bytes(4) + hop for mark, hop in distinct), checksum)
         return 1 << 48 | flow.ingress << 32 | checksum
 
-    def _next_hop(self, request: bytes, mark: int) -> bytes:
-        """Return the segment, the router and the encapsulation of the route."""
-        request += attribute(_MARK, struct.pack("=I", mark))
+    def _next_hop(self, source: bytes, to: bytes, selectors: bytes, mark: int) -> bytes:
+        """Look up a packet's route, and return its segment, router and encapsulation."""
+        selectors += u32(uapi.RTA_MARK, mark)
         try:
-            self._requests.send(message(_GETROUTE, _REQUEST, request))
-            answer = self._requests.recv(4096)  # Netlink has answered when `send` returns.
+            route = rtnetlink.lookup_route(self._requests, to, selectors, source=source)
         except OSError:
             return _NO_ROUTE
-        if struct.unpack_from("=H", answer, 4)[0] != _NEWROUTE or answer[23] != _UNICAST:
+        if route.kind != uapi.RTN_UNICAST:
             return _NO_ROUTE
-        found = attributes(answer[28:])
-        place = self._places.get(struct.unpack("=I", found.get(_OIF, bytes(4)))[0])
+        place = self._places.get(route.ifindex)
         if place is None:
             return _OTHER_DEVICE
-        return bytes([place]) + b"".join(found.get(key, b"") for key in (_GATEWAY, _VIA, _ENCAP))
+        return bytes([place]) + b"".join(route.attributes.get(key, b"") for key in _NEXT_HOP)
 
 
-def _request(sent: Tuple, answered: Tuple, ifindex: int) -> bytes:
-    """Build the RTM_GETROUTE request for one direction of a flow.
-
-    A packet is routed after its destination has been translated, and before its source is.
-    """
-    bits = 8 * len(sent.src)
-    request = struct.pack("=8BI", sent.family, bits, bits, *bytes(5), 0)
-    request += attribute(_SRC, sent.src) + attribute(_DST, answered.src)
-    request += attribute(_IIF, struct.pack("=I", ifindex))
-    request += attribute(_IP_PROTO, bytes([sent.proto]))
+def _selectors(sent: Tuple, answered: Tuple, ifindex: int) -> bytes:
+    """Build the input interface, protocol and ports for the route lookup of one direction."""
+    selectors = u32(uapi.RTA_IIF, ifindex) + attribute(uapi.RTA_IP_PROTO, bytes([sent.proto]))
     if sent.proto in (IPPROTO_TCP, IPPROTO_UDP):
-        request += attribute(_SPORT, sent.sport.to_bytes(2))
-        request += attribute(_DPORT, answered.sport.to_bytes(2))
-    return request
+        selectors += attribute(uapi.RTA_SPORT, sent.sport.to_bytes(2))
+        selectors += attribute(uapi.RTA_DPORT, answered.sport.to_bytes(2))
+    return selectors
 
 
 class Recheck:

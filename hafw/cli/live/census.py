@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import heapq
 import re
-import struct
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -23,6 +22,7 @@ from operator import itemgetter
 from hafw import flow
 from hafw.cli.traffic.rows import between, flow_row
 from hafw.cli.traffic.typed_flow import Wanted, parse_port, parse_protocol
+from hafw.kernel import uapi
 from hafw.node.status.document import Row
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
@@ -32,13 +32,14 @@ STATES = (*flow.TCP_STATES, "REPLIED", "UNREPLIED")
 
 
 def _head(kind: int, size: int) -> bytes:
-    return re.escape(struct.pack("=HH", 4 + size, kind))
+    return re.escape(nl.attribute(kind, size))
 
 
 _MARK = re.compile(_head(nl.CTA_MARK, 4) + b"(....)", re.DOTALL)
 _STATUS = re.compile(_head(nl.CTA_STATUS, 4) + b"...(.)", re.DOTALL)
-_TCP_STATE = re.compile(_head(1, 1) + b"([\0-\x09])\0\0\0")
-_COUNTS = re.compile(_head(1, 8) + b"(.{8})(?:....)??" + _head(2, 8) + b"(.{8})", re.DOTALL)
+_TCP_STATE = re.compile(_head(nl.CTA_PROTOINFO_TCP_STATE, 1) + b"([\0-\x09])\0\0\0")
+_PACKETS, _BYTES = _head(uapi.CTA_COUNTERS_PACKETS, 8), _head(uapi.CTA_COUNTERS_BYTES, 8)
+_COUNTS = re.compile(_PACKETS + b"(.{8})(?:....)??" + _BYTES + b"(.{8})", re.DOTALL)
 """Packets and bytes of one direction; some machines pad between them."""
 _SENTINELS = {(key.orig.proto, key.orig.src) for key in flow.SENTINELS.values()}
 

@@ -22,7 +22,7 @@ from hafw.cli.where import Scope
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
-from hafw.kernel import netlink
+from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.keyring import read_keyring
 from hafw.node.status.gather import inside
 from hafw.node.status.verdict import newest_reports
@@ -40,7 +40,6 @@ ENDED_AT_ONCE = 10_000
 """Then their replicas are waited for: hafw-syncd's socket holds the events of so many."""
 REPLICAS_S_MAX = 15.0
 MOVES_MAX = 3
-_NEWADDR = 20
 
 
 class Cluster:
@@ -146,10 +145,9 @@ class Cluster:
         """That the gateways have now, packed."""
         for node in self.reached:
             said = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
-            for kind, body in takewhile(lambda each: each[0] <= _NEWADDR, said):
-                if kind == _NEWADDR:  # IFA_LOCAL, else IFA_ADDRESS.
-                    found = netlink.attributes(body[8:])
-                    yield found.get(2) or found[1]
+            for kind, body in takewhile(lambda each: each[0] <= uapi.RTM_NEWADDR, said):
+                if kind == uapi.RTM_NEWADDR and (address := rtnetlink.parse_address(body)):
+                    yield address.octets
 
     def require_holders(self, only: int | None = None) -> None:
         """Of all groups, or of the one with this index. Raises StateError."""

@@ -25,19 +25,13 @@ import msgspec
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.kernel import sysctl
-from hafw.kernel.netlink import attribute, attributes, message, messages
+from hafw.kernel import netlink, sysctl, uapi
+from hafw.kernel.rtnetlink import neighbour_body, parse_neighbour
 
 ANSWER_S = 0.5
 AGAIN_S = 5.0
 _ARP, _REQUEST, _REPLY = 0x0806, 1, 2
 _BROADCAST = b"\xff" * 6
-# linux/rtnetlink.h and neighbour.h
-_NEWNEIGH, _GETNEIGH, _GROUP_NEIGH = 28, 30, 4
-_CREATE_OR_REPLACE = 0x1 | 0x100 | 0x400
-_NDMSG = struct.Struct("=BxxxiHBB")
-_DST, _LLADDR = 1, 2
-_REACHABLE = 0x02
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -82,7 +76,7 @@ def arp_request(mac: bytes, own: IPv4Address, wanted: IPv4Address) -> bytes:
 
 async def answer_questions(ports: list[Port]) -> None:
     """Until cancelled."""
-    with _listen() as questions:
+    with netlink.open_socket(uapi.NETLINK_ROUTE, [uapi.RTNLGRP_NEIGH], timeout_s=0) as questions:
         while True:
             _let_kernel_ask(ports)  # Again and again: a device may have been made anew.
             with suppress(OSError, TimeoutError):  # ENOBUFS: more than it could hold was said.
@@ -103,21 +97,14 @@ def _let_kernel_ask(ports: list[Port]) -> None:
                 sysctl.write(key, "1")
 
 
-def _listen() -> socket.socket:
-    found = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-    found.bind((0, _GROUP_NEIGH))
-    return found
-
-
 def _questions(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
-    """neighbour.c, neigh_app_ns: a request for the entry that is looked for."""
-    for kind, content in messages(datagram):
-        if kind == _GETNEIGH and content[0] == socket.AF_INET:
-            _, index, _, _, _ = _NDMSG.unpack_from(content)
-            target = attributes(content[_NDMSG.size :]).get(_DST)
-            with suppress(OSError):  # The device is gone.
-                if target is not None:
-                    yield socket.if_indextoname(index), IPv4Address(target)
+    """Yield the interface and address of each neighbour to be resolved (neigh_app_ns)."""
+    for kind, content in netlink.messages(datagram):
+        if kind == uapi.RTM_GETNEIGH and (neighbour := parse_neighbour(content)):
+            family, index, address = neighbour
+            with suppress(OSError):  # The interface is gone.
+                if family == socket.AF_INET:
+                    yield socket.if_indextoname(index), IPv4Address(address)
 
 
 async def _answer(port: Port, wanted: IPv4Address) -> None:
@@ -142,7 +129,7 @@ async def _answer(port: Port, wanted: IPv4Address) -> None:
 
 
 def _write(device: str, address: IPv4Address, mac: bytes) -> None:
-    entry = _NDMSG.pack(socket.AF_INET, socket.if_nametoindex(device), _REACHABLE, 0, 0)
-    entry += attribute(_DST, address.packed) + attribute(_LLADDR, mac)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as kernel:
-        kernel.send(message(_NEWNEIGH, _CREATE_OR_REPLACE, entry))
+    """Add a reachable entry to the kernel's neighbour table, or replace it."""
+    entry = neighbour_body(socket.if_nametoindex(device), address.packed, mac)
+    flags = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
+    netlink.try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWNEIGH, flags, entry)

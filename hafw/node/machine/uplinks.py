@@ -31,7 +31,8 @@ from hafw.config.model import NodeConfig
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import has_carrier, index_of, is_up
-from hafw.kernel.netlink import attribute, attributes, dump_nftables, each_attribute, text
+from hafw.kernel.netlink import text
+from hafw.kernel.nft_messages import element_key, read_elements
 from hafw.kernel.nft_tables import inet_table_exists
 from hafw.kernel.routes import MAIN, set_uplink_route, uplink_route
 from hafw.kernel.rules import (
@@ -50,7 +51,6 @@ PRIORITY, TABLES_FROM = 32000, 74100
 LOOK_S = 1.0
 REST_S = 0.05
 """Between two looks, however often devices change."""
-_INET, _GETSETELEM = 1, 13
 _MENDED = (
     "ip rules or routes of uplinks were gone or changed, and are back; systemd-networkd needs "
     "ManageForeignRoutes=no and ManageForeignRoutingPolicyRules=no"
@@ -83,16 +83,13 @@ def loaded_uplinks() -> list[Way] | None:
     """In the calling thread's network namespace; None without a policy. Raises KernelError."""
     found = []
     for family in (4, 6) if sysctl.has_ipv6() else (4,):
-        names = (POLICY_TABLE, f"uplinks{family}")
-        query = b"".join(attribute(at, f"{name}\0".encode()) for at, name in enumerate(names, 1))
         try:
-            lists = [attributes(said) for _, said in dump_nftables(_GETSETELEM, _INET, query)]
+            keys = list(map(element_key, read_elements(POLICY_TABLE, f"uplinks{family}")))
         except KernelError as error:
             if error.errno != errno.ENOENT:
                 raise
             return [] if inet_table_exists(POLICY_TABLE) else None
-        for _, element in each_attribute(b"".join(said.get(3, b"") for said in lists)):
-            key = attributes(attributes(element)[1])[1]
+        for key in keys:
             number, device = struct.unpack_from("=I16s", key)
             router = str(ip_address(key[20:])) if any(key[20:]) else ""
             found.append(Way(number, family, text(device), router))

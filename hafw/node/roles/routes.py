@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import errno
-import socket
-import struct
-from ipaddress import ip_address, ip_interface, ip_network
+from ipaddress import ip_address, ip_network
 
 import msgspec
 
 from hafw.config.model import ClusterConfig, device_of
+from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
-from hafw.kernel.netlink import attribute, message
+from hafw.kernel.netlink import attribute, try_request, u32
+from hafw.kernel.rtnetlink import address_body, route_header
+from hafw.kernel.rules import FAMILIES
 
 PROTOCOL = 104
 """`ip route show proto 104`. No routing daemon takes it for its own, and status does not compare
 such routes between the gateways."""
 _METRICS = {4: 0, 6: 512}
-_FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-_NEWADDR, _NEWROUTE = 20, 24
-"""The next number deletes."""
-_REQUEST_ACK, _CREATE = 0x5, 0x400
-"""Without NLM_F_REPLACE: a route of the system to the same network stays, behind ours."""
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_F_NODAD = 1, 2, 2
-_DST, _OIF, _GATEWAY, _PRIORITY, _PREFSRC, _TABLE = 1, 4, 5, 6, 7, 15
-_UNICAST, _BLACKHOLE, _SCOPE_LINK = 1, 6, 253
+_DELETE = {uapi.RTM_NEWADDR: uapi.RTM_DELADDR, uapi.RTM_NEWROUTE: uapi.RTM_DELROUTE}
 _NOT_THERE = (errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO)
 
 
@@ -36,11 +30,7 @@ class Address(msgspec.Struct, frozen=True, tag=True):
         return f"the address {self.address} on {self.device}"
 
     def request(self, ifindex: int) -> tuple[int, bytes]:
-        own = ip_interface(self.address)
-        flags = _IFA_F_NODAD if own.version == 6 else 0
-        head = (_FAMILIES[own.version], own.network.prefixlen, flags, 0, ifindex)
-        ends = attribute(_IFA_LOCAL, own.ip.packed) + attribute(_IFA_ADDRESS, own.ip.packed)
-        return _NEWADDR, struct.pack("=BBBBI", *head) + ends
+        return uapi.RTM_NEWADDR, address_body(ifindex, self.address)
 
 
 class Route(msgspec.Struct, frozen=True, tag=True):
@@ -59,15 +49,22 @@ class Route(msgspec.Struct, frozen=True, tag=True):
 
     def request(self, ifindex: int) -> tuple[int, bytes]:
         to = ip_network(self.to)
-        kind = _UNICAST if self.via or self.device else _BLACKHOLE
-        scope = _SCOPE_LINK if self.device and not self.via else 0
-        head = (_FAMILIES[to.version], to.prefixlen, 0, 0, 0, PROTOCOL, scope, kind, 0)
-        body = struct.pack("=8BI", *head) + attribute(_DST, to.network_address.packed)
-        for key, address in ((_GATEWAY, self.via), (_PREFSRC, self.source)):
+        body = route_header(
+            FAMILIES[to.version],
+            to.prefixlen,
+            protocol=PROTOCOL,
+            scope=uapi.RT_SCOPE_LINK if self.device and not self.via else uapi.RT_SCOPE_UNIVERSE,
+            kind=uapi.RTN_UNICAST if self.via or self.device else uapi.RTN_BLACKHOLE,
+        )
+        body += attribute(uapi.RTA_DST, to.network_address.packed)
+        for key, address in ((uapi.RTA_GATEWAY, self.via), (uapi.RTA_PREFSRC, self.source)):
             body += attribute(key, ip_address(address).packed) if address else b""
-        for key, number in ((_OIF, ifindex), (_PRIORITY, self.metric), (_TABLE, self.table)):
-            body += attribute(key, struct.pack("=I", number)) if number else b""
-        return _NEWROUTE, body
+        numbers = {
+            uapi.RTA_OIF: ifindex,
+            uapi.RTA_PRIORITY: self.metric,
+            uapi.RTA_TABLE: self.table,
+        }
+        return uapi.RTM_NEWROUTE, body + b"".join(u32(k, n) for k, n in numbers.items() if n)
 
 
 def of_group(config: ClusterConfig, node: str, name: str) -> dict[str, Address | Route]:
@@ -95,11 +92,7 @@ def put(one: Address | Route, *, there: bool) -> int:
     if one.device and not ifindex:
         return errno.ENODEV if there else 0
     kind, body = one.request(ifindex)
-    kind, flags = (kind, _REQUEST_ACK | _CREATE) if there else (kind + 1, _REQUEST_ACK)
-    try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
-            netlink.send(message(kind, flags, body))
-            code: int = -struct.unpack_from("=i", netlink.recv(4096), 16)[0]
-    except OSError as error:
-        return error.errno or errno.EIO
+    # Without NLM_F_REPLACE, a route of the system to the same network stays behind ours.
+    kind, flags = (kind, uapi.NLM_F_CREATE) if there else (_DELETE[kind], 0)
+    code = try_request(uapi.NETLINK_ROUTE, kind, flags, body)
     return 0 if code in ((errno.EEXIST,) if there else _NOT_THERE) else code

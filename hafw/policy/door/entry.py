@@ -9,9 +9,11 @@ from pathlib import Path
 
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.flow import ASKING_MARK
+from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes
 from hafw.kernel.netns import entered
 from hafw.kernel.nft_dump import INET, TableContents, read_tables
+from hafw.kernel.nft_messages import parse_hook
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX, all_tables
 from hafw.kernel.nftables import Nftables
 from hafw.policy.door import guards
@@ -145,13 +147,13 @@ def _check_and_exempt(
             if rule not in ours:
                 guards.check_rule(files, rule)
         for chain in made.chains:
-            if chain in ours or 4 not in (fields := attributes(chain)):
+            if chain in ours or uapi.NFTA_CHAIN_HOOK not in (fields := attributes(chain)):
                 continue
             guards.check_chain(files, chain)
             word = FAMILIES[family]
-            way = _DIRECTIONS.get(word, _IP_DIRECTIONS)[int.from_bytes(attributes(fields[4])[1])]
-            if way and name_of(chain, 7) != "nat":
-                insert = f"insert rule {word} {table} {name_of(chain, 3)}"
+            way = _DIRECTIONS.get(word, _IP_DIRECTIONS)[parse_hook(fields)[0]]
+            if way and name_of(chain, uapi.NFTA_CHAIN_TYPE) != "nat":
+                insert = f"insert rule {word} {table} {name_of(chain, uapi.NFTA_CHAIN_NAME)}"
                 for own in _own_packets(site, word, way):
                     yield f'{insert} {own} accept comment "hafw"'
 

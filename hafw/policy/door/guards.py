@@ -1,20 +1,21 @@
 """Refuse whatever in an nft file would break the cluster. Pure.
 
 nft has many spellings for the same thing, so most checks examine what the kernel has loaded, and
-use the text only to locate the error. Attributes are those of linux/netfilter/nf_tables.h.
+use the text only to locate the error.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Collection
 from dataclasses import replace
 
 from hafw.errors import ConfigError
 from hafw.flow import MARK_MASK
-from hafw.kernel.netlink import attributes, each_attribute, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attributes, host_number, text
 from hafw.kernel.nft_dump import TableContents
+from hafw.kernel.nft_messages import TABLE_ATTRIBUTE, parse_expressions, parse_hook
 from hafw.policy.file.nft_text import NftText
 from hafw.policy.tables.cluster_part import FIRST_PACKETS_PRIORITY
 from hafw.policy.tables.names import POLICY_TABLE
@@ -34,7 +35,6 @@ _REFUSED = {
     ),
     r"(?<![\w$@.-])include\s": ("an include must stand alone in its line", 'include "more.nft"'),
 }
-_CT_MARK = (3).to_bytes(4)
 
 
 def check_text(files: NftText) -> None:
@@ -53,17 +53,23 @@ def check_ours(
 
     Files may add new ones to hafw_policy, and may add rules to `open_chains`.
     """
-    chains = {name_of(made, 3) for made in before.chains}
+    chains = {name_of(made, uapi.NFTA_CHAIN_NAME) for made in before.chains}
     named = {name_of(made) for made in (*before.sets, *before.objects)}
 
-    def ours(found: list[bytes], names: Collection[str], at: int = 2) -> list[bytes]:
-        return [m for m in found if name_of(m, at) in names or name_of(m, 1) != POLICY_TABLE]
+    def ours(
+        found: list[bytes], names: Collection[str], at: int = uapi.NFTA_SET_NAME
+    ) -> list[bytes]:
+        return [
+            m
+            for m in found
+            if name_of(m, at) in names or name_of(m, TABLE_ATTRIBUTE) != POLICY_TABLE
+        ]
 
     left = replace(
         before,
         objects=ours(after.objects, named),
         sets=ours(after.sets, named),
-        chains=ours(after.chains, chains, 3),
+        chains=ours(after.chains, chains, uapi.NFTA_CHAIN_NAME),
         elements=ours(after.elements, named),
         rules=ours(after.rules, chains.difference(open_chains)),
     )
@@ -80,11 +86,12 @@ def check_ours(
 def check_chain(files: NftText, chain: bytes) -> None:
     """Raise ConfigError if a base chain would apply NAT before hafw has marked the flow."""
     fields = attributes(chain)
-    hook, priority = (int.from_bytes(attributes(fields[4])[at], signed=True) for at in (1, 2))
-    if text(fields[7]) == "nat" and hook == 0 and priority <= FIRST_PACKETS_PRIORITY:
+    hook, priority = parse_hook(fields)
+    is_nat = text(fields[uapi.NFTA_CHAIN_TYPE]) == "nat"
+    if is_nat and hook == uapi.NF_INET_PRE_ROUTING and priority <= FIRST_PACKETS_PRIORITY:
         raise _error(
             files,
-            [rf"\bchain\b.*\b{re.escape(text(fields[3]))}\b"],
+            [rf"\bchain\b.*\b{re.escape(text(fields[uapi.NFTA_CHAIN_NAME]))}\b"],
             "this chain translates before hafw marks a flow, which would not be replicated",
             f"give it a priority above {FIRST_PACKETS_PRIORITY}",
         )
@@ -109,26 +116,24 @@ def _keeps_our_mark(rule: bytes) -> bool:
     The stored value must come from the ct mark and pass only masks that leave those bits alone.
     """
     kept = False
-    for _, expression in each_attribute(attributes(rule).get(4, b"")):
-        parts = attributes(expression)
-        name, data = text(parts[1]), attributes(parts.get(2, b""))
-        if name == "ct" and data[2] == _CT_MARK:
-            if 4 in data and not kept:  # NFTA_CT_SREG
+    for one in parse_expressions(attributes(rule)):
+        if one.name == "ct" and one.number(uapi.NFTA_CT_KEY) == uapi.NFT_CT_MARK:
+            if uapi.NFTA_CT_SREG in one.fields and not kept:
                 return False
             kept = True
-        elif name == "bitwise" and 4 in data:  # NFTA_BITWISE_MASK, then _XOR
-            mask, xor = (int.from_bytes(attributes(data[at])[1], sys.byteorder) for at in (4, 5))
+        elif one.name == "bitwise" and uapi.NFTA_BITWISE_MASK in one.fields:
+            mask = host_number(one.value(uapi.NFTA_BITWISE_MASK))
+            xor = host_number(one.value(uapi.NFTA_BITWISE_XOR))
             kept = kept and not (~mask | xor) & MARK_MASK
         else:
             kept = False
     return True
 
 
-def name_of(made: bytes, at: int = 2) -> str:
+def name_of(made: bytes, at: int = uapi.NFTA_SET_NAME) -> str:
     """Return a name attribute from an nftables netlink message.
 
-    The default is a set's or object's name, or a rule's chain. A chain's name is at 3, the table's
-    at 1.
+    The default is a set's or object's name, or a rule's chain. They share one number.
     """
     return text(attributes(made)[at])
 
