@@ -1,6 +1,5 @@
-"""Python that judges first packets (`ask` of a rule): docs/reference/classifier.md.
+"""User-written Python classifiers for first packets (`ask`); see docs/reference/classifier.md.
 
-`api` is what the user's code sees. hafw-classd (`daemon`) takes packets from the kernel's queues
-and keeps their time limit (`line`); the user's code runs in processes without privileges
-(`worker`).
+The user's code imports `api`. hafw-classd (`daemon`) takes packets from the kernel's queues and
+enforces their time limit. The user's code runs in unprivileged processes (`worker`).
 """

@@ -1,4 +1,4 @@
-"""What a classifier is given, and what it answers. Pure."""
+"""The public API for classifiers: the packet they receive and the answers they return. Pure."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from typing import Literal
 _PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp", 58: "icmpv6", 132: "sctp"}
 _HOP_BY_HOP, _ROUTING, _FRAGMENT, _AUTHENTICATION, _DESTINATION = 0, 43, 44, 51, 60
 _LABEL = re.compile(rb"[!-\-/-~]{1,63}")
-"""Printable, and no dot: else two names would read as one."""
+"""A printable DNS label without a dot, so that two different names never read the same."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Accept:
-    """Let the flow pass. `owner` and `handoff` (a number: after so many packets) are those of a
-    rule, and replace the rule's. The bits of `mark`, 0 to 0xFFFF, are set in the ct mark."""
+    """A classifier's answer that lets the flow pass.
+
+    `owner` and `handoff` (a number means after that many packets) replace those of the rule. The
+    bits of `mark`, 0 to 0xFFFF, are set in the ct mark.
+    """
 
     owner: str | None = None
     handoff: Literal["at-once", "never"] | int | None = None
@@ -26,12 +29,14 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Drop the packet. No flow begins, so the next packet is a first one again."""
+    """A classifier's answer that drops the packet. No flow begins, so the next packet is
+    classified again.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A first packet: the destination is translated already, the source not yet."""
+    """The first packet of a flow as a classifier sees it: after DNAT and before SNAT."""
 
     source: IPv4Address | IPv6Address
     destination: IPv4Address | IPv6Address
@@ -40,15 +45,17 @@ class Packet:
     source_port: int | None = None
     destination_port: int | None = None
     payload: bytes = b""
-    """What follows the TCP or UDP header; of other protocols, the IP headers."""
+    """The data after the TCP or UDP header. For other protocols, the data after the IP headers."""
     raw: bytes = b""
-    """From the IP header on."""
+    """The packet's bytes, starting at the IP header."""
     is_cut: bool = False
-    """The packet is longer than `raw`."""
+    """True if the packet is longer than `raw`."""
 
     @classmethod
     def parse(cls, raw: bytes) -> Packet:
-        """Never raises for what begins with a whole IP header."""
+        """Parse a raw IPv4 or IPv6 packet. Never raises if the bytes start with a complete IP
+        header.
+        """
         if raw[0] >> 4 == 4:
             ends, length = (raw[12:16], raw[16:20]), int.from_bytes(raw[2:4])
             number, rest = raw[9], raw[(raw[0] & 0xF) * 4 :]
@@ -59,7 +66,7 @@ class Packet:
         sport = dport = None
         if protocol in ("tcp", "udp", "sctp") and len(rest) >= 4:
             sport, dport = struct.unpack_from("!HH", rest)
-        if protocol == "udp":  # What lies beyond its own length, no receiver reads.
+        if protocol == "udp":  # Receivers ignore bytes beyond the UDP length.
             rest = rest[8 : int.from_bytes(rest[4:6])]
         elif protocol == "tcp":
             rest = rest[max(5, int.from_bytes(rest[12:13]) >> 4) * 4 :]
@@ -67,14 +74,18 @@ class Packet:
         return cls(source, destination, protocol, sport, dport, rest, raw, length > len(raw))
 
     def dns_name(self) -> str | None:
-        """What a DNS query over UDP asks for, in lower case and without the last dot. None for
-        all but a standard query with one question in plain labels (RFC 1035, section 4.1)."""
+        """Return the name that a DNS query over UDP asks for, in lower case and without the final
+        dot.
+
+        Returns None unless this is a standard query with one question in plain labels (RFC 1035,
+        section 4.1).
+        """
         query = self.payload
         if self.protocol != "udp" or query[4:6] != b"\0\1" or query[2] & 0xF8:
             return None
         labels: list[bytes] = []
         at = 12
-        while at + 5 <= len(query) and at < 12 + 255:  # A zero, type and class are to come.
+        while at + 5 <= len(query) and at < 12 + 255:  # A zero, type and class must follow.
             if not query[at]:
                 return b".".join(labels).decode().lower()
             labels.append(query[at + 1 : at + 1 + query[at]])
@@ -85,7 +96,10 @@ class Packet:
 
 
 def _behind_extensions(number: int, rest: bytes) -> tuple[int, bytes]:
-    """RFC 8200, section 4. Conntrack has put fragments together."""
+    """Skip IPv6 extension headers (RFC 8200, section 4); return the protocol number and its data.
+
+    Conntrack has already reassembled fragments.
+    """
     while len(rest) >= 8:
         if number in (_HOP_BY_HOP, _ROUTING, _DESTINATION):
             length = 8 + 8 * rest[1]

@@ -1,8 +1,8 @@
-"""hafw-classd: between the kernel's queues and the workers that run classifiers. Shell.
+"""hafw-classd: passes packets from the kernel's queues to the classifier workers. Shell.
 
-A verdict takes CAP_NET_ADMIN, and code that hangs cannot keep its own time limit. So this process
-gives the verdicts, and neither runs the user's code nor looks into a packet. Like the other
-daemons it outlives hafwd.
+A verdict needs CAP_NET_ADMIN, and code that hangs cannot enforce its own time limit. This process
+therefore issues the verdicts, and neither runs user code nor parses packets. Like the other
+daemons, it outlives hafwd.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
     from netfilterqueue import Packet
 
 LOOK_S = 0.25
-"""Between two looks at the orders and the workers, and two reports."""
+"""The interval at which settings and workers are checked and the report is written."""
 HUNG_S = 2.0
-"""A worker that is at one packet for so long is killed."""
+"""A worker that spends this long on one packet is killed."""
 RESTART_S = 1.0
-"""Between two starts of a worker, at least."""
+"""The minimum time between two starts of a worker."""
 RETRY_S = 5.0
-"""Between two starts of changed code, while the previous code still answers."""
+"""The time between attempts to start changed code while the previous code still runs."""
 ALARM_S = 60.0
-"""So long after a packet went by the fail mode."""
+"""How long the alarm stays after a packet was handled by the `fail` setting."""
 COUNTERS = ("accepted", "dropped", "failed", "late", "overflowed", "starts")
 _CAPABILITIES = (
     Capability.NET_ADMIN,
@@ -56,7 +56,11 @@ _CAPABILITIES = (
 
 
 class _Classifier:
-    """Its queue, its worker, and one that starts. Raises OSError without the queue."""
+    """One running classifier: its kernel queue, its worker, and a replacement worker while it
+    starts.
+
+    Raises OSError if the queue cannot be bound.
+    """
 
     def __init__(self, order: Order, log: structlog.stdlib.BoundLogger) -> None:
         from hafw.classifier.queue import Queue
@@ -69,30 +73,35 @@ class _Classifier:
         self._started_at = self._failed_at = -math.inf
         self._why_down = self._why_failed = self._why_old = ""
         self._last_started: Order | None = None
-        self._queue = Queue(order.queue, self._came)
-        self._begin()
+        self._queue = Queue(order.queue, self._on_packet)
+        self._apply_settings()
 
-    def follow(self, order: Order) -> None:
-        """Change over to a new order. The old worker answers until the new one is ready."""
+    def update(self, order: Order) -> None:
+        """Switch to new settings if they changed. The old worker answers until the new one is
+        ready.
+        """
         if order != self._order:
             self._order, self._failed_at, self._why_old = order, -math.inf, ""
-            self._begin()
+            self._apply_settings()
 
-    def _begin(self) -> None:
+    def _apply_settings(self) -> None:
+        """Apply the current settings to the queues and start a worker for them."""
         order = self._order
         self.line.packets_max, self.line.timeout_s = order.queue_packets, order.timeout_ms / 1000
-        # Longer than ours, for the kernel does not count what it accepts.
+        # The kernel's queue is longer than ours, because it does not count what it accepts.
         self._queue.limit(2 * order.queue_packets, accept_more=order.fail == "accept")
         self._start()
 
     def readers(self) -> Iterator[tuple[socket.socket, Callable[[], None]]]:
+        """Yield each socket to wait on, with the function to call when it is readable."""
         if self._worker:
-            yield self._worker.socket, self._hear_answer
+            yield self._worker.socket, self._on_answer
         if self._starting:
-            yield self._starting.socket, self._hear_start
+            yield self._starting.socket, self._on_started
         yield self._queue.socket, self._queue.read
 
     def close(self) -> None:
+        """Kill the workers, apply the `fail` verdict to waiting packets, and unbind the queue."""
         self._kill()
         for packet in self.line.overdue(now=math.inf):
             self._fail(packet, "failed", "it was stopped")
@@ -100,7 +109,10 @@ class _Classifier:
 
     # ---- packets ---------------------------------------------------------------------------
 
-    def _came(self, packet: Packet) -> None:
+    def _on_packet(self, packet: Packet) -> None:
+        """Queue a packet from the kernel, or apply the `fail` verdict if there is no worker or no
+        room.
+        """
         if self._why_down:
             self._fail(packet, "failed", self._why_down)
         elif self.line.add(packet, now=time.monotonic()):
@@ -109,6 +121,9 @@ class _Classifier:
             self._fail(packet, "overflowed", "its queue was full")
 
     def advance(self, now: float) -> None:
+        """Apply the `fail` verdict to overdue packets, and send the next packet to an idle
+        worker.
+        """
         for late in self.line.overdue(now=now):
             self._fail(late, "late", f"no answer within {self._order.timeout_ms} ms")
         if self._worker and (packet := self.line.ask(now=now)):
@@ -117,9 +132,10 @@ class _Classifier:
             except OSError:
                 self._down(ENDED)
 
-    def _hear_answer(self) -> None:
+    def _on_answer(self) -> None:
+        """Read the worker's answer and issue the verdict for its packet."""
         assert self._worker
-        kind, rest = self._worker.hear()
+        kind, rest = self._worker.receive()
         if not kind:
             self._down(ENDED)
         elif (packet := self.line.answered()) is None:
@@ -136,6 +152,9 @@ class _Classifier:
             self._fail(packet, "failed", printable(rest))
 
     def _fail(self, packet: Packet, counter: str, why: str) -> None:
+        """Accept or drop an unclassified packet according to `fail`, and count and log the
+        failure.
+        """
         if self._order.fail == "accept":
             packet.accept()
         else:
@@ -148,7 +167,8 @@ class _Classifier:
 
     # ---- workers ---------------------------------------------------------------------------
 
-    def look(self, now: float) -> None:
+    def supervise(self, now: float) -> None:
+        """Kill a worker that hangs or starts too slowly, and start a new one when due."""
         if self.line.asked_at is not None and now - self.line.asked_at >= HUNG_S:
             self._down("it hung, and was killed")
         if self._starting and now - self._started_at >= START_S_MAX:
@@ -157,12 +177,13 @@ class _Classifier:
             return
         waited_s = now - self._started_at
         if self._worker is None and waited_s >= RESTART_S:
-            # The previous code comes first, for the changed code is known not to start.
+            # Prefer the previous code, because the changed code is known not to start.
             self._start(self._last_started if self._why_old else None)
         elif self._worker and self._why_old and waited_s >= RETRY_S:
             self._start()
 
     def _start(self, order: Order | None = None) -> None:
+        """Start a new worker process, replacing any that is still starting."""
         if self._starting:
             self._starting.kill()
         self._starting, self._started_at = None, time.monotonic()
@@ -171,7 +192,8 @@ class _Classifier:
         except OSError as error:
             self._start_failed(f"it cannot be started: {error.strerror}")
 
-    def _hear_start(self) -> None:
+    def _on_started(self) -> None:
+        """Read a starting worker's first message, and switch to that worker if it is ready."""
         assert self._starting
         if why := self._starting.start_error():
             self._start_failed(why)
@@ -187,9 +209,9 @@ class _Classifier:
         self._log.info("classifier_started")
 
     def _start_failed(self, why: str) -> None:
-        """Keep the running worker, if there is one."""
+        """Handle a worker that failed to start, keeping the running worker if there is one."""
         if self._worker is None:
-            self._why_old = ""  # The next start tries the current order.
+            self._why_old = ""  # The next start tries the current settings.
             self._down(why)
             return
         if self._starting:
@@ -199,6 +221,9 @@ class _Classifier:
         self._starting, self._why_old = None, why
 
     def _down(self, why: str) -> None:
+        """Mark the classifier as down, kill its workers and apply the `fail` verdict to waiting
+        packets.
+        """
         self._log.error("classifier_ended", why=why)
         self._why_down = why
         self._kill()
@@ -207,11 +232,13 @@ class _Classifier:
             self._fail(packet, "failed", why)
 
     def _kill(self) -> None:
+        """Kill the running and the starting worker."""
         for worker in filter(None, (self._worker, self._starting)):
             worker.kill()
         self._worker = self._starting = None
 
     def add_to(self, report: Report) -> None:
+        """Add this classifier's counters and alarms to the report for hafwd."""
         name, fail = self._order.name, self._order.fail
         for counter, count in self._counts.items():
             report.counters[f"classifier_{name}_{counter}"] = count
@@ -229,38 +256,47 @@ class _Classifier:
 
 
 class _Classd:
+    """The main loop of hafw-classd, which runs the classifiers that hafwd's settings file
+    lists.
+    """
+
     def __init__(self, paths: NodePaths, own: Instance) -> None:
         self._paths, self._own = paths, own
         self._log = configure_logs(terms.DAEMON, paths.node)
         self._orders: list[Order] = []
         self._running: dict[str, _Classifier] = {}
-        self._stops = False
+        self._stopping = False
 
     def stop(self, *_signal: object) -> None:
-        self._stops = True
+        """Make the main loop end; used as the SIGTERM handler."""
+        self._stopping = True
 
     def run(self) -> None:
-        look_at = 0.0
+        """Serve packets and workers until stopped, then close all classifiers."""
+        check_at = 0.0
         classifiers = self._running.values()
-        while not self._stops:
+        while not self._stopping:
             now = time.monotonic()
-            if now >= look_at:
-                look_at = now + LOOK_S
-                self._look(now)
+            if now >= check_at:
+                check_at = now + LOOK_S
+                self._reconcile(now)
             for classifier in classifiers:
                 classifier.advance(now)
-            until = min([look_at, *filter(None, (c.line.deadline() for c in classifiers))])
+            until = min([check_at, *filter(None, (c.line.deadline() for c in classifiers))])
             readers = dict(reader for c in classifiers for reader in c.readers())
             for ready in select.select(readers, [], [], max(0.0, until - time.monotonic()))[0]:
-                if ready.fileno() >= 0:  # Not closed by a reader before it.
+                if ready.fileno() >= 0:  # An earlier reader may have closed it.
                     readers[ready]()
         for classifier in classifiers:
             classifier.close()
 
-    def _look(self, now: float) -> None:
-        with suppress(OSError, msgspec.MsgspecError):  # Then the last ones hold.
-            said = (self._paths.run / terms.ORDERS_FILE).read_bytes()
-            self._orders = msgspec.json.decode(said, type=list[Order])
+    def _reconcile(self, now: float) -> None:
+        """Reload the settings file, start, update or stop classifiers to match, and write the
+        report.
+        """
+        with suppress(OSError, msgspec.MsgspecError):  # The previous settings stay in force.
+            content = (self._paths.run / terms.ORDERS_FILE).read_bytes()
+            self._orders = msgspec.json.decode(content, type=list[Order])
         for name in self._running.keys() - {order.name for order in self._orders}:
             self._running.pop(name).close()
         report = Report(now, {}, [])
@@ -272,10 +308,10 @@ class _Classd:
                     report.alarms.append(f"classifier {order.name} has no queue: {error}")
                     continue
             classifier = self._running[order.name]
-            classifier.follow(order)
-            classifier.look(now)
+            classifier.update(order)
+            classifier.supervise(now)
             classifier.add_to(report)
-        with suppress(StateError, OSError):  # A full /run; the sign of life needs no room.
+        with suppress(StateError, OSError):  # /run may be full; touching the lock needs no space.
             if not self._own.in_place():
                 self._own.renew()
             self._paths.lock(terms.DAEMON).touch()
@@ -284,6 +320,7 @@ class _Classd:
 
 
 def main() -> None:
+    """Run hafw-classd from the command line."""
     parser = argparse.ArgumentParser(prog="hafw-classd", description="Run the classifiers.")
     parser.add_argument("--node", required=True)
     try:

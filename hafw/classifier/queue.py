@@ -1,4 +1,4 @@
-"""One queue of the kernel, by NetfilterQueue. Shell; only hafw-classd imports it."""
+"""Access to one kernel NFQUEUE through NetfilterQueue. Shell; only hafw-classd imports it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from netfilterqueue import NetfilterQueue, Packet
 from hafw.kernel.netlink import attribute, message
 
 COPY_BYTES_MAX = 3072
-"""NetfilterQueue reads 4,096 bytes, the kernel's own words included. A message that does not fit
-is lost, and its packet would stay in the queue for ever."""
+"""NetfilterQueue reads 4,096 bytes including the netlink headers. A larger message is lost, and
+its packet would stay in the queue forever.
+"""
 _SOCKET_BYTES = 32 << 20
-"""So much that the queue's length is the bound."""
+"""Large enough that the queue length, not the socket buffer, is the limit."""
 _READS_MAX = 8
 # linux/netfilter/nfnetlink_queue.h
 _CONFIG, _MAXLEN, _MASK, _FLAGS, _FAIL_OPEN = 3 << 8 | 2, 3, 4, 5, 1
@@ -29,7 +30,10 @@ it, and some kernels drop the pieces of a first packet, which share an unconfirm
 
 
 class Queue:
-    """Raises OSError if somebody else has the number."""
+    """A bound kernel NFQUEUE that calls `on_packet` for each packet read.
+
+    Raises OSError if another process has the queue number.
+    """
 
     def __init__(self, number: int, on_packet: Callable[[Packet], None]) -> None:
         self._number = number
@@ -39,26 +43,34 @@ class Queue:
         self._reads_left = 0
 
     def limit(self, packets_max: int, *, accept_more: bool) -> None:
-        """What the kernel does by itself while nobody reads. The library has no word for it."""
+        """Set the kernel queue's maximum length, and whether packets beyond it are accepted or
+        dropped.
+
+        The library has no call for this.
+        """
         flags = _GSO | _FAIL_OPEN * accept_more
         values = {_MAXLEN: packets_max, _MASK: _GSO | _FAIL_OPEN, _FLAGS: flags}
-        said = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
-        self.socket.send(message(_CONFIG, 1, struct.pack("!BBH", 0, 0, self._number) + said))
+        config = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
+        self.socket.send(message(_CONFIG, 1, struct.pack("!BBH", 0, 0, self._number) + config))
 
     def read(self) -> None:
-        """A few packets. The library reads until none is left: under a flood, for ever."""
+        """Process a few queued packets. The library alone would read forever under a flood."""
         self._reads_left = _READS_MAX
         self._queue.run_socket(cast("socket.socket", self))
 
     def recv(self, size: int) -> bytes:
-        """For `run_socket`."""
+        """Receive for the library's `run_socket`, raising BlockingIOError once this round's reads
+        are used up.
+        """
         if not self._reads_left:
             raise BlockingIOError(errno.EAGAIN, "others' turn")
         self._reads_left -= 1
         return self.socket.recv(size, socket.MSG_DONTWAIT)
 
     def dropped(self) -> int:
-        """By the kernel, for want of room (nfnetlink_queue.c: seq_show)."""
+        """Return how many packets the kernel dropped for lack of room (nfnetlink_queue.c:
+        seq_show).
+        """
         with suppress(OSError):
             for line in Path("/proc/net/netfilter/nfnetlink_queue").read_text().splitlines():
                 fields = [int(field) for field in line.split()]
@@ -67,6 +79,6 @@ class Queue:
         return 0
 
     def close(self) -> None:
-        """The kernel drops what waits."""
+        """Unbind the queue. The kernel drops the packets that still wait."""
         self.socket.close()
         self._queue.unbind()

@@ -1,7 +1,7 @@
 """Start the worker process of a classifier. Shell.
 
-hafw-classd starts workers to judge packets. The policy worker starts them once before a policy is
-loaded, so that code which cannot start is refused.
+hafw-classd starts workers to classify packets. The policy worker starts them once before a policy
+is loaded, so that code which cannot start is refused.
 """
 
 from __future__ import annotations
@@ -26,41 +26,46 @@ ENDED = "its process ended"
 
 
 class Worker:
-    """A process that runs one classifier. Raises OSError if it cannot be created.
+    """A child process that runs one classifier, and the socket to it.
 
-    What a `quiet` worker prints is discarded.
+    The output of a `quiet` worker is discarded. Raises OSError if the process cannot be created.
     """
 
     def __init__(self, order: Order, *, quiet: bool = False) -> None:
         self.order = order
-        self.socket, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.socket, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self.socket.setblocking(False)
         output = subprocess.DEVNULL if quiet else None
-        with its, open(os.memfd_create("order"), "w+b") as given:
+        with child_socket, open(os.memfd_create("order"), "w+b") as given:
             given.write(msgspec.json.encode(order))
             given.seek(0)
             self._process = subprocess.Popen(
-                [sys.executable, "-u", "-m", "hafw.classifier.worker", str(its.fileno())],
+                [sys.executable, "-u", "-m", "hafw.classifier.worker", str(child_socket.fileno())],
                 stdin=given,
                 stdout=output,
                 stderr=output,
-                pass_fds=[its.fileno()],
+                pass_fds=[child_socket.fileno()],
                 process_group=0,
             )
 
-    def hear(self) -> tuple[bytes, bytes]:
-        """Return the kind of its next message and the rest; both are empty if it has ended."""
-        said = b""
+    def receive(self) -> tuple[bytes, bytes]:
+        """Return the type byte and body of the worker's next message; both are empty if it has
+        ended.
+        """
+        data = b""
         with suppress(OSError):
-            said = self.socket.recv(1024)
-        return said[:1], said[1:]
+            data = self.socket.recv(1024)
+        return data[:1], data[1:]
 
     def start_error(self) -> str:
-        """Read its first message, and return why it did not start; empty if it is ready."""
-        kind, rest = self.hear()
+        """Read the worker's first message, and return why it did not start, or "" if it is
+        ready.
+        """
+        kind, rest = self.receive()
         return "" if kind == READY else printable(rest) or ENDED
 
     def kill(self) -> None:
+        """Kill the worker's process group and close its socket."""
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self.socket.close()
@@ -69,13 +74,16 @@ class Worker:
 
 
 def printable(said: bytes) -> str:
-    """Replace control characters: an exception may quote a packet, and alarms reach terminals."""
+    """Decode a worker's message with control characters replaced, so that it is safe on a
+    terminal.
+    """
     return "".join(c if c.isprintable() else "?" for c in said.decode(errors="replace"))
 
 
 def check_startup(orders: Sequence[Order], timeout_s: float = START_S_MAX) -> None:
-    """Start the classifiers side by side and stop them again. Raises RefusedError with the cause
-    if one of them does not become ready."""
+    """Start the classifiers in parallel and stop them again; raise RefusedError if one does not
+    start.
+    """
     deadline = time.monotonic() + timeout_s
     with ExitStack() as stack:
         starting: dict[socket.socket, Worker] = {}
@@ -97,4 +105,5 @@ def check_startup(orders: Sequence[Order], timeout_s: float = START_S_MAX) -> No
 
 
 def _refusal(order: Order, why: str) -> RefusedError:
+    """Return the error for a classifier that cannot start."""
     return RefusedError(f"classifier {order.name} cannot start: {why}")

@@ -1,4 +1,6 @@
-"""What the policy, hafwd, hafw-classd and its workers agree on. Pure."""
+"""The files and messages shared by the policy compiler, hafwd, hafw-classd and its workers.
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +20,27 @@ from hafw.flow import (
 
 DAEMON = "classd"
 ORDERS_FILE, REPORT_FILE = "classd.orders", "classd.report"
-"""In the node's run folder, as JSON: the `Order`s from hafwd, the `Report` for it."""
+"""JSON files in the node's run directory: classifier settings from hafwd, and the report for
+it.
+"""
 
 ANSWER_TAG, ANSWER_TAG_MASK = 0x0FC00000, 0xFFC00000
-"""An answer reaches the rules as the packet's mark: this tag, [21:16] the wish, [15:0] the user's
-bits. No ct mark looks so, should somebody copy those to packets."""
+"""An answer reaches the rules as the packet mark: this tag, the hand-off hint in bits 21 to 16,
+and the user's bits in 15 to 0. No ct mark has this tag, even if one is copied to packets.
+"""
 
 READY, ACCEPTED, DROPPED, RAISED = b"R", b"A", b"D", b"E"
-"""So begins what a worker says. `ACCEPTED` goes on with wish and bits (4 bytes), `RAISED` with
-words."""
+"""The first byte of a worker's message. `ACCEPTED` is followed by the hint and mark (4 bytes), and
+`RAISED` by an error text.
+"""
 
 DIRECTOR = "director"
 
 
 class Order(msgspec.Struct, frozen=True):
-    """A classifier of the loaded policy, with its `code` as it was then."""
+    """The settings of one classifier of the loaded policy, including its source code at load
+    time.
+    """
 
     name: str
     queue: int
@@ -46,15 +54,19 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
+    """The counters and alarms that hafw-classd writes periodically for hafwd."""
+
     at: float
-    """CLOCK_MONOTONIC."""
+    """When the report was written, in seconds of CLOCK_MONOTONIC."""
     counters: dict[str, int]
     alarms: list[str]
 
 
 def wish_of(owner: str | None, handoff: str | int | None, candidates: Mapping[str, int]) -> int:
-    """Of a rule or an answer; `candidates` are node ids by name. Raises ValueError, which begins
-    with the key that is wrong."""
+    """Encode `owner` and `handoff` as the hand-off hint for the ct mark.
+
+    `candidates` maps node names to ids. Raises ValueError, whose text starts with the wrong key.
+    """
     packets = 1 if handoff == "at-once" else handoff
     if owner == DIRECTOR:
         if DIRECTOR in candidates:
@@ -64,8 +76,8 @@ def wish_of(owner: str | None, handoff: str | int | None, candidates: Mapping[st
         return WISH_DIRECTOR
     if owner is not None:
         if owner not in candidates:
-            there = ", ".join([DIRECTOR, *candidates])
-            raise ValueError(f"owner: {owner} is no candidate of a group; there are {there}")
+            known = ", ".join([DIRECTOR, *candidates])
+            raise ValueError(f"owner: {owner} is no candidate of a group; there are {known}")
         if candidates[owner] > PINNED_ID_MAX:
             raise ValueError(f"owner: only a node with an id up to {PINNED_ID_MAX} can be named")
         if packets not in (None, 1):

@@ -1,7 +1,7 @@
-"""The process in which a user's classifier runs: user nobody, no capability, no queue. Shell.
+"""The process that runs a user's classifier, as user nobody and without capabilities. Shell.
 
-It has its `Order` on standard input. Over the socket that its argument names it is given one
-packet after the other, and says one message for each.
+It reads its settings from standard input. It then receives packets one at a time on the socket
+named by its argument, and sends one answer for each.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from hafw.flow import CHOSEN_SHIFT, USER_MARK_MASK
 from hafw.privileges import User, drop_privileges
 
 _PR_SET_PDEATHSIG = 1
-_WORDS_MAX = 200
+_MESSAGE_LENGTH_MAX = 200
 
 
 def load(order: Order) -> Callable[[Packet], object]:
-    """Raises whatever the user's code does."""
+    """Execute a classifier's source code and return its function. Raises whatever that code
+    raises.
+    """
     module = sys.modules["classifier"] = ModuleType("classifier")
     exec(compile(order.code, order.file, "exec", dont_inherit=True), vars(module))
     function: Callable[[Packet], object] = getattr(module, order.function)
@@ -40,6 +42,9 @@ def load(order: Order) -> Callable[[Packet], object]:
 
 
 def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> bytes:
+    """Run the classifier on a raw packet and return the encoded verdict or error for
+    hafw-classd.
+    """
     try:
         match function(Packet.parse(raw)):
             case Drop():
@@ -47,8 +52,8 @@ def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> by
             case Accept(owner=owner, handoff=handoff, mark=mark):
                 if not 0 <= mark <= USER_MARK_MASK:
                     raise ValueError(f"mark: must be 0 to {USER_MARK_MASK:#x}")
-                wish = wish_of(owner, handoff, order.candidates)
-                return ACCEPTED + (wish << CHOSEN_SHIFT | mark).to_bytes(4)
+                hint = wish_of(owner, handoff, order.candidates)
+                return ACCEPTED + (hint << CHOSEN_SHIFT | mark).to_bytes(4)
             case other:
                 raise TypeError(f"it returned {other!r}, not Accept() or Drop()")
     except Exception as error:  # noqa: BLE001  # The user's code may raise anything.
@@ -56,25 +61,34 @@ def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> by
 
 
 def _raised(order: Order, error: BaseException) -> bytes:
+    """Encode an exception from the user's code, with its file and line, as a message for
+    hafw-classd.
+    """
     frames = traceback.walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == order.file]
     place = f"{order.file}:{lines[-1]}: " if lines else ""
-    return RAISED + f"{place}{type(error).__name__}: {error}"[:_WORDS_MAX].encode(errors="replace")
+    return RAISED + f"{place}{type(error).__name__}: {error}"[:_MESSAGE_LENGTH_MAX].encode(
+        errors="replace"
+    )
 
 
 def _become_nobody() -> None:
-    """No daemon of hafw runs as this user, so a classifier can signal none of them."""
+    """Drop privileges to user nobody, and arrange to be killed when the parent process ends.
+
+    No hafw daemon runs as this user, so a classifier cannot signal any of them.
+    """
     parent, who = os.getppid(), pwd.getpwnam("nobody")
-    with suppress(OSError):  # The first to go when memory runs out.
+    with suppress(OSError):  # Be killed first when memory runs out.
         Path("/proc/self/oom_score_adj").write_text("1000")
     drop_privileges(User(who.pw_name, who.pw_uid, who.pw_gid))
-    # One that hangs would not notice that classd is gone. A change of user clears this.
+    # A hung worker would not notice that classd is gone. Changing the user clears this setting.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         sys.exit(1)
 
 
 def main() -> None:
+    """Load the classifier, then answer packets until hafw-classd closes the socket."""
     order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
     with socket.socket(fileno=int(sys.argv[1])) as classd:
         classd.set_inheritable(False)

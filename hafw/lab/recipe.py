@@ -98,7 +98,7 @@ def _text(yaml: YAML, document: Any) -> str:
 
 
 def _named_files(policy: Path) -> dict[str, str]:
-    from hafw.policy.pack import pack
+    from hafw.policy.load import pack
     from hafw.policy.sources import unpack
 
     try:

@@ -1,7 +1,7 @@
-"""Run the policy worker and take its result, with a bound. Shell.
+"""The client side of the policy worker: run it, parse its result, read its records. Shell.
 
-The kernel applies a transaction whole or not at all, so a worker that is killed at the bound
-leaves either the old rules or the new ones, never a mixture.
+The kernel applies a transaction completely or not at all. A worker that is killed at the timeout
+therefore leaves either the old rules or the new ones, never a mixture.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ LOAD_S_MAX = 120.0
 
 
 class PolicyResult(msgspec.Struct, frozen=True):
-    """The worker's line on stdout. `hash` is the policy's, the same on every node; `ruleset` that
-    of this node's compilation, which the kernel carries in its marker chain. `foreign` are other
-    people's base chains in words, or why they cannot be listed; `foreign_drops` those of them
-    that can drop what the policy accepts; `warnings` are about what it refuses although it
-    translates it."""
+    """The result of a policy check or load, which the worker prints as one line of JSON.
+
+    `hash` identifies the policy and is the same on every node. `ruleset` identifies this node's
+    compilation, and is in the name of the marker chain. `foreign` describes base chains that other
+    programs own, or says why they cannot be listed. `foreign_drops` are those that can drop what
+    the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
+    """
 
     ok: bool
     error: str = ""
@@ -44,8 +46,10 @@ class PolicyResult(msgspec.Struct, frozen=True):
 
 
 class Ruleset(msgspec.Struct, frozen=True):
-    """``RUN/ruleset.json``: what the worker loaded last. `kernel` hashes what the kernel has of
-    it, in the way that `hashed` names: "" is libnftables' listing, which depends on its version.
+    """The record of the ruleset that the worker loaded last, stored in ``RUN/ruleset.json``.
+
+    `kernel` is a hash of the tables as read back from the kernel, and `hashed` names the method.
+    The method "" is libnftables' listing, which depends on the library's version.
     """
 
     file: str
@@ -61,41 +65,48 @@ HASHED = "netlink 1"
 
 
 def ruleset_file(paths: NodePaths) -> Path:
+    """Return the path of the record of the last loaded ruleset."""
     return paths.run / "ruleset.json"
 
 
 def read_ruleset(paths: NodePaths) -> Ruleset | None:
-    """None if nothing was loaded, or the record cannot be read."""
+    """Return the record of the last loaded ruleset, or None if it is missing or unreadable."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(ruleset_file(paths).read_bytes(), type=Ruleset)
     return None
 
 
 def write_ruleset(paths: NodePaths, ruleset: Ruleset) -> None:
-    """Raises StateError."""
+    """Write the record of the last loaded ruleset to the run directory. Raises StateError."""
     write_atomically(ruleset_file(paths), msgspec.json.encode(ruleset), mode=0o600)
 
 
 def write_batch(paths: NodePaths, ruleset: str, batch: bytes) -> None:
-    """Keep what the kernel was given, to give it again (``RUN/ruleset.batch``). StateError."""
-    write_atomically(_batch_file(paths), _seal(ruleset, batch) + batch, mode=0o600)
+    """Save the netlink transaction of a loaded ruleset, so that it can be replayed. Raises
+    StateError.
+    """
+    write_atomically(_batch_file(paths), _checksum(ruleset, batch) + batch, mode=0o600)
 
 
 def read_batch(paths: NodePaths) -> bytes | None:
-    """That of the recorded ruleset; None if there is none, or it is not whole."""
+    """Return the saved netlink transaction of the last loaded ruleset, or None if missing or
+    damaged.
+    """
     ruleset = read_ruleset(paths)
     with suppress(OSError):
         content = _batch_file(paths).read_bytes()
-        if ruleset is not None and content[:32] == _seal(ruleset.ruleset, content[32:]):
+        if ruleset is not None and content[:32] == _checksum(ruleset.ruleset, content[32:]):
             return content[32:] or None
     return None
 
 
 def _batch_file(paths: NodePaths) -> Path:
+    """Return the path of the saved netlink transaction."""
     return paths.run / "ruleset.batch"
 
 
-def _seal(ruleset: str, batch: bytes) -> bytes:
+def _checksum(ruleset: str, batch: bytes) -> bytes:
+    """Return a checksum that ties a saved transaction to its ruleset hash."""
     return hashlib.sha256(ruleset.encode() + batch).digest()
 
 
@@ -107,6 +118,7 @@ def worker_command(
     check: bool = False,
     verify: bool = False,
 ) -> list[str]:
+    """Return the command line that runs the policy worker to load, check or verify a policy."""
     command = [sys.executable, "-m", "hafw.policy.worker", "--node", node]
     command += ["--config", str(config_file)]
     if policy_file is not None:
@@ -115,7 +127,7 @@ def worker_command(
 
 
 def parse_result(stdout: bytes) -> PolicyResult | None:
-    """The worker's last line; None if there is no result."""
+    """Parse the last line of the policy worker's output; return None if it is not a result."""
     lines = stdout.strip().splitlines()
     with suppress(msgspec.MsgspecError):
         return msgspec.json.decode(lines[-1], type=PolicyResult) if lines else None
@@ -131,8 +143,10 @@ def apply_policy(
     verify: bool = False,
     timeout_s: float = LOAD_S_MAX,
 ) -> PolicyResult:
-    """Blocks for up to `timeout_s`. In the network namespace of the caller. Never raises for a
-    policy that is refused: `ok` is false then, and `error` says why."""
+    """Run the policy worker in the caller's network namespace, and wait for its result.
+
+    A refused policy or a timeout does not raise: `ok` is then false, and `error` says why.
+    """
     command = worker_command(config_file, node, policy_file, check=check, verify=verify)
     try:
         done = subprocess.run(command, capture_output=True, timeout=timeout_s, check=False)
@@ -141,6 +155,6 @@ def apply_policy(
     result = parse_result(done.stdout)
     if result is not None:
         return result
-    words = done.stderr.decode(errors="replace").strip().splitlines()
-    reason = words[-1] if words else f"exit code {done.returncode}"
+    errors = done.stderr.decode(errors="replace").strip().splitlines()
+    reason = errors[-1] if errors else f"exit code {done.returncode}"
     return PolicyResult(ok=False, error=f"the policy worker gave no result: {reason}")

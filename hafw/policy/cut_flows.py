@@ -22,7 +22,7 @@ from hafw.policy.tables.matches import service_matches
 from hafw.policy.tables.site import Site
 
 PLACES_MAX = 3
-"""Places that one warning names."""
+"""Maximum number of locations that one warning names."""
 _STATEMENTS = {
     "notrack": r"\bnotrack\b",
     "ct zone": r"\bct\s+(?:original\s+|reply\s+)?zone\s+set\b",
@@ -32,14 +32,17 @@ _STATEMENTS = {
 
 
 def statements(site: Site) -> dict[str, Statement]:
-    """Return the policy's statements by fingerprint. A fingerprint changes with the packets that
-    the statement applies to, but not with its position or comment."""
+    """Return the policy's statements that established flows depend on, keyed by fingerprint.
+
+    A fingerprint changes with the packets that the statement applies to, but not with its position
+    or comment.
+    """
     found = {
         _fingerprint(_scope(site, item)): Statement("notrack", f"notrack.{number}")
         for number, item in enumerate(site.policy.notrack)
     }
     if site.policy.nft_text.says("|".join(_STATEMENTS.values())):
-        found |= _in_files(site)
+        found |= _file_statements(site)
     return found
 
 
@@ -68,17 +71,23 @@ def cut_flows(before: Mapping[str, Statement], after: Mapping[str, Statement]) -
 
 
 def _only_in(one: Mapping[str, Statement], other: Mapping[str, Statement], kind: str) -> str:
+    """Return, as text, the locations of the statements of a kind that are in `one` but not
+    `other`.
+    """
     places = [found.place for key, found in one.items() if key not in other and found.kind == kind]
     more = f" and {len(places) - PLACES_MAX} more" if len(places) > PLACES_MAX else ""
     return ", ".join(places[:PLACES_MAX]) + more
 
 
 def _fingerprint(parts: object) -> str:
+    """Return a short hash of a value's repr."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
 def _scope(site: Site, item: Notrack) -> list[object]:
-    """Describe the packets that an entry matches, with every name resolved."""
+    """Return a description of the packets that a `notrack` entry matches, with all names
+    resolved.
+    """
     scope: list[object] = [
         sorted({device for zone in zones for device in site.incoming(zone)})
         for zones in (item.from_, item.to)
@@ -104,10 +113,13 @@ class _Command:
     block: str
 
 
-def _in_files(site: Site) -> dict[str, Statement]:
+def _file_statements(site: Site) -> dict[str, Statement]:
+    """Return the notrack, ct zone, tproxy and stateless NAT statements of the nft files, by
+    fingerprint.
+    """
     files = site.policy.nft_text
     commands = list(_commands(NftText((*definitions(site, files), *files.lines))))
-    context = _Context(site, commands)
+    context = _Fingerprinter(site, commands)
     return {
         context.fingerprint(command): Statement(kind, f"{command.line.file}:{command.line.number}")
         for command in commands
@@ -143,10 +155,13 @@ def _commands(files: NftText) -> Iterator[_Command]:
                 words.append(token)
 
 
-class _Context:
-    """Fingerprints of rules, over all that decides which packets reach them: the hook and earlier
-    verdicts of their chain, the jumps to that chain, and the variables and sets that any of these
-    use. Each part is hashed once, so the work grows with the length of the files."""
+class _Fingerprinter:
+    """A calculator of fingerprints for nft rules that cover everything deciding which packets
+    reach them.
+
+    That is the hook and earlier verdicts of their chain, the jumps to that chain, and the
+    variables and sets that any of these use. Each part is hashed once, so the work is linear.
+    """
 
     def __init__(self, site: Site, commands: list[_Command]) -> None:
         self._lists = site.policy.addresses
@@ -167,25 +182,33 @@ class _Context:
                 verdicts[command.block] = _fingerprint((before, self._own(command)))
 
     def fingerprint(self, rule: _Command) -> str:
+        """Return a hash of a rule, the earlier verdicts in its chain, and the jumps that lead to
+        it.
+        """
         callers = self._once(rule.block, map(self.fingerprint, self._callers[rule.block]))
         return _fingerprint((self._own(rule), self._earlier[id(rule)], callers))
 
     def _own(self, command: _Command) -> str:
+        """Return a hash of a command's text and the values of the variables and sets that it
+        uses.
+        """
         names = re.findall(r"[$@][\w./-]+", command.code)
         return _fingerprint((command.text, [self._once(n, self._values(n)) for n in names]))
 
     def _values(self, name: str) -> Iterator[object]:
+        """Yield the definitions or addresses behind a ``$variable`` or ``@set``."""
         yield from map(self._own, self._declared[name])
         if (listed := re.fullmatch(r"@list_(.+)_([46])", name)) and listed[1] in self._lists:
             yield self._lists[listed[1]].of(int(listed[2]))
 
     def _once(self, key: str, parts: Iterator[object]) -> str:
+        """Return the hash of `parts`, computed only once per key."""
         if key not in self._known:
-            self._known[key] = ""  # Names may form a cycle, for tables are not told apart.
+            self._known[key] = ""  # Names may form a cycle, because tables are not distinguished.
             self._known[key] = _fingerprint(list(parts))
         return self._known[key]
 
 
 def _ends_chain(words: list[str]) -> bool:
-    """Tell whether a command is a hook, or lets some packets skip the rules behind it."""
+    """Return True if a command is a hook, or lets some packets skip the rules after it."""
     return "notrack" not in words and bool({"hook", "accept", "return", "goto"} & {*words})

@@ -1,4 +1,4 @@
-"""Read policy.yaml: a `Policy`, or a `ConfigError` that names everything wrong in it."""
+"""Read and validate policy.yaml with the files that it names, or pack them into one file."""
 
 from __future__ import annotations
 
@@ -23,31 +23,36 @@ from hafw.policy.sources import Sources
 
 CODE_BYTES_MAX = 1 << 20
 DOUBTS_SHOWN_MAX = 3
-"""Warnings about lines of one list file; they must leave room for the other warnings."""
+"""Maximum number of warnings about lines of one list file, to leave room for other warnings."""
 
 
 def policy_file(config_file: Path, cluster: ClusterConfig) -> Path:
-    """The policy that a cluster.yaml names: relative to it."""
+    """Return the path of the policy that a cluster.yaml names, relative to that file."""
     return config_file.parent / cluster.policy
 
 
 def load_policy(file: Path, cluster: ClusterConfig | None = None) -> Policy:
-    """With a cluster, what the policy says of segments and VIPs is checked too. Raises
-    ConfigError."""
+    """Read and validate a policy file. Raises ConfigError listing every problem.
+
+    With `cluster`, the policy's segments and VIPs are checked against it too.
+    """
     return read_policy(file, cluster)[1]
 
 
 def read_policy(
     file: Path, cluster: ClusterConfig | None = None, sources: Sources | None = None
 ) -> tuple[Document, Policy]:
-    """The document knows the lines. `file` may be a pack."""
+    """Read and validate a policy file or pack; return the policy with its parsed YAML document.
+
+    The document has the line numbers. Raises ConfigError.
+    """
     sources = sources or Sources(file)
     document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
     return document, validate_policy(document, cluster, sources)
 
 
 def _list_files(document: Document) -> dict[str, str]:
-    """The files that the document names, by list."""
+    """Return the file name of each address list that the policy reads from a file."""
     named = document.value.get("addresses")
     return {
         name: value["file"]
@@ -57,6 +62,7 @@ def _list_files(document: Document) -> dict[str, str]:
 
 
 def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
+    """Read an address list file, attaching warnings about doubtful lines. Raises ConfigError."""
     read, shown = read_list(sources.text(file, fallback="latin-1")), sources.shown(file)
     if read.problems:
         problems = [ConfigProblem("", why, line, entry) for line, entry, why in read.problems]
@@ -73,7 +79,10 @@ def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
 
 
 def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
-    """It is compiled, and not run: this process may be root's."""
+    """Return the classifier with its source code, after checking its syntax and function name.
+
+    The code is not run, because this process may be root. Raises ConfigError.
+    """
     file, code = sources.shown(classifier.file), sources.text(classifier.file, CODE_BYTES_MAX)
     try:
         names = compile(code, file, "exec", dont_inherit=True).co_names
@@ -88,9 +97,14 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
 def validate_policy(
     document: Document, cluster: ClusterConfig | None = None, sources: Sources | None = None
 ) -> Policy:
-    """Reads the files that the document names, too."""
+    """Validate a parsed policy document, and read the list, nft and classifier files that it
+    names.
+
+    Raises ConfigError.
+    """
     if files := _list_files(document):
-        # The model sees empty lists there: it asks for names alone, and files are long.
+        # Validate with empty lists in their place: the model needs only the names, and files are
+        # long.
         lists = dict(document.value["addresses"])
         for name in files:
             lists[name] = {key: value for key, value in lists[name].items() if key != "file"} or []
@@ -118,3 +132,15 @@ def validate_policy(
         ]
         raise ConfigError(document.file, in_file_order(problems))
     return policy
+
+
+def pack(file: Path) -> bytes:
+    """Return a policy and all files that it names as one compressed pack. Raises ConfigError.
+
+    The rules are not validated, because they name no files.
+    """
+    sources = Sources(file)
+    document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
+    document.value.pop("rules", None)
+    validate_policy(document, None, sources)
+    return sources.packed()

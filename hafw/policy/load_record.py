@@ -1,4 +1,4 @@
-"""``RUN/changeover.json``: what each load leaves for the next (`hafw.policy.changeover`). Shell.
+"""``RUN/changeover.json``: the record that each policy load leaves for the next one. Shell.
 
 hafwd reads it too, so this module does not import the compiler.
 """
@@ -17,15 +17,21 @@ from hafw.policy.loaded import loaded_marker
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """A statement that established flows depend on. See `hafw.policy.cut_flows`."""
+    """The kind and location of a statement that established flows depend on, such as `notrack`.
+
+    See `hafw.policy.cut_flows`.
+    """
 
     kind: str
     place: str
 
 
 class LoadedPolicy(msgspec.Struct, frozen=True):
-    """What the next load needs to know of the policy in force. `ruleset` is the hash in its marker
-    chain, `classifiers` has a hash of each order, and `cut_flows` the warnings of its own load."""
+    """The facts about the policy in force that the next load compares itself with.
+
+    `ruleset` is the hash in its marker chain, `classifiers` has a hash of each classifier's
+    settings, and `cut_flows` has the warnings of its own load.
+    """
 
     ruleset: str
     statements: dict[str, Statement]
@@ -43,9 +49,11 @@ def read_loaded(paths: NodePaths) -> LoadedPolicy | None:
 
 
 def write_loaded(paths: NodePaths, loaded: LoadedPolicy) -> None:
-    with suppress(StateError):  # A full /run: the policy is in force all the same.
+    """Save the record of the policy just loaded, ignoring write errors."""
+    with suppress(StateError):  # Even if /run is full, the policy is in force.
         write_atomically(_file(paths), msgspec.json.encode(loaded), mode=0o600)
 
 
 def _file(paths: NodePaths) -> Path:
+    """Return the path of the load record."""
     return paths.run / "changeover.json"

@@ -1,7 +1,7 @@
-"""What the kernel has of our tables, compared with what was to be loaded. Shell: asks the kernel.
+"""Read hafw's tables from the kernel, and send a ruleset to it. Shell.
 
-Handles, counters and what fills by itself (hafw_state, flows that wait to be replicated) are left
-out; all else changes only by a load or by somebody else's hand: that is drift.
+Handles, counters and dynamic set elements (hafw_state, delayed flows) are ignored. Anything else
+that changes without a load is drift.
 """
 
 from __future__ import annotations
@@ -16,24 +16,32 @@ from hafw.kernel.nft_tables import file_tables
 from hafw.policy.tables.names import MARKER, TABLES
 
 _KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table": None}
-"""By libnftables' word, the kernel's; everything else is an object."""
+"""The kernel's kind of item for each libnftables keyword. All others are stateful objects."""
 
 
 def kernel_contents(unlisted: Collection[str] = ()) -> TableContents:
-    """In the calling thread's network namespace, without what fills by itself and the elements of
-    hafw's `unlisted` sets. Raises KernelError."""
+    """Read the policy's nftables tables from the calling thread's network namespace.
+
+    Dynamic elements and the elements of the `unlisted` sets are left out. Raises KernelError.
+    """
     beside = {(f, name): read_tables([name], f, changing=False) for f, name in file_tables()}
     return replace(read_tables(TABLES, changing=False, unlisted=unlisted), beside=beside)
 
 
 def send_ruleset(batch: bytes, *, commit: bool = True) -> None:
-    """Tables of the last policy's nft files go in the same transaction. Raises KernelError."""
+    """Send a ruleset transaction to the kernel, or only test it if not `commit`. Raises
+    KernelError.
+
+    The same transaction deletes the tables of the previous policy's nft files.
+    """
     send_batch(without(file_tables()) + batch, commit=commit)
 
 
 def loaded_marker(nft: object = None) -> str | None:  # noqa: ARG001  (a released argument)
-    """Hash of the compilation that is loaded, from the marker chain; None if none is, or if one
-    of our tables is missing. Cheap: lists no rules. Raises KernelError."""
+    """Return the hash of the loaded ruleset from its marker chain, without listing any rules.
+
+    Returns None if no ruleset is loaded or one of hafw's tables is missing. Raises KernelError.
+    """
     chains = chain_names(TABLES)
     if chains.keys() != set(TABLES):
         return None
@@ -42,7 +50,7 @@ def loaded_marker(nft: object = None) -> str | None:  # noqa: ARG001  (a release
 
 
 def expected_counts(document: dict[str, Any]) -> dict[str, int]:
-    """Objects that a load of the document leaves in the kernel, by kind."""
+    """Return how many chains, rules, sets and objects loading an nft document creates."""
     counts = dict.fromkeys(("chain", "rule", "set", "object"), 0)
     for command in document["nftables"]:
         for word in command.get("add", {}):

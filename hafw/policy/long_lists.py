@@ -1,8 +1,8 @@
-"""Long lists of plain addresses go round libnftables and the trial. Pure.
+"""Let large sets of single addresses bypass libnftables and the dry run. Pure.
 
-The kernel begins each datagram of a listing at the set's first element again, so a listing takes
-the square of its length. Hence only the first address is tried; the others are written as the
-kernel lists that one.
+The kernel restarts at a set's first element for each datagram of a dump, so a dump takes quadratic
+time. The dry run therefore loads only the first address, and the others are encoded from how the
+kernel dumps that one.
 """
 
 from __future__ import annotations
@@ -15,13 +15,18 @@ from hafw.kernel.netlink import attribute, attributes, text
 from hafw.kernel.nft_dump import TableContents
 
 LONG = 1024
-"""Addresses. So many fit into one attribute, too."""
+"""A set with more addresses bypasses the dry run. This many also fit into one netlink
+attribute.
+"""
 _FAMILIES = {"ipv4_addr": socket.AF_INET, "ipv6_addr": socket.AF_INET6}
 Keys = dict[str, list[bytes]]
-"""By the name of their set."""
+"""The packed addresses of each large set, by set name."""
 
 
 def shortened(document: dict[str, Any]) -> tuple[dict[str, Any], Keys]:
+    """Return the nft document with each large set cut to one address, and all addresses of those
+    sets.
+    """
     commands, keys = list(document["nftables"]), {}
     for at, command in enumerate(commands):
         made = command.get("add", {}).get("set")
@@ -34,7 +39,9 @@ def shortened(document: dict[str, Any]) -> tuple[dict[str, Any], Keys]:
 
 
 def filled(tried: TableContents, keys: Keys) -> TableContents:
-    """As if the document had not been `shortened`."""
+    """Put the addresses removed by `strip_large_sets` back into the table contents from a dry
+    run.
+    """
     elements = []
     for listed in tried.elements:
         fields = attributes(listed)
@@ -50,7 +57,9 @@ def filled(tried: TableContents, keys: Keys) -> TableContents:
 
 
 def _sized(made: bytes, keys: Keys) -> bytes:
-    """NFTA_SET_DESC: a constant set has room for just its elements."""
+    """Return a set's netlink description with NFTA_SET_DESC sized for all its addresses, if it is
+    large.
+    """
     fields = attributes(made)
     if own := keys.get(text(fields[2])):
         fields[9] = attribute(1, len(own).to_bytes(4))
@@ -58,5 +67,6 @@ def _sized(made: bytes, keys: Keys) -> bytes:
 
 
 def emptied(whole: TableContents, keys: Keys) -> TableContents:
+    """Return the table contents without the elements of the large sets."""
     others = [listed for listed in whole.elements if text(attributes(listed)[2]) not in keys]
     return replace(whole, elements=others)

@@ -1,7 +1,7 @@
-"""The files that a policy consists of: on disk, or packed into one. Shell.
+"""Access to the files that make up a policy, on disk or in a pack. Shell.
 
-A pack is `MAGIC`, one byte of version, and zlib of a JSON object: each file's text by the name
-that the policy knows it by, the policy itself first.
+A pack is `MAGIC`, a version byte, and a zlib-compressed JSON object. The object maps each file
+name, as the policy writes it, to the file's text. The policy itself comes first.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ from hafw.policy.file.nft_text import Line
 
 MAGIC, VERSION = b"\0hafw policy\0", 1
 PACK_BYTES_MAX = 4 * FILE_BYTES_MAX
-"""Unpacked."""
+"""The maximum size of a pack after decompression."""
 INCLUDES_MAX = 1024
 _INCLUDE = re.compile(r'\s*include\s+"([^"\0]+)"\s*;?\s*(?:#.*)?')
 
 
 def _refused(file: str, message: str) -> ConfigError:
+    """Return a ConfigError about a whole file."""
     return ConfigError(file, [ConfigProblem("", message)])
 
 
 def is_pattern(name: str) -> bool:
-    """Its text in a pack is the names that an `include` has found."""
+    """Return True if a name is a glob pattern. A pack stores the matching names as its text."""
     return bool({*name} & {*"*?["})
 
 
 def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
-    """Raises ConfigError."""
+    """Return the text of each file in a policy pack, by name. Raises ConfigError."""
     version, content = packed[len(MAGIC) :][:1], packed[len(MAGIC) + 1 :]
     if packed.startswith(MAGIC) and int.from_bytes(version) > VERSION:
         raise _refused(file, "was packed by a newer release of hafw")
@@ -48,40 +49,46 @@ def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
 
 
 class Sources:
-    """Of a policy.yaml or a pack. Each file is read once. All methods raise ConfigError."""
+    """A caching reader for a policy and the files that it names, from disk or from a pack.
+
+    All methods raise ConfigError.
+    """
 
     def __init__(self, file: Path, unpacked: Mapping[str, str] | None = None) -> None:
         self._texts = dict(unpacked or {})
-        with suppress(OSError, ValueError):  # `read_text` has the words.
+        with suppress(OSError, ValueError):  # `read_text` reports the error later.
             if not unpacked and file.is_file():
                 with file.open("rb") as stream:
                     if stream.read(len(MAGIC)) == MAGIC:
                         self._texts = unpack(MAGIC + stream.read(), str(file))
         self._packed = bool(self._texts)
-        self._folder = Path() if self._packed else file.parent
+        self._directory = Path() if self._packed else file.parent
         self._includes = 0
         self.policy = next(iter(self._texts), file.name)
 
     def shown(self, name: str) -> str:
-        """In errors."""
-        return str(self._folder / name)
+        """Return the path of a policy's file as error messages show it."""
+        return str(self._directory / name)
 
     def text(self, name: str, bytes_max: int = FILE_BYTES_MAX, fallback: str | None = None) -> str:
+        """Return the text of one of the policy's files, reading it only once."""
         if name not in self._texts:
             if self._packed:
                 raise _refused(name, "is not in the pack")
             self._texts[name] = read_text(
-                self._folder / name, bytes_max=bytes_max, fallback=fallback
+                self._directory / name, bytes_max=bytes_max, fallback=fallback
             )
         return self._texts[name]
 
     def nft_lines(self, name: str, within: tuple[str, ...] = ()) -> Iterator[Line]:
-        """With what it includes, which is named relative to the policy too."""
+        """Yield the lines of an nft file with `include` expanded, relative to the policy's
+        directory.
+        """
         shown = self.shown(name)
-        for number, words in enumerate(
+        for number, content in enumerate(
             re.split("\r\n|\r|\n", self.text(name, fallback="latin-1")), 1
         ):
-            line = Line(shown, number, words.replace("\xa0", " ").rstrip())
+            line = Line(shown, number, content.replace("\xa0", " ").rstrip())
             if (included := _INCLUDE.fullmatch(line.text)) is None:
                 yield line
                 continue
@@ -94,16 +101,18 @@ class Sources:
                 yield from self.nft_lines(other, (*within, name))
 
     def matching(self, pattern: str) -> list[str]:
-        """What a pattern has found is kept under its name, for whoever has the pack alone."""
+        """Return the file names that match a glob pattern, and remember them for the pack."""
         if not is_pattern(pattern):
             return [pattern]
         if not self._packed:
-            found = sorted(glob.glob(pattern, root_dir=self._folder))
-            self._texts[pattern] = "".join(f"{n}\n" for n in found if (self._folder / n).is_file())
+            found = sorted(glob.glob(pattern, root_dir=self._directory))
+            self._texts[pattern] = "".join(
+                f"{n}\n" for n in found if (self._directory / n).is_file()
+            )
         return self.text(pattern).splitlines()
 
     def packed(self) -> bytes:
-        """All that was read."""
+        """Return a pack of all files that have been read so far."""
         plain = msgspec.json.encode(self._texts)
         if len(plain) >= PACK_BYTES_MAX:
             raise _refused(

@@ -1,16 +1,17 @@
 """Load a policy into the kernel, in a process of its own: ``python -m hafw.policy.worker``.
 
 An nft load is not preemptible and holds its CPU for milliseconds, so the worker pins itself to
-`cpus.policy`, away from the lease loop. It reads and checks the files, compiles, has the kernel
-validate the transaction in an empty network namespace, applies it, reads the result and compares.
-On any failure nothing has changed: the old rules stay. One line of JSON on stdout is the result
-(`hafw.policy.apply.PolicyResult`); exit 0 or 1.
+`cpus.policy`, away from the lease loop. It reads and compiles the policy, dry-runs it in an empty
+network namespace, applies it and verifies the result. On any failure the old rules stay. The
+result is one line of JSON on stdout (`hafw.policy.apply.PolicyResult`), and exit code 0 or 1.
 
-``--check`` stops after the dry run. ``--verify`` compares the kernel with what was loaded last.
-``--staged`` is where a check leaves its work, and where a load takes it from if it is there.
-``--pack`` only packs the files into the store; `hash` is then the pack's name.
-Beside the result, ``RUN/ruleset.json`` keeps what was loaded, for ``--verify``, and
-``RUN/ruleset.batch`` the transaction itself, for a hafwd whose tables somebody has flushed.
+- ``--check`` stops after the dry run.
+- ``--verify`` compares the kernel with the ruleset loaded last.
+- ``--staged`` names the file in which a check leaves its work for the load.
+- ``--pack`` only packs the files into the store; `hash` is then the pack's name.
+
+A load writes ``RUN/ruleset.json`` for ``--verify``, and ``RUN/ruleset.batch`` so that hafwd can
+restore flushed tables.
 """
 
 from __future__ import annotations
@@ -40,13 +41,16 @@ from hafw.policy.tables.names import FORMER_TABLES, TABLES
 
 
 def _pin(cpus: CpuConfig) -> None:
+    """Pin this process to the CPU for policy loads. Raises StateError if a configured one is
+    unusable.
+    """
     cpu = policy_cpu(cpus, usable_cpus())
     try:
         os.sched_setaffinity(0, {cpu})
     except OSError as error:
         if cpus.policy is not None:
             raise StateError(f"cpus.policy: cannot use CPU {cpu}: {error.strerror}") from None
-        # It went offline just now: stay where the kernel puts us.
+        # The CPU has just gone offline, so stay unpinned.
 
 
 def run(
@@ -58,41 +62,46 @@ def run(
     verify: bool = False,
     staged: Path | None = None,
 ) -> PolicyResult:
-    """Raises HafwError; then nothing has changed (but see `hafw.policy.loading`)."""
+    """Load, check or verify a node's policy in this process, and return the result. Raises
+    HafwError.
+    """
     started = time.monotonic()
     cluster = load_cluster(config)
     paths = NodePaths(node)
     if verify:
         _pin(cluster.cpus)
         return _verify(paths, started)
-    # To compare takes neither a reader nor a compiler, and is done once a minute.
-    from hafw.policy.staging import load, try_here
+    # Verifying runs once a minute and should not pay for importing the compiler.
+    from hafw.policy.loading import check_policy, load_staged
 
     _pin(cluster.cpus)
     file = policy or config.parent / cluster.policy
     if check:
-        made = try_here(cluster, paths, file, staged)
+        result = check_policy(cluster, paths, file, staged)
     else:
-        made = load(cluster, paths, file, staged, _is_awaited)
-    return msgspec.structs.replace(made, seconds=round(time.monotonic() - started, 3))
+        result = load_staged(cluster, paths, file, staged, _is_awaited)
+    return msgspec.structs.replace(result, seconds=round(time.monotonic() - started, 3))
 
 
 def _is_awaited() -> bool:
-    """A pipe that nobody reads any more has an error."""
+    """Return True if the parent still has the pipe on standard output open."""
     output = select.poll()
     output.register(1, select.POLLERR)
     return not output.poll(0)
 
 
 def _pack(node: str, file: Path) -> PolicyResult:
-    from hafw.policy.pack import pack
+    """Pack a policy's files into the node's store, and return the pack's name as `hash`."""
+    from hafw.policy.load import pack
     from hafw.policy.stored.store import Store
 
     return PolicyResult(ok=True, hash=Store(NodePaths(node)).stage(pack(file)))
 
 
 def _verify(paths: NodePaths, started: float) -> PolicyResult:
-    """Raises RefusedError if nothing was loaded, or the kernel has something else by now."""
+    """Compare the kernel's tables with the last loaded ruleset; raise RefusedError if they
+    differ.
+    """
     ruleset = read_ruleset(paths)
     if ruleset is None:
         raise RefusedError(f"no policy was loaded on {paths.node}")
@@ -100,7 +109,7 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
         raise RefusedError("the loaded policy is gone from the kernel, or another is there")
     found = kernel_contents()
     if ruleset.hashed != HASHED:
-        # Hashed in another way, by the release that loaded it: what can be compared is.
+        # An older release hashed it differently, so only the number of rules can be compared.
         rules = read_tables((*TABLES, *FORMER_TABLES)).counts["rule"]
         if rules != ruleset.rules:
             raise RefusedError(
@@ -110,7 +119,7 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
         ruleset = msgspec.structs.replace(ruleset, kernel=found.digest(), hashed=HASHED)
         with suppress(StateError):
             write_ruleset(paths, ruleset)
-    # Twice: a dump during somebody's transaction may be half before it.
+    # Read twice, because a dump during another program's transaction may be inconsistent.
     if found.digest() != ruleset.kernel != (digest := kernel_contents().digest()):
         raise RefusedError(
             f"drift: somebody changed our tables since {ruleset.loaded_at} "
@@ -127,8 +136,11 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
 
 
 def _with_foreign_chains(result: PolicyResult) -> PolicyResult:
-    """What an accept of ours does not override (Docker's FORWARD, firewalld). Never a reason to
-    fail: the policy is in force or not whatever others have."""
+    """Add other programs' base chains (Docker, firewalld) to a result, as they can drop accepted
+    packets.
+
+    They never make the load fail.
+    """
     try:
         chains = foreign_base_chains((*TABLES, ANCHOR_TABLE))
     except KernelError as error:
@@ -141,6 +153,9 @@ def _with_foreign_chains(result: PolicyResult) -> PolicyResult:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the policy worker from the command line, print its JSON result and return the exit
+    code.
+    """
     parser = argparse.ArgumentParser(prog="hafw-policy", description="Load a policy.")
     parser.add_argument("--node", required=True)
     parser.add_argument("--config", required=True, type=Path)

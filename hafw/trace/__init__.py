@@ -1,3 +1,4 @@
-"""What a policy does with a packet, asked of the kernel in a copy of the gateway (`twin`): of one
-packet rule by rule (`follow`), and of all flows whether another policy would let them be
-(`changed`)."""
+"""Trace what a policy does with a packet, by sending it through a sandbox copy of the gateway.
+
+One packet can be followed rule by rule, or all flows can be tested against another policy.
+"""

@@ -1,12 +1,12 @@
-"""Which flows could not have begun as they are under another policy? Shell.
+"""Find the flows that another policy would refuse or translate differently. Shell.
 
-The first packet of each flow is sent through a twin with the new policy, once for each way that
-the dice can fall (`hafw.trace.dice`). If it ever passes with the flow's translation, the flow
-stays. Otherwise the old policy is asked too, as a control: an entry does not say by which device
-its flow came, and where that was guessed wrongly, both policies refuse it alike.
+The first packet of each flow is sent through a sandbox with the new policy, once for each outcome
+of the rules' unpredictable expressions (`hafw.trace.dice`). If it ever passes with the flow's
+translation, the flow stays. Otherwise the old policy is tested as a control: an entry does not
+record its incoming interface, and after a wrong guess both policies refuse it alike.
 
-The twin drops each packet at its very end, so its conntrack table stays empty, and no try changes
-the next one.
+The sandbox drops each packet at the very end, so its conntrack table stays empty and attempts do
+not affect each other.
 """
 
 from __future__ import annotations
@@ -24,29 +24,36 @@ from hafw.errors import KernelError
 from hafw.flow import FlowEntry, FlowKey, Tuple, mark_group
 from hafw.kernel.netlink import attribute
 from hafw.policy.loading import prepare
-from hafw.trace.dice import LOG_GROUP, SLOTS, SLOTS_AT, Choice, Diced, Die, Tag
+from hafw.trace.branches import LOG_GROUP, SLOTS, SLOTS_AT, Choice, Diced, Die, Tag
 from hafw.trace.packets import HEADERS_BYTES_MAX, WITH_PORTS, build, tuple_of
 from hafw.trace.twin import Twin, ask, twin_of
 
 PACKETS_AT_ONCE = 200
 """Well below net.core.netdev_max_backlog."""
 TRIES_MAX = 256
-"""Of one flow. If more ways are open, it is unclear."""
+"""Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
 _NO_CHOICE = Choice(False, None, None)
 _LOG_CONFIG, _PAYLOAD, _PREFIX = 4 << 8 | 1, 9, 10
 
 
 class Changes(NamedTuple):
-    """`unclear`: how many flows stay although the new policy was not seen to pass them."""
+    """The flows that a new policy would refuse or translate differently.
+
+    `unclear` counts the flows that are kept although the new policy was not seen to pass them.
+    """
 
     changed: list[FlowEntry]
     unclear: int
 
 
 @dataclass(slots=True)
-class _Case:
-    """`tries` are still to be made: a way in, and faces by slot. `seen`: what came out."""
+class _FlowTest:
+    """The progress of testing one flow against a policy.
+
+    `tries` holds the remaining attempts, each an incoming interface and the forced values by slot.
+    `seen` holds the addresses with which the packet left.
+    """
 
     entry: FlowEntry
     tries: list[tuple[str, dict[int, int]]]
@@ -60,8 +67,11 @@ def changed_flows(
     cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], *, old: Path, new: Path,
     network: list[bytes], lists: list[bytes],
 ) -> Changes:  # fmt: skip
-    """A flow that a helper expected goes with its master. `network` and `lists` are for the twin.
-    Raises HafwError."""
+    """Return the flows that the new policy would refuse or translate differently than the old one.
+
+    A flow expected by a helper follows its master. `network` and `lists` are copied into the
+    sandbox. Raises HafwError.
+    """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
     def masters() -> Iterator[FlowEntry]:
@@ -71,15 +81,15 @@ def changed_flows(
             else:
                 related.setdefault(FlowKey(entry.key.zone, entry.master), []).append(entry)
 
-    with _court(cluster, node, new, network, lists) as asked:
-        suspects = [case for case in asked.judge(masters()) if not case.fits]
+    with _flow_tester(cluster, node, new, network, lists) as tester:
+        suspects = [case for case in tester.test(masters()) if not case.fits]
     changed = []
     if certain := [case for case in suspects if case.certain]:
-        with _court(cluster, node, old, network, lists) as asked:
-            pairs = zip(asked.judge(case.entry for case in certain), certain, strict=True)
+        with _flow_tester(cluster, node, old, network, lists) as tester:
+            pairs = zip(tester.test(case.entry for case in certain), certain, strict=True)
             changed = [now.entry for was, now in pairs if was.fits or was.seen - now.seen]
     unclear = len(suspects) - len(changed)
-    for entry in changed:  # It grows: a related flow can be a master too.
+    for entry in changed:  # The list grows: a related flow can be a master too.
         changed.extend(related.pop(entry.key, ()))
     return Changes(changed, unclear)
 
@@ -88,28 +98,31 @@ def refused_flows(
     cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], policy: Path,
     network: list[bytes], lists: list[bytes],
 ) -> list[FlowEntry]:  # fmt: skip
-    """Those that one policy is sure not to let begin as they are. Raises HafwError."""
-    with _court(cluster, node, policy, network, lists) as asked:
-        cases = asked.judge(iter(flows))
+    """Return the flows that a policy would certainly refuse or translate differently. Raises
+    HafwError.
+    """
+    with _flow_tester(cluster, node, policy, network, lists) as tester:
+        cases = tester.test(iter(flows))
         return [case.entry for case in cases if case.made and case.certain and not case.fits]
 
 
 @contextmanager
-def _court(
+def _flow_tester(
     cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes]
-) -> Iterator[_Court]:
+) -> Iterator[_FlowTester]:
+    """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
     with twin_of(cluster, node, network) as twin:
-        yield _Court(twin, Diced(prepare(cluster, node, policy).batch), lists)
+        yield _FlowTester(twin, Diced(prepare(cluster, node, policy).batch), lists)
 
 
-class _Court:
-    """A twin with one policy."""
+class _FlowTester:
+    """A tester that replays the first packets of flows through a sandbox with one policy."""
 
     def __init__(self, twin: Twin, diced: Diced, lists: list[bytes]) -> None:
         self._twin, self._tags = twin, diced.tags
         self._groups = {group.index: name for name, group in twin.cluster.groups.items()}
         self._log = twin.listener()
-        # NFULA_CFG_CMD: bind; _MODE: copy so much of the packet; _QTHRESH: tell each at once.
+        # NFULA_CFG_CMD: bind; _MODE: copy this much of the packet; _QTHRESH: report each at once.
         wanted = {1: b"\1", 2: struct.pack("!IBx", SLOTS_AT, 2), 5: struct.pack("!I", 1)}
         body = struct.pack("!2xH", LOG_GROUP) + b"".join(attribute(*w) for w in wanted.items())
         if code := ask(self._log, _LOG_CONFIG, body, 0):
@@ -117,18 +130,20 @@ class _Court:
         twin.watch(f"log group {LOG_GROUP} drop")
         twin.load(diced.batch, lists)
 
-    def judge(self, flows: Iterator[FlowEntry]) -> Iterator[_Case]:
-        """In their order."""
-        while cases := [self._case(entry) for entry in islice(flows, PACKETS_AT_ONCE)]:
+    def test(self, flows: Iterator[FlowEntry]) -> Iterator[_FlowTest]:
+        """Test each flow until it passes or no attempt is left, and yield the results in order."""
+        while cases := [self._new_test(entry) for entry in islice(flows, PACKETS_AT_ONCE)]:
             while waiting := [case for case in cases if case.tries]:
-                self._try(waiting)
+                self._send_attempts(waiting)
             yield from cases
 
-    def _case(self, entry: FlowEntry) -> _Case:
+    def _new_test(self, entry: FlowEntry) -> _FlowTest:
+        """Start the test of a flow, with one attempt for each possible incoming interface."""
         ways = self._twin.ways_in(entry.key.orig, self._groups.get(mark_group(entry.mark)))
-        return _Case(entry, [(way, {}) for way in ways])
+        return _FlowTest(entry, [(way, {}) for way in ways])
 
-    def _try(self, cases: list[_Case]) -> None:
+    def _send_attempts(self, cases: list[_FlowTest]) -> None:
+        """Send the next attempt of each flow into the sandbox, and record the results."""
         for number, case in enumerate(cases):
             (way, faces), orig = case.tries[0], case.entry.key.orig
             slots = bytearray(4 * SLOTS)
@@ -136,40 +151,42 @@ class _Court:
                 struct.pack_into("=I", slots, 4 * slot, face)
             tail = _OURS + number.to_bytes(4) + slots
             self._twin.send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
-        told: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
-        for said in self._twin.heard(self._log):
-            packet = said.get(_PAYLOAD, b"")
+        reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
+        for report in self._twin.heard(self._log):
+            packet = report.get(_PAYLOAD, b"")
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
-                tags, left = told[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]
-                if prefix := said.get(_PREFIX, b"").rstrip(b"\0"):
+                tags, left = reports[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]
+                if prefix := report.get(_PREFIX, b"").rstrip(b"\0"):
                     tags.append(self._tags[int(prefix)])
                 else:
                     left.append(tuple_of(packet))
-        for case, (tags, left) in zip(cases, told, strict=True):
-            _note(case, tags, left)
+        for case, (tags, left) in zip(cases, reports, strict=True):
+            _record_attempt(case, tags, left)
 
 
-def _note(case: _Case, tags: list[Tag], left: list[Tuple]) -> None:
-    """The result of its next try, and which tries that opens."""
+def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None:
+    """Record the result of a flow's current attempt, and queue attempts for the branches it
+    revealed.
+    """
     way, faces = case.tries.pop(0)
     case.made += 1
     if None in tags or any(_fits(case.entry, packet, tags) for packet in left):
         case.fits, case.tries = True, []
         return
     case.seen.update((packet.src, packet.dst) for packet in left)
-    dice = [tag for tag in tags if isinstance(tag, Die)]
-    for die in dice:
-        if die.slot not in faces:
-            case.tries += [(way, faces | {die.slot: face}) for face in die.faces if face]
-            faces = faces | {die.slot: 0}
-    if len({die.slot for die in dice}) < len(set(map(id, dice))):
-        case.certain = False  # Two that share a slot cannot fall differently.
+    branches = [tag for tag in tags if isinstance(tag, Die)]
+    for branch in branches:
+        if branch.slot not in faces:
+            case.tries += [(way, faces | {branch.slot: face}) for face in branch.faces if face]
+            faces = faces | {branch.slot: 0}
+    if len({branch.slot for branch in branches}) < len(set(map(id, branches))):
+        case.certain = False  # Two branches that share a slot cannot be forced separately.
     if case.tries and case.made >= TRIES_MAX:
         case.certain, case.tries = False, []
 
 
 def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:
-    """Could the packet have left as the flow's packets do?"""
+    """Return True if the test packet could have left with the same translation as the flow."""
     choices = {tag.of_source: tag for tag in tags if isinstance(tag, Choice)}
     source, target = (choices.get(side, _NO_CHOICE) for side in (True, False))
     reply = entry.reply
@@ -178,7 +195,7 @@ def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:
         and (left.dst == reply.src or _within(reply.src, target.addresses))
         and (
             left.proto not in WITH_PORTS
-            # Where two flows clash, the kernel takes any other source port.
+            # When two flows collide, the kernel picks any other source port.
             or (
                 (source.ports is None or _within(reply.dport.to_bytes(2), source.ports))
                 and (left.dport == reply.sport or _within(reply.sport.to_bytes(2), target.ports))
@@ -188,4 +205,7 @@ def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:
 
 
 def _within(value: bytes, span: tuple[bytes, bytes] | None) -> bool:
+    """Return True if a packed address or port lies in an inclusive range; False if there is no
+    range.
+    """
     return span is not None and span[0][: len(value)] <= value <= span[1]

@@ -1,7 +1,7 @@
-"""One packet through a twin: the rules that it meets, and what becomes of it. Shell.
+"""Trace one packet through a sandbox: the rules that it matches, and its fate. Shell.
 
-The kernel tells of each rule that a traced packet matches (linux/netfilter/nf_tables.h,
-NFTA_TRACE_*), and with the first of each chain of the packet as it is there.
+The kernel reports each rule that a traced packet matches (linux/netfilter/nf_tables.h,
+NFTA_TRACE_*). The first report in each chain includes the packet's headers at that point.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ DROPS = {
     "held_elsewhere": "its packet mark says that its device's group is not ACTIVE here",
     "handover": "its packet mark says that the group is being handed over",
 }
-"""hafw's own drops in words, by their counters."""
+"""The explanation for each of hafw's built-in drops, by the name of its counter."""
 
 
 class Step(NamedTuple):
-    """A rule that the packet matches, or a chain's policy."""
+    """One step of a trace: a rule that the packet matched, or a chain's policy."""
 
     table: str
     chain: str
@@ -61,8 +61,11 @@ class Step(NamedTuple):
 
 @dataclass
 class Journey:
-    """`verdict`: forwarded, delivered, sent, dropped, rejected or taken. `left`: the packet as it
-    was last seen. `entry`: what conntrack made of it."""
+    """The result of tracing one packet: the rules that it matched, its verdict and the reason.
+
+    `verdict` is forwarded, delivered, sent, dropped, rejected or taken. `left` is the packet's
+    tuple as last seen, and `entry` its conntrack entry.
+    """
 
     left: Tuple
     verdict: str = "dropped"
@@ -74,14 +77,18 @@ class Journey:
 
     @property
     def passes(self) -> bool:
+        """True if the packet was forwarded, delivered locally or sent."""
         return self.verdict in ("forwarded", "delivered", "sent")
 
 
 def follow(
     twin: Twin, policy: Path, lists: list[bytes], way: str, packet: bytes, mac: bytes
 ) -> Journey:
-    """In a twin that has no policy yet. Raises HafwError."""
-    if way == SELF:  # Only what a program sends has an owner.
+    """Load a policy into an empty sandbox, send one packet in on interface `way`, and trace it.
+
+    Raises HafwError.
+    """
+    if way == SELF:  # Only packets sent by a program have a socket owner.
         begin = f"inet {TABLE} {{ {chain('output', FIRST, 'meta skuid 0 meta nftrace set 1')} }}"
     else:
         hook = f'ingress device "{twin.carrier(way)}"'
@@ -95,8 +102,8 @@ def follow(
         )
     listener, journey = twin.listener(_TRACE_GROUPS), Journey(tuple_of(packet))
     refused = twin.send(way, journey.left, packet, mac)
-    for said in twin.heard(listener):
-        _note(journey, said, places, twin, way)
+    for event in twin.heard(listener):
+        _record_event(journey, event, places, twin, way)
     with RequestSocket() as table:
         journey.entry = next((entry for chunk in table.dump() for entry in chunk), None)
     if journey.entry:
@@ -108,27 +115,30 @@ def follow(
     return journey
 
 
-def _note(journey: Journey, said: dict[int, bytes], places: Places, twin: Twin, way: str) -> None:
-    family, table, name = FAMILIES[said[FAMILY][0]], text(said[_TABLE]), text(said[_CHAIN])
-    if _IP in said and family in ("inet", "ip", "ip6"):
-        journey.left = tuple_of(said[_IP] + said.get(_TRANSPORT, b""))
-    if _OIF in said:
-        journey.way_out = twin.names.get(int.from_bytes(said[_OIF]))
+def _record_event(
+    journey: Journey, event: dict[int, bytes], places: Places, twin: Twin, way: str
+) -> None:
+    """Update a trace result with one nftrace message from the kernel."""
+    family, table, name = FAMILIES[event[FAMILY][0]], text(event[_TABLE]), text(event[_CHAIN])
+    if _IP in event and family in ("inet", "ip", "ip6"):
+        journey.left = tuple_of(event[_IP] + event.get(_TRANSPORT, b""))
+    if _OIF in event:
+        journey.way_out = twin.names.get(int.from_bytes(event[_OIF]))
     if table == TABLE:
         if name == "input":
             journey.verdict, journey.why, journey.way_out = "delivered", "", SELF
         elif name == "postrouting":
             journey.verdict, journey.why = "sent" if way == SELF else "forwarded", ""
         return
-    table, kind = table.removeprefix(FILE_TABLE_PREFIX), int.from_bytes(said[_TYPE])
+    table, kind = table.removeprefix(FILE_TABLE_PREFIX), int.from_bytes(event[_TYPE])
     if kind == _BY_POLICY:
-        verdict = _VERDICTS[int.from_bytes(said[_POLICY])]
+        verdict = _VERDICTS[int.from_bytes(event[_POLICY])]
         place = places.of_policy((family, table, name), verdict)
-    elif _HANDLE in said:  # The end of a chain has none.
-        code = int.from_bytes(attributes(said[_VERDICT])[1], signed=True)
+    elif _HANDLE in event:  # The end of a chain has none.
+        code = int.from_bytes(attributes(event[_VERDICT])[1], signed=True)
         verdict = _VERDICTS.get(code if -5 <= code < 0 else code & 0xFF, "continue")
-        place = places.of_rule(family, table, int.from_bytes(said[_HANDLE]))
-        verdict = "reject" if verdict == "drop" and _says(place, "reject") else verdict
+        place = places.of_rule(family, table, int.from_bytes(event[_HANDLE]))
+        verdict = "reject" if verdict == "drop" and _rule_contains(place, "reject") else verdict
     else:
         return
     journey.steps.append(Step(f"{family} {table}", name, verdict, place))
@@ -137,13 +147,15 @@ def _note(journey: Journey, said: dict[int, bytes], places: Places, twin: Twin, 
         journey.why = _why_ended(journey.steps)
 
 
-def _says(place: Place, words: str) -> bool:
+def _rule_contains(place: Place, words: str) -> bool:
+    """Return True if a listed rule contains one of the ``|``-separated words outside quotes."""
     return re.search(rf"(?:^| )(?:{words})(?: |$)", re.sub('".*?"', "", place.rule)) is not None
 
 
 def _why_ended(steps: list[Step]) -> str:
+    """Return the explanation of why the last step dropped, rejected or took the packet."""
     last = steps[-1].place
-    if _says(last, "synproxy"):
+    if _rule_contains(last, "synproxy"):
         return (
             f"{last.name} answers the SYN itself, and connects to the server after the handshake"
         )
@@ -159,7 +171,7 @@ def _why_ended(steps: list[Step]) -> str:
 
 
 def _why_passed(journey: Journey) -> str:
-    """By the last of hafw's filter chains that it met, and what that one called."""
+    """Return the explanation of which rule accepted the packet in hafw's last filter chain."""
     ours = [step for step in journey.steps if step.table == "inet hafw_policy"]
     begun = [at for at, step in enumerate(ours) if step.chain in ("forward", "input", "output")]
     rest = ours[begun[-1] :]
@@ -174,7 +186,7 @@ def _why_passed(journey: Journey) -> str:
 
 
 def _why_lost(twin: Twin, journey: Journey, packet: bytes) -> str:
-    """No rule has dropped it."""
+    """Return the likely reason why a packet disappeared although no rule dropped it."""
     left = journey.left
     if not journey.steps:
         return "its device is down, or the kernel takes no packet of such addresses or length"

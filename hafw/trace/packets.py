@@ -1,4 +1,4 @@
-"""The first packet of a flow from its tuple, and back. Pure."""
+"""Build the first packet of a flow from its tuple, and extract the tuple from a packet. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sync.conntrack.selection import ICMP
 SYN = 0x02
 WITH_PORTS = (flow.IPPROTO_TCP, flow.IPPROTO_UDP, flow.IPPROTO_SCTP, flow.IPPROTO_UDPLITE)
 HEADERS_BYTES_MAX = 72
-"""IPv6, and SCTP with an INIT."""
+"""The size of the longest headers: IPv6, and SCTP with an INIT chunk."""
 _AH = 51
 _HEADER_BYTES = {flow.IPPROTO_TCP: 20, flow.IPPROTO_SCTP: 32}
 _SUM_AT = {flow.IPPROTO_TCP: 16, flow.IPPROTO_UDP: 6, flow.IPPROTO_UDPLITE: 6, 1: 2, 58: 2}
@@ -27,7 +27,10 @@ def build(
     length: int = 0,
     tail: bytes = b"",
 ) -> bytes:
-    """An IP packet, filled up to `length` bytes, and then `tail`. SCTP gets no checksum."""
+    """Build the first IP packet of a flow, padded to `length` bytes and followed by `tail`.
+
+    An SCTP packet gets no checksum.
+    """
     header_bytes = _HEADER_BYTES.get(of.proto, 8)
     filling = length - header_bytes - (20 if of.family == AF_INET else 40)
     rest = bytes(max(0, filling)) + tail
@@ -38,7 +41,7 @@ def build(
         head = struct.pack("!HH8xBxHIIHHI", of.sport, of.dport, 1, size - 12, 1, 65535, 1, 1, 1)
     elif of.proto in ICMP:
         head = struct.pack("!H2xHH", of.dport, of.sport, 1)
-    elif of.proto == _AH:  # IPv6 looks behind it, and finds a tunnel.
+    elif of.proto == _AH:  # IPv6 parses past AH, and finds a tunnel there.
         head = struct.pack("!B7x", 4 if of.family == AF_INET else 41)
     else:
         head = struct.pack("!HHH2x", of.sport, of.dport, size * (of.proto in WITH_PORTS))
@@ -54,7 +57,7 @@ def build(
 
 
 def tuple_of(packet: bytes) -> Tuple:
-    """Of a packet without IP options and extension headers."""
+    """Return the conntrack tuple of an IP packet that has no options or extension headers."""
     if packet[0] >> 4 == 4:
         family, proto, src, dst, at = AF_INET, packet[9], packet[12:16], packet[16:20], 20
     else:

@@ -1,7 +1,7 @@
-"""Where the rules that a kernel has were written: file and line. Pure.
+"""Map the rules in the kernel back to the file and line where they were written. Pure.
 
-What policy.yaml became has the path of its key as its comment. A rule of an nft file has no mark
-of its own, but the n-th rule of a chain is the n-th that the text gives to that chain.
+A rule compiled from policy.yaml has its key path as its comment. A rule from an nft file has no
+such label, but the n-th rule of a chain is the n-th that the text adds to that chain.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.policy.file.nft_text import Line, NftText
 
 Chain = tuple[str, str, str]
-"""Family, table as it was written, and name."""
+"""A chain's family, table name as written in the nft file, and name."""
 
 _TABLE = rf"(?:({'|'.join(FAMILIES.values())}) )?(\S+)"
 _MAKE = r"(?:add |create )?"
@@ -27,8 +27,11 @@ _PATH = re.compile(r"[a-z_]+(?:\.[\w-]+)*(?=:|$)")
 
 
 class Place(NamedTuple):
-    """`rule` and `comment` as nft lists them. `key`: its path in policy.yaml. No `file`: it is
-    hafw's own. `text`: as it was written."""
+    """A kernel rule as nft lists it, and where it was written.
+
+    `key` is its path in policy.yaml and `text` its source text. hafw's built-in rules have no
+    `file`.
+    """
 
     rule: str
     comment: str = ""
@@ -39,16 +42,19 @@ class Place(NamedTuple):
 
     @property
     def name(self) -> str:
+        """The location for display: the policy key, if any, with file and line."""
         where = ":".join(str(part) for part in (self.file, self.line) if part)
         return f"{self.key} ({where})" if self.key else where
 
 
 class Places:
-    """`listing`: of the ruleset, with handles."""
+    """An index from the rule handles in an nft listing to their origin in policy.yaml or nft
+    files.
+    """
 
     def __init__(self, listing: str, document: Document, files: NftText) -> None:
         self._document = document
-        self._heads: dict[Chain, Line] = {}
+        self._declarations: dict[Chain, Line] = {}
         self._written: dict[Chain, list[Line]] = defaultdict(list)
         self._read(files)
         self._counts: dict[Chain, int] = {}
@@ -58,7 +64,7 @@ class Places:
             if found := _LISTED.fullmatch(line):
                 at, comment = self._counts.get(chain, 0), found[3] or ""
                 self._listed[*chain[:2], int(found[4])] = chain, at, Place(found[2], comment)
-                # Deeper ones stand in a chain without a name, and have the place of its rule.
+                # Deeper lines are in an anonymous chain, and share the location of its rule.
                 self._counts[chain] = at + (len(found[1]) == 2 and comment != "hafw")
             elif line.startswith("table "):
                 chain = (line.split()[1], line.split()[2].removeprefix(FILE_TABLE_PREFIX), "")
@@ -66,13 +72,14 @@ class Places:
                 chain = (*chain[:2], line.split()[1])
 
     def of_rule(self, family: str, table: str, handle: int) -> Place:
+        """Return the origin of the kernel rule with this handle."""
         if (family, table, handle) not in self._listed:
             return Place(f"handle {handle}")
         chain, at, place = self._listed[family, table, handle]
         if place.comment == "hafw":
             return place
         if lines := self._written.get(chain):
-            if len(lines) != self._counts[chain]:  # Rules were put or deleted by their handles.
+            if len(lines) != self._counts[chain]:  # Rules were inserted or deleted by handle.
                 return place._replace(file=lines[0].file, text=place.rule)
             return _at(place, lines[at])
         key = _PATH.match(place.comment)
@@ -86,17 +93,19 @@ class Places:
         )
 
     def of_policy(self, chain: Chain, verdict: str) -> Place:
+        """Return the location of the declaration that sets a chain's policy."""
         place = Place(f"policy {verdict}")
-        return _at(place, self._heads[chain]) if chain in self._heads else place
+        return _at(place, self._declarations[chain]) if chain in self._declarations else place
 
     def _read(self, files: NftText) -> None:
+        """Index the lines of the nft files by the chain that they declare or add a rule to."""
         for blocks, words, line in _statements(files):
             if found := re.fullmatch(rf"{_MAKE}(?:table|chain) {_TABLE} (?:chain )?(\S+)", blocks):
                 chain = (found[1] or "ip", found[2], found[3])
                 if not _NO_RULE.match(words):
                     self._written[chain].append(line)
                 elif words.startswith(("type", "policy")):
-                    self._heads[chain] = line
+                    self._declarations[chain] = line
             elif found := re.match(rf"(add |insert )?rule {_TABLE} (\S+) (\S+)", words):
                 lines = self._written[found[2] or "ip", found[3], found[4]]
                 if found[5] not in ("index", "position", "handle"):
@@ -104,7 +113,7 @@ class Places:
 
 
 def _statements(files: NftText) -> Iterator[tuple[str, str, Line]]:
-    """The heads of the table and chain that it stands in, its words, and its first line."""
+    """Yield each statement of the nft files as (enclosing table and chain, text, first line)."""
     blocks: list[str] = []
     words: list[str] = []
     depth, first = 0, Line("", 0, "")
@@ -123,11 +132,12 @@ def _statements(files: NftText) -> Iterator[tuple[str, str, Line]]:
 
 
 def _at(place: Place, line: Line) -> Place:
+    """Return a copy of a rule's location that points at a line of an nft file."""
     return place._replace(file=line.file, line=line.number, text=line.text.strip())
 
 
 def _in_one_line(value: object, path: tuple[str | int, ...] = ()) -> str:
-    """What stands at a path of policy.yaml, however it is laid out there."""
+    """Format the value at a path of policy.yaml as one line of YAML flow style."""
     if isinstance(value, dict):
         if path and path[0] in value:
             return _in_one_line(value[path[0]], path[1:])

@@ -11,7 +11,7 @@ from hafw.errors import RefusedError
 from hafw.kernel.nat_anchor import hold_translations
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
-from hafw.policy import staging
+from hafw.policy import loading
 from tests.integration.policy_packets import ZONES, load
 from tests.integration.policy_spaces import SERVER, VIP_WAN
 
@@ -90,8 +90,8 @@ def work_on(site, file, *, check=False):
     given = load_cluster(site.cluster), NodePaths("gw1"), file
     with entered(site.gateway):
         if check:
-            return staging.try_here(*given, site.run_root / "staged")
-        return staging.load(*given, None, lambda: True)
+            return loading.check_policy(*given, site.run_root / "staged")
+        return loading.load_staged(*given, None, lambda: True)
 
 
 @pytest.mark.parametrize("check", [True, False], ids=["check", "load"])

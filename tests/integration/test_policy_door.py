@@ -8,8 +8,8 @@ import pytest
 from hafw.cli.check_file import check_file
 from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
-from hafw.policy.load import load_policy
-from hafw.policy.pack import pack, unpack
+from hafw.policy.load import load_policy, pack
+from hafw.policy.sources import unpack
 from tests.integration.policy_packets import ZONES, arrived, load
 from tests.integration.policy_spaces import LAB, SERVER, VIP_WAN, datagram, run, send_frame, silent
 

@@ -365,7 +365,7 @@ def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
             raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
         return unpack(paths.loaded_pack.read_bytes())
     if not which.isdecimal():
-        from hafw.policy.pack import pack
+        from hafw.policy.load import pack
 
         return unpack(pack(Path(which)))
     store = Store(paths)

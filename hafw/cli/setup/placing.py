@@ -26,8 +26,7 @@ from hafw.instance import running_pid
 from hafw.keyring import KEY_BYTES, fingerprint
 from hafw.node.keepers.keys import KEY_NAMES
 from hafw.paths import NodePaths
-from hafw.policy.load import read_policy
-from hafw.policy.pack import pack
+from hafw.policy.load import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
 from hafw.policy.trial import try_words
 

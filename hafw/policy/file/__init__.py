@@ -1,1 +1,1 @@
-"""What may be written in policy.yaml: keys, types, relations, named addresses. Pure."""
+"""The schema of policy.yaml: its keys, their types, and the checks between them. Pure."""

@@ -1,8 +1,7 @@
-"""Lists of addresses that have a name in policy.yaml, or a file of their own. Pure.
+"""Named address lists of policy.yaml, written inline or in a file of their own. Pure.
 
-Hundreds of thousands of entries must stay quick to read, so a list is kept as ranges of numbers,
-not as a network object for each line, and becomes one set of nft. `hafw.policy.file.list_files`
-reads the files.
+A list can have hundreds of thousands of entries, so it is kept as ranges of integers rather than
+as network objects. It becomes one nft set. `hafw.policy.file.list_files` reads the files.
 """
 
 from __future__ import annotations
@@ -22,43 +21,44 @@ from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 from hafw.config.fields import NAME_PATTERN, parse_network
 
 TAKEN = ("any", "all")
-"""Names that no list has: people write them for everybody."""
+"""Reserved list names, because people write them to mean every address."""
 PROBLEMS_MAX = 20
-"""Told of one list: the file may be none of this kind at all."""
+"""Maximum number of problems reported for one list, which may not be a list file at all."""
 
 _COMMENT = re.compile("[#;].*")
 _NAME = re.compile(NAME_PATTERN)
 Range = tuple[int, int]
 Entry = IPv4Network | IPv6Network | str
-"""Of a `source` or `destination`: a network, or the name of a list."""
+"""An entry of `source` or `destination`: a network, or the name of a list."""
 _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 _BITS = {4: 32, 6: 128}
 
 
 @dataclass(frozen=True, slots=True)
 class AddressList:
-    """Sorted ranges of each family, without overlap."""
+    """A set of IPv4 and IPv6 addresses, stored as sorted ranges that do not overlap."""
 
     ipv4: tuple[Range, ...] = ()
     ipv6: tuple[Range, ...] = ()
     live: bool = False
-    """`hafwctl set` adds to it."""
+    """True if `hafwctl set` can add to the list at run time."""
     file: str = field(default="", compare=False)
     """The list file that it was read from, if any."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
-    """What was doubtful in that file."""
+    """Warnings about doubtful lines in that file."""
 
     @property
     def count(self) -> int:
-        """The number of its ranges."""
+        """The number of ranges in the list."""
         return len(self.ipv4) + len(self.ipv6)
 
     def without(self, other: AddressList) -> AddressList:
         """Return the addresses that are not in the other list."""
-        ipv4, ipv6 = (tuple(_outside(self.of(f), other.of(f))) for f in (4, 6))
+        ipv4, ipv6 = (tuple(_subtract(self.of(f), other.of(f))) for f in (4, 6))
         return AddressList(ipv4, ipv6)
 
     def of(self, family: int) -> tuple[Range, ...]:
+        """Return the ranges of one IP version."""
         return self.ipv4 if family == 4 else self.ipv6
 
     def __contains__(self, address: IPv4Address | IPv6Address) -> bool:
@@ -67,7 +67,7 @@ class AddressList:
         return place > 0 and number <= ranges[place - 1][1]
 
     def texts(self) -> list[str]:
-        """As it may be written."""
+        """Return the list as address, network and range strings in policy.yaml syntax."""
         return [
             str(element) if isinstance(element, str) else _text(element)
             for family in (4, 6)
@@ -76,13 +76,17 @@ class AddressList:
 
 
 def _text(element: dict[str, Any]) -> str:
+    """Format an nft JSON prefix or range element as ``ADDRESS/LENGTH`` or ``FIRST-LAST``."""
     if "range" in element:
         return "-".join(element["range"])
     return f"{element['prefix']['addr']}/{element['prefix']['len']}"
 
 
 def parse_range(text: str) -> tuple[int, Range]:
-    """(family, first and last address). Raises ValueError that says what would be right."""
+    """Parse an address, network or range into (family, (first, last)) as integers.
+
+    Raises ValueError with the correct syntax.
+    """
     address, slash, length = text.partition("/")
     family = 6 if ":" in address else 4
     try:
@@ -110,7 +114,10 @@ def parse_range(text: str) -> tuple[int, Range]:
 
 
 def _merged(ranges: list[Range]) -> tuple[Range, ...]:
-    """Neighbours become one, but for plain addresses: these are looked up faster by themselves."""
+    """Sort ranges and join those that overlap or touch.
+
+    A list of only single addresses is not joined, because a hash set is faster than intervals.
+    """
     if all(first == last for first, last in ranges):
         return tuple(ends for ends, _ in groupby(sorted(ranges)))
     merged: list[Range] = []
@@ -123,11 +130,12 @@ def _merged(ranges: list[Range]) -> tuple[Range, ...]:
 
 
 def from_ranges(ranges: dict[int, list[Range]]) -> AddressList:
-    """Make a list of ranges by family, which may overlap and be in any order."""
+    """Build an address list from ranges by IP version, which may overlap and be in any order."""
     return AddressList(_merged(ranges[4]), _merged(ranges[6]))
 
 
-def _outside(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Range]:
+def _subtract(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Range]:
+    """Yield the parts of sorted ranges that are not covered by the sorted `holes`."""
     place = 0
     for first, last in ranges:
         while place < len(holes) and holes[place][0] <= last:
@@ -143,7 +151,7 @@ def _outside(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Ra
 
 
 def union_of(lists: Iterable[AddressList]) -> AddressList:
-    """What any of them has."""
+    """Return the union of address lists."""
     found = list(lists)
     if len(found) == 1:
         return found[0]
@@ -152,6 +160,7 @@ def union_of(lists: Iterable[AddressList]) -> AddressList:
 
 
 def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:
+    """Build an address list from networks."""
     ranges: dict[int, list[Range]] = {4: [], 6: []}
     for network in networks:
         ends = int(network.network_address), int(network.broadcast_address)
@@ -161,15 +170,19 @@ def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:
 
 @lru_cache(maxsize=16)
 def set_elements(ranges: tuple[Range, ...], family: int) -> list[Any]:
-    """As libnftables-json(5) writes them. Each gateway's ruleset and the hash ask for them."""
+    """Convert ranges to libnftables JSON set elements. Cached, since every gateway's ruleset needs
+    them.
+    """
     return [_element(first, last, family) for first, last in ranges]
 
 
 def address_text(number: int, family: int) -> str:
+    """Format an integer as an IPv4 or IPv6 address."""
     return socket.inet_ntop(_FAMILY[family], number.to_bytes(_BITS[family] // 8))
 
 
 def _element(first: int, last: int, family: int) -> Any:
+    """Return a range as an nft JSON set element: a single address, a prefix or a range."""
     low = address_text(first, family)
     if first == last:
         return low
@@ -180,10 +193,10 @@ def _element(first: int, last: int, family: int) -> Any:
 
 
 def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
-    """Read bare entries, one a line, as a ruleset has them. Further columns are not allowed.
+    """Parse one address, network or range per line; return the list and the bad lines.
 
-    Returns the list, and (line, entry, what is wrong with it). Files that people or feeds have
-    written are for `hafw.policy.file.list_files.read_list`.
+    Each bad line is (number, entry, reason). Further columns are not allowed; for files from
+    people or feeds, use `hafw.policy.file.list_files.read_list`.
     """
     ranges: dict[int, list[Range]] = {4: [], 6: []}
     problems: list[tuple[int, str, str]] = []
@@ -202,8 +215,10 @@ def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
 
 
 def files_named(text: bytes) -> list[str]:
-    """What a policy file seems to name of other files, without reading it as YAML: whoever only
-    wants to know whether something changed may look at a file too many."""
+    """Return the names of the files that a policy seems to refer to, without parsing its YAML.
+
+    The result may have extra names, which is harmless when watching for changes.
+    """
     pattern = rb"""\bfile["']?\s*:\s*(?:"([^"\n]+)"|'([^'\n]+)'|([^\s,}#"']+))"""
     named = [b"".join(found) for found in re.findall(pattern, text)]
     for listed in re.findall(rb"""(?m)^nft:(.*(?:\n[ #-].*)*)""", text)[-1:]:
@@ -212,6 +227,7 @@ def files_named(text: bytes) -> list[str]:
 
 
 def _parse_list(value: Any) -> AddressList:
+    """Validate a value under `addresses` and return it as an address list. Raises ValueError."""
     if isinstance(value, AddressList):
         return value
     if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
@@ -269,14 +285,15 @@ NamedAddresses = Annotated[
 
 
 def _parse_entry(value: Any) -> Entry | list[Entry]:
-    """A range is the networks that it consists of."""
+    """Validate an entry of `source` or `destination`. A range becomes a list of networks."""
     return _entry(value) if isinstance(value, str) else parse_network(value)
 
 
 @lru_cache(maxsize=4096)
 def _entry(text: str) -> Entry | list[Entry]:
+    """Parse text as a list name, a network, or a range (returned as networks)."""
     if _NAME.match(text) and text not in TAKEN:
-        return text  # Whether there is such a list is a relation.
+        return text  # Whether the list exists is checked later, with the whole policy.
     family, (first, last) = parse_range(text)
     if "-" in text:
         kind: Any = IPv4Address if family == 4 else IPv6Address
@@ -286,7 +303,10 @@ def _entry(text: str) -> Entry | list[Entry]:
 
 
 def flattened(entries: list[Any]) -> list[Entry]:
-    """After `AddressEntry`, so that its errors name the places of the file."""
+    """Flatten the networks of ranges into the list of entries.
+
+    This runs after each entry is validated, so that errors give the positions in the file.
+    """
     return [one for entry in entries for one in (entry if type(entry) is list else (entry,))]
 
 

@@ -1,5 +1,4 @@
-"""Which packets a part of policy.yaml speaks of: the keys that rules, translations and marks
-share."""
+"""The match conditions that rules, NAT rules and marks share in policy.yaml."""
 
 from __future__ import annotations
 
@@ -49,18 +48,25 @@ OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiv
 
 
 class _Versioned(Protocol):
+    """Any address or network that has an IP version."""
+
     @property
     def version(self) -> int: ...
 
 
 def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
-    """Families a list restricts to; both if there is none, or if it names one: what that has may
-    change from day to day."""
+    """Return the IP versions that a list of addresses can match.
+
+    Both are possible if there is no list, or if it names another list, whose contents may change.
+    """
     found = {0} if networks is None else {getattr(each, "version", 0) for each in networks}
     return {4, 6} if 0 in found else found
 
 
 def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
+    """Return the error text for an unknown name, suggesting a close match or listing the known
+    names.
+    """
     if kind == "service" and name in ("any", "all"):
         return f"{path}: no service is named {name}; take the key out for all of them"
     close = get_close_matches(name, known, n=1, cutoff=0.6)
@@ -69,7 +75,7 @@ def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
 
 
 class Service(Model):
-    """What a service is, by protocol. All that are given belong to it."""
+    """A service: ports, ICMP types or IP protocols. A packet belongs to it if any key matches."""
 
     tcp: AnyPorts = Field(default=[], description="Destination ports.")
     udp: AnyPorts = Field(default=[], description="Destination ports.")
@@ -86,24 +92,28 @@ class Service(Model):
 
     @cached_property
     def given(self) -> list[str]:
-        """Its keys that are not empty."""
+        """The names of the service's keys that are not empty."""
         return [name for name in type(self).model_fields if getattr(self, name)]
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
+        """Refuse a service in which no key is given."""
         if not self.given:
             refuse(["a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"])
         return self
 
 
 def later(description: str, default: Any = None) -> Any:
-    """A key that came later than the first release. A policy without it keeps its hash, so that
-    nodes of two releases can compare theirs."""
+    """Declare a field that is omitted from serialization while it is empty.
+
+    Use it for keys added after the first release. A policy that does not use the key keeps its
+    hash, so that nodes of different releases can compare policies.
+    """
     return Field(default, description=description, exclude_if=operator.not_)
 
 
 class Conditions(Model):
-    """All that are given must hold."""
+    """Conditions on addresses and services. A packet must meet all that are given."""
 
     source: Only = Field(None, description="Addresses, networks, ranges and lists; both families.")
     except_source: Only = later("None of these.")

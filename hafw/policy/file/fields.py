@@ -1,5 +1,4 @@
-"""Field types of policy.yaml: ports, translation targets, ICMP types, lists that may be written as
-one item, lists that may be left out but not emptied."""
+"""The pydantic field types of policy.yaml: ports, NAT targets, ICMP types, rates and lists."""
 
 from __future__ import annotations
 
@@ -24,10 +23,11 @@ from pydantic_core import CoreSchema, core_schema
 from hafw.config.fields import NAME_PATTERN
 
 _ALL = ("any", "all", "*")
-"""What people write for everything where a key has no such word."""
+"""Words that people write for "all ports", which get a hint in the error message."""
 
 
 def _port(text: str) -> int:
+    """Parse a port number from 1 to 65535. Raises ValueError."""
     if text in _ALL:
         raise ValueError("must be a port or a range; write 1-65535 for all ports")
     if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 65535):
@@ -36,7 +36,7 @@ def _port(text: str) -> int:
 
 
 def _parse_ports(value: Any) -> tuple[int, int]:
-    """80 or "8000-8010" as (first, last)."""
+    """Parse 80 or "8000-8010" into (first, last). Raises ValueError."""
     if isinstance(value, tuple):
         return value[0], value[1]
     text = str(value) if isinstance(value, int | str) and not isinstance(value, bool) else ""
@@ -49,6 +49,7 @@ def _parse_ports(value: Any) -> tuple[int, int]:
 
 
 def _format_ports(ports: tuple[int, int]) -> int | str:
+    """Format a port range as a single number or as "FIRST-LAST"."""
     return ports[0] if ports[0] == ports[1] else f"{ports[0]}-{ports[1]}"
 
 
@@ -61,7 +62,7 @@ PortRange = Annotated[
 
 
 def merge_ports(ports: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Sorted, without overlap: nft refuses overlapping intervals in a set."""
+    """Sort port ranges and join those that overlap or touch; nft refuses overlapping intervals."""
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ports):
         if merged and first <= merged[-1][1] + 1:
@@ -72,6 +73,7 @@ def merge_ports(ports: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _service_name(value: Any) -> str:
+    """Validate a service name, with a hint if a port number was given instead."""
     text = str(value) if isinstance(value, int | str) and not isinstance(value, bool) else ""
     if re.fullmatch(r"\d+(-\d+)?", text):
         raise ValueError(
@@ -95,6 +97,7 @@ IP_PROTOCOLS = {
 
 
 def _parse_protocol(value: Any) -> int | str:
+    """Validate an IP protocol; return its name if it has a known one, otherwise its number."""
     named = [name for name, number in IP_PROTOCOLS.items() if value in (name, number)]
     if not named and not (type(value) is int and 1 <= value <= 255):
         raise ValueError(f"must be a number from 1 to 255, or one of {', '.join(IP_PROTOCOLS)}")
@@ -125,7 +128,7 @@ ICMP_TYPES = {
     "address-mask-request": 17,
     "address-mask-reply": 18,
 }
-"""The words that nft knows (``nft describe icmp type``) and their numbers."""
+"""The ICMP type names that nft knows (``nft describe icmp type``) and their numbers."""
 ICMPV6_TYPES = {
     "destination-unreachable": 1,
     "packet-too-big": 2,
@@ -147,12 +150,12 @@ ICMPV6_TYPES = {
     "ind-neighbor-advert": 142,
     "mld2-listener-report": 143,
 }
-"""``nft describe icmpv6 type``."""
+"""The ICMPv6 type names that nft knows (``nft describe icmpv6 type``) and their numbers."""
 
 
 @dataclass(frozen=True, slots=True)
-class _TypeIn:
-    """Reads a name of one of the tables above."""
+class _IcmpTypeValidator:
+    """A validator that accepts `any` or a known ICMP type name, and suggests a name otherwise."""
 
     known: dict[str, int]
 
@@ -169,16 +172,19 @@ class _TypeIn:
 
 
 def _type_schema(known: dict[str, int]) -> WithJsonSchema:
+    """Return the JSON Schema for an ICMP type: `any` or one of the known names."""
     return WithJsonSchema({"enum": [ANY_TYPE, *known], "format": "icmp"})
 
 
-IcmpType = Annotated[str, PlainValidator(_TypeIn(ICMP_TYPES)), _type_schema(ICMP_TYPES)]
-Icmpv6Type = Annotated[str, PlainValidator(_TypeIn(ICMPV6_TYPES)), _type_schema(ICMPV6_TYPES)]
+IcmpType = Annotated[str, PlainValidator(_IcmpTypeValidator(ICMP_TYPES)), _type_schema(ICMP_TYPES)]
+Icmpv6Type = Annotated[
+    str, PlainValidator(_IcmpTypeValidator(ICMPV6_TYPES)), _type_schema(ICMPV6_TYPES)
+]
 
 
 @dataclass(frozen=True, slots=True)
 class TargetAddress:
-    """Where a translation leads: an address, and a port if it changes."""
+    """The target of a destination NAT rule: an address, and a port if the port changes."""
 
     address: IPv4Address | IPv6Address
     port: int | None = None
@@ -192,6 +198,9 @@ class TargetAddress:
 
 
 def _parse_target(value: Any) -> TargetAddress:
+    """Parse ``ADDRESS``, ``ADDRESS:PORT`` or ``[IPV6]:PORT`` into a NAT target. Raises
+    ValueError.
+    """
     if isinstance(value, TargetAddress):
         return value
     text = value if isinstance(value, str) else ""
@@ -217,9 +226,11 @@ def _parse_target(value: Any) -> TargetAddress:
 
 
 def _may_end_in_a_port(text: str) -> bool:
-    """``2001:db8::20:8443`` is an address; most who write it mean port 8443 of 2001:db8::20. Not
-    so where the front is no address by itself, or the end is that of an address made from a MAC
-    (RFC 4291, appendix A: ff:fe in the middle)."""
+    """Return True if an IPv6 address looks like another address followed by a port.
+
+    ``2001:db8::20:8443`` is valid, but most who write it mean port 8443. An address derived from a
+    MAC address (RFC 4291, appendix A: ff:fe in the middle) is not taken that way.
+    """
     front, _, last = text.rpartition(":")
     if not re.fullmatch(r"[1-9][0-9]{1,4}", last) or re.search(r"(?i)ff:fe[0-9a-f]{2}$", front):
         return False
@@ -239,7 +250,7 @@ Target = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """So many in a time."""
+    """A rate limit such as 5/minute: a count per unit of time."""
 
     count: int
     per: str
@@ -249,6 +260,7 @@ class Rate:
 
     @property
     def seconds(self) -> int:
+        """The length of the rate's unit of time, in seconds."""
         return SECONDS[self.per]
 
 
@@ -256,6 +268,7 @@ SECONDS = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
 
 
 def _parse_rate(value: Any) -> Rate:
+    """Parse a rate such as "5/minute". Raises ValueError."""
     if isinstance(value, Rate):
         return value
     found = re.fullmatch(
@@ -279,7 +292,7 @@ _PACKETS = r"([1-9][0-9]{0,11})(?: *packets?)?"
 
 
 def _parse_handoff(value: Any) -> int | str:
-    """A number of packets, or `never`."""
+    """Parse the `handoff` key into a number of packets or "never". Raises ValueError."""
     if value in ("at-once", "at once", "never"):
         return "never" if value == "never" else 1
     if isinstance(value, dict) and value.keys() == {"after"}:
@@ -305,24 +318,27 @@ Handoff = Annotated[
 
 
 def _as_list(value: Any) -> Any:
-    """An emptied key is an empty list, which the length refuses."""
+    """Wrap a single value in a list. A null becomes an empty list, which the length check
+    refuses.
+    """
     if value is None:
         return []
     return value if isinstance(value, list | tuple) else [value]
 
 
 def _as_list_unless_empty(value: Any) -> Any:
+    """Wrap a single value in a list, but leave None as it is."""
     return None if value is None else _as_list(value)
 
 
 class _OneOrMoreSchema:
-    """Tells the JSON Schema that one item may stand for a list of one."""
+    """An annotation that lets the JSON Schema accept a single item in place of a list."""
 
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
-        made = handler(schema)
-        return {"anyOf": [made, made["items"]]}
+        result = handler(schema)
+        return {"anyOf": [result, result["items"]]}
 
 
 OneOrMore = (
@@ -330,52 +346,59 @@ OneOrMore = (
     Field(min_length=1, max_length=1024),
     _OneOrMoreSchema(),
 )
-"""Annotates a list that may be written as its only item."""
+"""Annotations for a non-empty list that may be written as its only item."""
 OneOrMany = (BeforeValidator(_as_list_unless_empty), _OneOrMoreSchema())
-"""The same where ``[]`` is right, because nothing is what it says."""
+"""Annotations for a list that may be empty or written as its only item."""
 
 
 def _not_emptied(value: Any) -> Any:
+    """Raise ValueError if a condition is null or an empty list."""
     if value is None or value == []:
         raise ValueError("needs at least 1 entry; take the key out for no condition")
     return value
 
 
 def _not_null(value: Any) -> Any:
+    """Raise ValueError if a limit is given as null."""
     if value is None:
         raise ValueError("is empty; take the key out for no limit")
     return value
 
 
-def _said(value: Any) -> Any:
+def _not_blank(value: Any) -> Any:
+    """Raise ValueError if a key is given without a value."""
     if value is None:
         raise ValueError("is empty; give it a value, or take the key out")
     return value
 
 
 class _NeverNull:
-    """Takes null out of the JSON Schema."""
+    """An annotation that removes null from a field's JSON Schema."""
 
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
-        made = handler(schema)
-        options = [option for option in made["anyOf"] if option.get("type") != "null"]
+        result = handler(schema)
+        options = [option for option in result["anyOf"] if option.get("type") != "null"]
         return options[0] if len(options) == 1 else {"anyOf": options}
 
 
 IfGiven = (BeforeValidator(_not_emptied), _NeverNull())
-"""Annotates ``X | None`` where None means *no condition*: only a key that is left out says so. A
-list whose last entry was taken out must not open what it narrowed down."""
+"""Annotations for an optional condition, which may be omitted but not empty. Removing the last
+entry of a list must not make a rule match everything.
+"""
 LimitIfGiven = (BeforeValidator(_not_null), _NeverNull())
-"""The same for a limit."""
-ValueIfGiven = (BeforeValidator(_said), _NeverNull())
-"""The same for any other single value."""
+"""Annotations for an optional limit, which may be omitted but not null."""
+ValueIfGiven = (BeforeValidator(_not_blank), _NeverNull())
+"""Annotations for any other optional value, which may be omitted but not null."""
 
 
 @dataclass(frozen=True, slots=True)
 class OrTrue:
-    """Annotates ``Model | bool``. A union would word its errors once a branch."""
+    """An annotation for a field that takes a model or a boolean.
+
+    A plain union would report every error once per branch.
+    """
 
     model: type
 

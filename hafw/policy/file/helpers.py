@@ -1,4 +1,4 @@
-"""The conntrack helpers that a policy may ask for: all that Linux has."""
+"""The conntrack helpers that a policy can use, which are all that Linux has."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Literal
 KERNEL_HELPERS: dict[str, dict[str, str]] = {
     "amanda": {"udp": "amanda"},
     "ftp": {"tcp": "ftp"},
-    "h323": {"udp": "RAS", "tcp": "Q.931"},  # Q.931 gives H.245 to the flow that it announces.
+    "h323": {"udp": "RAS", "tcp": "Q.931"},  # Q.931 assigns H.245 to the flow it announces.
     "irc": {"tcp": "irc"},
     "netbios-ns": {"udp": "netbios-ns"},
     "pptp": {"tcp": "pptp"},
@@ -17,7 +17,7 @@ KERNEL_HELPERS: dict[str, dict[str, str]] = {
     "snmp-trap": {"udp": "snmp_trap"},
     "tftp": {"udp": "tftp"},
 }
-"""The kernel's name of each, by the protocol that it is assigned for."""
+"""The kernel's name for each helper, by transport protocol."""
 HELPER_PROTOCOLS = {name: tuple(protocols) for name, protocols in KERNEL_HELPERS.items()}
 HelperName = Literal[
     "amanda", "ftp", "h323", "irc", "netbios-ns", "pptp", "sane", "sip", "snmp", "snmp-trap",

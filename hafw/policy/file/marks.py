@@ -1,7 +1,7 @@
-"""`marks` and `uplinks` of policy.yaml, and what must agree in them.
+"""The `marks` and `uplinks` sections of policy.yaml, and their consistency checks.
 
-Both are kept in the user's half of a flow's ct mark, and so are replicated with it. With uplinks
-that is [14:8] the uplink's id and [7:0] the mark; without, all of it is the mark.
+Both are stored in the user's half of a flow's ct mark, and are replicated with it. With uplinks,
+bits 14 to 8 hold the uplink's id and bits 7 to 0 the mark. Otherwise all 16 bits hold the mark.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ if TYPE_CHECKING:
 
 UPLINK_ID_MAX, UPLINK_SHIFT = 0x7F, 8
 OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
-"""`hafw.flow` and `hafw.policy.tables.judged_devices` name them."""
+"""Packet marks that hafw uses itself; see `hafw.flow` and `hafw.policy.tables.judged_devices`."""
 
 
 class Uplink(Model):
-    """A way to the Internet ([recipes](nat.md#several-uplinks)). What comes by it is answered by
-    it."""
+    """A connection to the Internet ([recipes](nat.md#several-uplinks)). Replies leave through the
+    uplink that the request arrived on.
+    """
 
     segment: SegmentName = Field(description="The segment or device that leads there.")
     via: OnlyAddresses = Field(
@@ -40,6 +41,7 @@ class Uplink(Model):
 
 
 def _as_shares(value: Any) -> Any:
+    """Convert one uplink name or a list of names to a mapping with equal weights."""
     names = [value] if isinstance(value, str) else value
     if isinstance(names, list) and all(isinstance(name, str) for name in names):
         return dict.fromkeys(names, 1)
@@ -53,8 +55,9 @@ Shares = Annotated[
 
 
 class Mark(Conditions):
-    """Mark and uplink of a flow, for its whole life. The first entry that matches its first packet
-    decides. It accepts nothing: rules do."""
+    """An entry that sets the mark and uplink of a flow for its whole life. The first entry that
+    matches the first packet applies. It does not accept the flow; a rule must do that.
+    """
 
     from_: Names = Field(default=["any"], alias="from", description="Zones the packet comes from.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = Field(
@@ -82,17 +85,22 @@ class _WithMarks(Protocol):
 
 
 def mark_mask(policy: _WithMarks) -> int:
-    """The bits of a ct mark that `mark` speaks of."""
+    """Return the mask of the ct mark bits that hold a policy's `mark` values."""
     return (1 << UPLINK_SHIFT) - 1 if policy.uplinks else USER_MARK_MASK
 
 
 def uplink_id(policy: _WithMarks, name: str) -> int:
-    """Not its place in the file: flows keep the number while other uplinks come and go."""
+    """Return an uplink's `id`, or a number derived from its name.
+
+    It is not the position in the file, so that flows keep their uplink when others are added.
+    """
     return policy.uplinks[name].id or zlib.crc32(name.encode()) % UPLINK_ID_MAX + 1
 
 
 def marks_problems(policy: _WithMarks) -> Iterator[str]:
-    """Beside those of names and conditions, which are as in rules."""
+    """Yield the errors within `uplinks` and `marks`, except those in zones, services and
+    addresses.
+    """
     taken: dict[int, str] = {}
     for name, uplink in policy.uplinks.items():
         number = uplink_id(policy, name)
@@ -115,7 +123,7 @@ def marks_problems(policy: _WithMarks) -> Iterator[str]:
 
 
 def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[str]:
-    """Of a rule's, too."""
+    """Yield an error if a mark value is too large or reserved by hafw."""
     if mark and mark > mark_mask(policy):
         yield f"{path}.mark: must be up to {mark_mask(policy)}; uplinks have the other bits"
     elif mark in OWN_PACKET_MARKS:
@@ -123,29 +131,33 @@ def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[s
 
 
 def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for uplinks whose segment, device or router contradicts cluster.yaml."""
     for name, uplink in policy.uplinks.items():
         path, place = f"uplinks.{name}", uplink.segment
         if unknown := list(unknown_places(f"{path}.segment", [place], cluster)):
             yield from unknown
         elif place not in cluster.devices:
-            yield from _routers(path, uplink, cluster)
+            yield from _router_problems(path, uplink, cluster)
         elif any(cluster.devices[place].on(node).endswith("*") for node in cluster.nodes):
             yield f"{path}.segment: a route needs one device; give {place} a name without *"
 
 
-def _routers(path: str, uplink: Uplink, cluster: ClusterConfig) -> Iterator[str]:
+def _router_problems(path: str, uplink: Uplink, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors if an uplink's router is missing, is not on its segment, or is the cluster
+    itself.
+    """
     segment = uplink.segment
     if not uplink.via:
         yield f"{path}: which router on {segment}? give its address as `via`"
     ports = [node.segments[segment] for node in cluster.nodes.values() if segment in node.segments]
     networks = {address.network for port in ports for address in port.addresses}
     vips = vips_on(cluster, [segment])
-    # With one public address the provider's network is written nowhere.
+    # With a single public address, the provider's network is not configured anywhere.
     unknown = {vip.version for vip in vips if not any(vip in network for network in networks)}
     for place, router in enumerate(uplink.via or ()):
         near = router.is_link_local or any(router in network for network in networks)
         if router in vips or router in own_addresses(cluster):
             yield f"{path}.via.{place}: this is the cluster's own address; give the router's"
         elif not near and router.version not in unknown:
-            there = ", ".join(sorted(map(str, networks)))
-            yield f"{path}.via.{place}: is not on segment {segment}; that has {there}"
+            known = ", ".join(sorted(map(str, networks)))
+            yield f"{path}.via.{place}: is not on segment {segment}; that has {known}"

@@ -1,12 +1,11 @@
-"""policy.yaml: declared once, here. The reference page and the JSON Schema come from this.
+"""The model of policy.yaml, from which the reference page and the JSON Schema are generated.
 
-What a zone may send where, which addresses are translated, which helpers look into flows. The
-policy names segments; devices, virtual MAC devices and VIPs come from cluster.yaml, so that one
-policy is right on every gateway. `hafw.policy.load` reads it, `hafw.policy.compile` compiles it.
+A policy says what each zone may send where, which addresses are translated, and which conntrack
+helpers run. It names segments only; interfaces and VIPs come from cluster.yaml, so one policy fits
+every gateway. `hafw.policy.load` reads it and `hafw.policy.compile` compiles it.
 
-What must agree inside it is in `policy_problems`, what between it and cluster.yaml in
-`site_problems`. Each problem is ``dotted.path: what is wrong``; all are found. The second needs
-the cluster and is asked by `hafw.policy.load` and the compiler.
+`policy_problems` checks the policy by itself, and `site_problems` checks it against cluster.yaml.
+Both return every problem, each as ``dotted.path: what is wrong``.
 """
 
 from __future__ import annotations
@@ -84,39 +83,45 @@ RELATIONS = (
     "Each segment, zone and address of a translation has an effect on some gateway: packets come "
     "from there by a group, and a new source is a VIP of that group or nobody's.",
 )
-"""What `policy_problems`, `site_problems` and `hafw.policy.checks.coverage` check, for the
-reference page."""
+"""The checks of `policy_problems`, `site_problems` and `hafw.policy.checks.coverage`, as listed on
+the reference page.
+"""
 
 RESERVED_ZONES = ("any", "self")
 PLAIN_KEYS = frozenset(
     {"from_", "to", "source", "destination", "services", "action", "comment", "counter"}
 )
-"""Of a rule that only says who may reach what: scripts write tens of thousands of them."""
+"""The keys of a simple rule. Scripts generate tens of thousands of these, so they get a fast
+path.
+"""
 
 
 def policy_problems(policy: Policy) -> list[str]:
-    """Empty if the parts agree."""
+    """Return all contradictions and unknown names within a policy."""
     return [
-        *_zones(policy),
-        *_lists(policy),
-        *_rules(policy),
-        *_sources_and_marks(policy),
+        *_zone_problems(policy),
+        *_list_problems(policy),
+        *_rule_problems(policy),
+        *_snat_and_mark_problems(policy),
         *nat_problems(policy),
         *marks_problems(policy),
-        *_wishes(policy),
+        *_hint_problems(policy),
     ]
 
 
 def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """What the policy says about segments and VIPs that the cluster does not have."""
+    """Return the errors where a policy names segments, devices or VIPs that contradict
+    cluster.yaml.
+    """
     return [
-        *_segments(policy, cluster),
+        *_segment_problems(policy, cluster),
         *nat_site_problems(policy, cluster),
         *marks_site_problems(policy, cluster),
     ]
 
 
-def _zones(policy: Policy) -> Iterator[str]:
+def _zone_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for zones that have a reserved name or share a segment."""
     seen: dict[str, str] = {}
     for name, segments in policy.zones.items():
         if name in RESERVED_ZONES:
@@ -127,24 +132,26 @@ def _zones(policy: Policy) -> Iterator[str]:
             seen.setdefault(segment, name)
 
 
-def _lists(policy: Policy) -> Iterator[str]:
+def _list_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for address lists that have a reserved name, or are used but not declared."""
     for name in policy.addresses:
         if name in TAKEN:
             yield f"addresses.{name}: the name is taken for everybody"
     for path, entries in conditions(policy):
         for entry in entries:
             if isinstance(entry, str) and entry not in policy.addresses:
-                yield _no_list(path, entry, policy)
+                yield _unknown_list(path, entry, policy)
 
 
-def _no_list(path: str, name: str, policy: Policy) -> str:
+def _unknown_list(path: str, name: str, policy: Policy) -> str:
+    """Return the error text for a reference to an undeclared address list."""
     if policy.addresses:
         return unknown_name(path, "list under addresses", name, list(policy.addresses))
     return f"{path}: {name} is neither an address or network nor a list under addresses"
 
 
 def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
-    """Every list of addresses that narrows something down, with its dotted path."""
+    """Yield the dotted path and entries of every address condition in the policy."""
     parts: list[tuple[str, Sequence[Model]]] = [
         ("rules", policy.rules),
         ("notrack", policy.notrack),
@@ -159,44 +166,51 @@ def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
                     yield f"{path}.{number}.{key}", entries
 
 
-def _rules(policy: Policy) -> Iterator[str]:
+def _rule_problems(policy: Policy) -> Iterator[str]:
+    """Yield the errors in the `rules` and `notrack` sections."""
     zones = [*policy.zones, *RESERVED_ZONES]
     services = BUILT_IN.keys() | policy.services.keys()
     for number, rule in enumerate(policy.rules):
         path = f"rules.{number}"
-        yield from _named(path, rule, policy, zones, services)
+        yield from _name_problems(path, rule, policy, zones, services)
         if "self" in rule.from_ and "self" in rule.to:
             yield f"{path}.to: from self to self never leaves the node"
         if not rule.model_fields_set <= PLAIN_KEYS:
-            yield from _of_accepting(path, rule)
-            yield from _sync(path, rule)
+            yield from _accept_key_problems(path, rule)
+            yield from _sync_problems(path, rule)
             yield from mark_problems(path, rule.mark, policy)
-            yield from _ask(f"{path}.ask", rule, policy)
+            yield from _ask_problems(f"{path}.ask", rule, policy)
     for number, item in enumerate(policy.notrack):
         path = f"notrack.{number}"
-        yield from _named(path, item, policy, [*policy.zones, "any"], services)
+        yield from _name_problems(path, item, policy, [*policy.zones, "any"], services)
         if {"icmp", "icmpv6"} & _protocols(policy, services.intersection(item.services or ())):
             yield f"{path}.services: an ICMP type does not tell its answers; track it"
 
 
-def _sources_and_marks(policy: Policy) -> Iterator[str]:
+def _snat_and_mark_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors in the zones and services of source NAT rules and `marks` entries."""
     services = BUILT_IN.keys() | policy.services.keys()
     for path, rule in policy.nat.sources:
         for key, names in (("from", rule.from_), ("to", rule.to)):
             if "self" in names:
                 yield f"{path}.{key}: the node's own packets are not translated"
-        yield from _named(path, rule, policy, [*policy.zones, *RESERVED_ZONES], services)
+        yield from _name_problems(path, rule, policy, [*policy.zones, *RESERVED_ZONES], services)
     for number, item in enumerate(policy.marks):
-        yield from _named(f"marks.{number}", item, policy, [*policy.zones, "any"], services)
+        yield from _name_problems(
+            f"marks.{number}", item, policy, [*policy.zones, "any"], services
+        )
 
 
-def _named(
+def _name_problems(
     path: str,
     rule: Rule | Notrack | Masquerade | Mark,
     policy: Policy,
     zones: list[str],
     services: set[str],
 ) -> Iterator[str]:
+    """Yield errors for a rule's unknown zones and services, and for conditions that exclude each
+    other.
+    """
     for key, names in (("from", rule.from_), ("to", getattr(rule, "to", ()))):
         for name in names:
             if name not in zones:
@@ -212,7 +226,10 @@ def _named(
             yield f"{path}.source_ports: some of the services have no ports; give them a rule"
 
 
-def _of_accepting(path: str, rule: Rule) -> Iterator[str]:
+def _accept_key_problems(path: str, rule: Rule) -> Iterator[str]:
+    """Yield errors for keys that need `action: accept`, and for keys that conflict with
+    `synproxy`.
+    """
     if rule.action != "accept":
         for key in ("limit_per_source", "connections_per_source"):
             if getattr(rule, key):
@@ -228,7 +245,8 @@ def _of_accepting(path: str, rule: Rule) -> Iterator[str]:
                 yield f"{path}.{key}: a flow that synproxy begins cannot have it; take one key out"
 
 
-def _sync(path: str, rule: Rule) -> Iterator[str]:
+def _sync_problems(path: str, rule: Rule) -> Iterator[str]:
+    """Yield an error if a rule has `sync` but accepts no forwarded flows."""
     if rule.sync == "always":
         return
     if rule.action != "accept":
@@ -237,7 +255,10 @@ def _sync(path: str, rule: Rule) -> Iterator[str]:
         yield f"{path}.sync: flows of the node itself are never replicated"
 
 
-def _ask(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
+def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
+    """Yield errors if a rule's `ask` names an unknown classifier or is not allowed on that
+    rule.
+    """
     if rule.ask is None:
         return
     if not policy.classifiers:
@@ -250,7 +271,8 @@ def _ask(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
         yield f"{path}: only forwarded packets are asked about; give self a rule of its own"
 
 
-def _wishes(policy: Policy) -> Iterator[str]:
+def _hint_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for `owner` and `handoff` on rules whose flows cannot be handed off."""
     for path, rule in policy.wishing:
         key = f"{path}.{'owner' if rule.owner else 'handoff'}"
         if isinstance(rule, Rule) and rule.action != "accept":
@@ -262,13 +284,14 @@ def _wishes(policy: Policy) -> Iterator[str]:
 
 
 def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
+    """Return the IP versions that a rule's source, destination and services have in common."""
     return (
         families_of(rule.source) & families_of(rule.destination) & service_families(policy, rule)
     )
 
 
 def service_families(policy: Policy, rule: Conditions) -> set[int]:
-    """Families that a rule's services have."""
+    """Return the IP versions that a rule's services can match."""
     if rule.services is None:
         return {4, 6}
     given = _protocols(policy, rule.services)
@@ -278,7 +301,7 @@ def service_families(policy: Policy, rule: Conditions) -> set[int]:
 
 
 def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
-    """Those of these services, whole or in part."""
+    """Return the IP protocols that the named services use."""
     found: set[str] = set()
     for name in services:
         own = policy.services.get(name)
@@ -289,7 +312,8 @@ def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
     return found
 
 
-def _segments(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for segments and devices in zones and DNAT rules that cluster.yaml lacks."""
     for zone, segments in policy.zones.items():
         yield from unknown_places(f"zones.{zone}", segments, cluster)
     for path, item in policy.nat.destinations:
@@ -297,7 +321,9 @@ def _segments(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
 
 
 class Classifier(Model):
-    """A Python function that judges first packets ([classifiers](classifier.md))."""
+    """A Python function that decides about the first packet of a flow
+    ([classifiers](classifier.md)).
+    """
 
     file: str = Field(min_length=1, description="Its source, relative to policy.yaml.")
     function: str = Field("classify", description="Its name in that file.")
@@ -310,17 +336,18 @@ class Classifier(Model):
 
     @property
     def code(self) -> str:
-        """What `file` had when the policy was read."""
+        """The source code that `file` contained when the policy was read."""
         return self._code
 
     def with_code(self, code: str) -> Self:
-        made = self.model_copy()
-        made._code = code
-        return made
+        """Return a copy that carries the classifier's source code."""
+        copy = self.model_copy()
+        copy._code = code
+        return copy
 
 
 class Log(Model):
-    """How first packets are logged. `true` stands for these defaults."""
+    """Settings for logging the first packet of a flow. `true` selects these defaults."""
 
     prefix: Comment | None = Field(
         None, description="Else `hafw` and the rule's comment or place."
@@ -338,22 +365,26 @@ class Log(Model):
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
+        """Refuse `level` together with `group`."""
         if self.level and self.group is not None:
             refuse(["level: an NFLOG group has no levels; take one key out"])
         return self
 
 
 class Synproxy(Model):
-    """What the gateway says in the servers' name. It must be what they would say: `tcpdump -v`
-    shows it in a SYN-ACK. They need timestamps and SACK. `true` stands for these defaults."""
+    """The TCP options that SYNPROXY announces on behalf of the servers. They must match the
+    servers' own, which `tcpdump -v` shows in a SYN-ACK. The servers need timestamps and SACK.
+    `true` selects these defaults.
+    """
 
     mss: int = Field(1440, ge=536, le=65535, description="Largest segment.")
     wscale: int = Field(7, ge=0, le=14, description="Window scale.")
 
 
 class Notrack(Conditions):
-    """What is forwarded without a conntrack entry: before all rules, and untranslated. The way
-    back is open to whatever looks like an answer."""
+    """Traffic that is forwarded without a conntrack entry, before all rules and without NAT. In
+    the reverse direction, anything that looks like a reply is accepted.
+    """
 
     from_: Names = Field(alias="from", description="Zones of those who ask.")
     to: Names = Field(description="Zones of those who answer.")
@@ -361,8 +392,9 @@ class Notrack(Conditions):
 
 
 class Rule(Conditions):
-    """What happens to first packets. Rules are tried in file order; the first that matches
-    decides. Later packets of an accepted flow, and what is related to it, pass by themselves."""
+    """A filter rule for the first packet of a flow. Rules are tried in file order, and the first
+    match decides. Later packets of an accepted flow, and related packets, pass automatically.
+    """
 
     from_: Names = Field(
         default=["any"],
@@ -442,14 +474,18 @@ class Rule(Conditions):
 
     @property
     def is_narrowed(self) -> bool:
-        """It does not decide about all that its zones, addresses and services say."""
+        """True if the rule does not decide about all traffic that its zones, addresses and
+        services match.
+        """
         excepted = self.except_source or self.except_destination or self.except_services
         further = self.source_ports or self.mark or self.limit or self.nft or self.jump
         return bool(excepted or further) or self.action == "continue"
 
 
 class Policy(Model):
-    """The whole file, the same on every node. What no rule accepts is dropped."""
+    """The whole policy file, which is the same on every node. Traffic that no rule accepts is
+    dropped.
+    """
 
     zones: dict[Name, Segments] = Field(
         min_length=1,
@@ -500,27 +536,28 @@ class Policy(Model):
 
     @property
     def nft_text(self) -> NftText:
-        """What the files under `nft` had when the policy was read."""
+        """The contents of the files under `nft` when the policy was read."""
         return self._nft_text
 
     def with_nft_text(self, text: NftText) -> Self:
-        made = self.model_copy()
-        made._nft_text = text
-        return made
+        """Return a copy that carries the contents of the nft files."""
+        copy = self.model_copy()
+        copy._nft_text = text
+        return copy
 
     @property
     def live_lists(self) -> list[str]:
-        """Those that `hafwctl set` adds to."""
+        """The names of the address lists that `hafwctl set` can add to."""
         return [name for name, addresses in self.addresses.items() if addresses.live]
 
     @property
     def asked(self) -> dict[str, Classifier]:
-        """The classifiers that a rule asks."""
+        """The classifiers that at least one rule uses with `ask`, by name."""
         return {rule.ask: self.classifiers[rule.ask] for rule in self.rules if rule.ask}
 
     @property
     def wishing(self) -> list[tuple[str, Rule | Dnat]]:
-        """What has `owner` or `handoff`, with its dotted path."""
+        """The rules and DNAT rules that have `owner` or `handoff`, each with its dotted path."""
         return [
             *((f"rules.{n}", r) for n, r in enumerate(self.rules) if r.owner or r.handoff),
             *((f"nat.dnat.{n}", r) for n, r in enumerate(self.nat.dnat) if r.owner or r.handoff),
@@ -528,5 +565,6 @@ class Policy(Model):
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
+        """Refuse a policy whose parts contradict each other."""
         refuse(policy_problems(self))
         return self

@@ -1,4 +1,4 @@
-"""`nat` of policy.yaml, and what must agree in it."""
+"""The `nat` section of policy.yaml, and its consistency checks."""
 
 from __future__ import annotations
 
@@ -33,13 +33,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Addresses in a row that stand for hosts behind the gateway; often a single one."""
+    """A contiguous range of NAT addresses, often a single one."""
 
     first: Address
     last: Address
 
     @classmethod
     def of(cls, network: IPv4Network | IPv6Network) -> Pool:
+        """Return the pool of all addresses in a network."""
         return cls(network[0], network[-1])
 
     @property
@@ -61,6 +62,7 @@ class Pool:
 
 
 def _parse_pool(value: Any) -> Pool:
+    """Parse an address, network or FIRST-LAST range into a NAT pool. Raises ValueError."""
     if isinstance(value, Pool):
         return value
     low, dash, high = str(value).partition("-")
@@ -83,8 +85,9 @@ Protocol = Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"]
 
 
 class Masquerade(Conditions):
-    """Translate the source to the group's VIP on the segment the packet leaves by. Never to the
-    device's own address: that would die with the node."""
+    """A rule that translates the source to the group's VIP on the outgoing segment. It never uses
+    the interface's own address, which would be lost with the node.
+    """
 
     from_: Names = Field(alias="from", description="Zones the packet comes from.")
     to: Names = Field(description="Zones it leaves to.")
@@ -96,7 +99,9 @@ class Masquerade(Conditions):
 
 
 class Snat(Masquerade):
-    """Translate the source to given addresses. Tried before every masquerade."""
+    """A rule that translates the source to given addresses. It is tried before every
+    masquerade.
+    """
 
     address: Annotated[list[AddressPool], *OneOrMore] = Field(
         description="One a family: a VIP, an address that is routed to one, or a range or network "
@@ -105,6 +110,8 @@ class Snat(Masquerade):
 
 
 class _ToServers(Model):
+    """The keys that `dnat` and `redirect` rules share."""
+
     on: Segments = Field(description="Segments or devices the packet comes from.")
     source: Only = Field(None, description="Only these sources.")
     except_source: Only = later("None of these.")
@@ -126,14 +133,15 @@ class _ToServers(Model):
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
     def shares(self, family: int) -> list[tuple[Target, int]]:
-        """The targets that get new flows, with their weights."""
+        """Return the targets of one IP version that have a weight above 0, with their weights."""
         weighted = zip(self.to, self.weights or [1] * len(self.to), strict=True)
         return [(to, weight) for to, weight in weighted if weight and to.address.version == family]
 
 
 class Dnat(_ToServers):
-    """Translate the destination of what comes to a VIP, and accept it. A rule may still drop or
-    reject it first: rules are tried before."""
+    """A port forward: translates the destination of traffic to a VIP, and accepts it. Filter rules
+    are tried first and can still drop or reject it.
+    """
 
     vip: OnlyAddresses = Field(
         None, description="VIPs on those segments; all of them if left out."
@@ -147,15 +155,18 @@ class Dnat(_ToServers):
 
 
 class Redirect(_ToServers):
-    """Send what asks for a port anywhere to one server, and accept it: DNS, time, a web proxy. Not
-    what is for the gateways themselves (that is `dnat`), nor what the server asks itself."""
+    """A rule that sends traffic for a port at any destination to one server, and accepts it: for
+    DNS, NTP or a web proxy. It skips traffic to the gateways (use `dnat`) and from the server
+    itself.
+    """
 
     except_destination: Only = Field(None, description="None of these destinations.")
 
 
 class Netmap(Model):
-    """One network stands for another, address by address, whichever side begins. It accepts
-    nothing: rules do, and they see the inside addresses."""
+    """A 1:1 mapping between two networks, for flows in both directions. It does not accept
+    traffic; rules do, and they see the inside addresses.
+    """
 
     on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
     inside: Network = Field(description="The hosts' own addresses.")
@@ -176,21 +187,22 @@ class Nat(Model):
     nptv6: list[Netmap] = later("The same for [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", [])
 
     def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
+        """Return the rules under the given keys, each with its dotted path."""
         return [(f"nat.{k}.{n}", rule) for k in keys for n, rule in enumerate(getattr(self, k))]
 
     @property
     def sources(self) -> list[tuple[str, Masquerade]]:
-        """What translates sources, with its dotted path, in the order of trial."""
+        """The SNAT and masquerade rules with their dotted paths, in the order they are tried."""
         return self._with_paths("snat", "masquerade")
 
     @property
     def destinations(self) -> list[tuple[str, Dnat | Redirect]]:
-        """The same for destinations."""
+        """The DNAT and redirect rules with their dotted paths, in the order they are tried."""
         return self._with_paths("dnat", "redirect")
 
     @property
     def maps(self) -> list[tuple[str, Netmap]]:
-        """The same for both."""
+        """The netmap and NPTv6 rules with their dotted paths, in the order they are tried."""
         return self._with_paths("netmap", "nptv6")
 
 
@@ -205,7 +217,7 @@ class _WithNat(typing.Protocol):
 
 
 def nat_problems(policy: _WithNat) -> Iterator[str]:
-    """Beside those of names and conditions, which are as in rules."""
+    """Yield the errors within the `nat` section, except unknown zones, services and lists."""
     for number, snat in enumerate(policy.nat.snat):
         path = f"nat.snat.{number}.address"
         for family in (4, 6):
@@ -216,19 +228,20 @@ def nat_problems(policy: _WithNat) -> Iterator[str]:
             if pool.version not in possible:
                 yield f"{path}.{place}: source or destination has no address of this family"
     for path, dnat in policy.nat.destinations:
-        yield from _ports(path, dnat)
-        yield from _targets(path, dnat)
+        yield from _port_problems(path, dnat)
+        yield from _target_problems(path, dnat)
     taken: dict[object, str] = {}
     for path, netmap in policy.nat.maps:
-        yield from _networks(path, netmap)
+        yield from _netmap_problems(path, netmap)
         for on in () if netmap.destination or netmap.except_destination else netmap.on:
             if (first := taken.setdefault((on, netmap.outside), path)) != path:
                 yield f"{path}.outside: {first} has it on {on}; for many behind one, use snat"
 
 
-def _ports(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    """Yield errors in the ports and protocols of a DNAT or redirect rule."""
     if dnat.ports is None and "protocol" not in dnat.model_fields_set:
-        # A line that was forgotten must not publish a whole host.
+        # A forgotten `ports` line must not expose a whole host.
         yield f"{path}: which ports? give `ports`, or `protocol: any` for the whole address"
         return
     for protocol in dnat.protocol:
@@ -239,7 +252,8 @@ def _ports(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
             yield f"{path}.to.{number}: a port is given, so ports must be a single port"
 
 
-def _targets(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    """Yield errors in the targets, weights and destinations of a DNAT or redirect rule."""
     if isinstance(dnat, Dnat) and dnat.vip and dnat.destination:
         yield f"{path}.destination: stands in the place of vip; write the VIPs here, too"
     for number, target in enumerate(dnat.to):
@@ -254,7 +268,8 @@ def _targets(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
             yield f"{path}.weights: every IPv{family} target has 0; one must take the flows"
 
 
-def _networks(path: str, netmap: Netmap) -> Iterator[str]:
+def _netmap_problems(path: str, netmap: Netmap) -> Iterator[str]:
+    """Yield errors if the inside and outside networks of a netmap rule do not fit together."""
     inside, outside = netmap.inside, netmap.outside
     if path.startswith("nat.nptv6") and inside.version != 6:
         yield f"{path}.inside: must be an IPv6 prefix; netmap is for both families"
@@ -267,17 +282,19 @@ def _networks(path: str, netmap: Netmap) -> Iterator[str]:
 
 
 def segment_names(cluster: ClusterConfig) -> list[str]:
+    """Return the sorted names of all segments in the cluster."""
     return sorted({name for node in cluster.nodes.values() for name in node.segments})
 
 
 def unknown_places(path: str, places: Sequence[str], cluster: ClusterConfig) -> Iterator[str]:
+    """Yield an error for each name that is neither a segment nor a device in cluster.yaml."""
     there = [*segment_names(cluster), *cluster.devices]
     kind = "segment or device" if cluster.devices else "segment"
     return (unknown_name(path, kind, place, there) for place in places if place not in there)
 
 
 def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, str]:
-    """Each with its group."""
+    """Return the VIPs on the given segments, each mapped to the name of its group."""
     return {
         vip: name
         for name, group in cluster.groups.items()
@@ -287,7 +304,7 @@ def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, st
 
 
 def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
-    """On segments, each with its node."""
+    """Return the nodes' own segment addresses, each mapped to the name of its node."""
     return {
         address.ip: name
         for name, node in cluster.nodes.items()
@@ -297,13 +314,14 @@ def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
 
 
 def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for NAT rules whose segments, VIPs or addresses contradict cluster.yaml."""
     every = segment_names(cluster)
     zones = policy.zones | {"any": every}
     for path, rule in policy.nat.sources:
         egress = [place for zone in rule.to for place in zones[zone]]
         if isinstance(rule, Snat):
             for number, pool in enumerate(rule.address):
-                yield from _pool(f"{path}.address.{number}", pool, egress, cluster)
+                yield from _pool_problems(f"{path}.address.{number}", pool, egress, cluster)
             continue
         for place in egress:
             if place in cluster.devices:
@@ -315,27 +333,32 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]
                 yield f"{path}.to: no group has a VIP on segment {place}"
     for path, netmap in policy.nat.maps:
         yield from unknown_places(f"{path}.on", netmap.on, cluster)
-        yield from _pool(f"{path}.outside", Pool.of(netmap.outside), netmap.on, cluster)
+        yield from _pool_problems(f"{path}.outside", Pool.of(netmap.outside), netmap.on, cluster)
     own = own_addresses(cluster)
     for path, dnat in policy.nat.destinations:
         for number, target in enumerate(dnat.to):
             if target.address in own:
-                yield f"{path}.to.{number}: this is {own[target.address]}{_MORTAL}"
+                yield f"{path}.to.{number}: this is {own[target.address]}{_NODE_ADDRESS}"
         if isinstance(dnat, Dnat) and not dnat.destination:
-            yield from _asked_vips(path, dnat, cluster)
+            yield from _vip_problems(path, dnat, cluster)
 
 
-_MORTAL = "'s own address and would die with it; use a VIP"
+_NODE_ADDRESS = "'s own address and would die with it; use a VIP"
 
 
-def _pool(path: str, pool: Pool, egress: list[str], cluster: ClusterConfig) -> Iterator[str]:
+def _pool_problems(
+    path: str, pool: Pool, egress: list[str], cluster: ClusterConfig
+) -> Iterator[str]:
+    """Yield an error if a NAT pool contains a node's address, a VIP of another segment, or a mix
+    of VIPs and other addresses.
+    """
     every = segment_names(cluster)
     if any(place in cluster.devices for place in egress):
         egress = every  # Any VIP may be routed to a device that has none.
     own = [(address, node) for address, node in own_addresses(cluster).items() if address in pool]
     vips = {vip: group for vip, group in vips_on(cluster, every).items() if vip in pool}
     if own and pool.size == 1:
-        yield f"{path}: this is {own[0][1]}{_MORTAL}"
+        yield f"{path}: this is {own[0][1]}{_NODE_ADDRESS}"
     elif own:
         yield f"{path}: {own[0][0]} in it is {own[0][1]}'s own address; take a part without it"
     elif elsewhere := vips.keys() - vips_on(cluster, egress).keys():
@@ -345,7 +368,10 @@ def _pool(path: str, pool: Pool, egress: list[str], cluster: ClusterConfig) -> I
         yield f"{path}: {vip} in it is a VIP of group {group}; so must all be, or none"
 
 
-def _asked_vips(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:
+def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors if a DNAT rule names an unknown VIP, or has no VIP for a target's IP
+    version.
+    """
     vips = list(vips_on(cluster, dnat.on))
     if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
         yield f"{path}: which vip? device {dnat.on[0]} has none of its own"

@@ -1,4 +1,4 @@
-"""The nft files of a policy as one text whose lines know where they stand. Pure."""
+"""The text of a policy's nft files, with the origin of each line for error messages. Pure."""
 
 from __future__ import annotations
 
@@ -13,37 +13,42 @@ _NO_CODE = re.compile(r'"[^"]*"|#.*')
 
 
 class Line(NamedTuple):
+    """One line of an nft file, with its file name and line number."""
+
     file: str
     number: int
     text: str
 
     @property
     def code(self) -> str:
-        """With spaces in the place of comments and quoted text."""
+        """The line with comments and quoted strings replaced by spaces."""
         return _NO_CODE.sub(lambda found: " " * len(found[0]), self.text)
 
     def error(self, column: int, message: str, hint: str | None = None) -> ConfigError:
-        """Columns count from 1."""
+        """Return a ConfigError located at this line and a column, counted from 1."""
         problem = ConfigProblem(f"column {column}", message, self.number, hint=hint)
         return ConfigError(self.file, [problem])
 
 
 @dataclass(frozen=True)
 class NftText:
-    """What `include` names stands in its place."""
+    """The lines of all nft files of a policy, with each `include` expanded."""
 
     lines: tuple[Line, ...] = ()
 
     @cached_property
     def code(self) -> str:
+        """The whole text with comments and quoted strings replaced by spaces."""
         return "\n".join(line.code for line in self.lines)
 
     def says(self, words: str) -> bool:
-        """Whether the code has one of these words, given with | between them."""
+        """Return True if the code contains one of the words, which are separated by ``|``."""
         return re.search(rf"\b(?:{words})\b", self.code) is not None
 
     def find(self, pattern: str) -> tuple[Line, int] | None:
-        """The first line whose code has it, and the column."""
+        """Return the line and column of the first match of a regular expression in the code, or
+        None.
+        """
         if (found := re.search(pattern, self.code, re.MULTILINE)) is None:
             return None
         at = found.start()

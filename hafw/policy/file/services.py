@@ -1,4 +1,4 @@
-"""The services that need no declaration. A policy may replace each by its own."""
+"""The built-in services, which need no declaration. A policy can override each of them."""
 
 from __future__ import annotations
 

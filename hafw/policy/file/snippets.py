@@ -1,10 +1,10 @@
-"""`nft:` of a rule: further conditions in nft's words or libnftables' JSON, within bounds. Pure.
+"""Validate the `nft` key of a rule: extra conditions in nft syntax or libnftables JSON. Pure.
 
-Words are judged with the nft files (`hafw.policy.door`). In JSON,
-conditions only: `match` and `limit`. A statement (a mark, a verdict, notrack) would undo what the
-tables around it rely on. Words are not checked, that is nft's; the shape is, because the compiler
-and libnftables both trust it: libnftables copies some texts into buffers of 128 bytes and walks
-nested expressions on its stack.
+Conditions in nft syntax are checked with the nft files (`hafw.policy.door`). In JSON only `match`
+and `limit` are allowed, because a statement (a mark, a verdict, notrack) would break what the
+surrounding rules rely on. nft checks the keywords, but the structure is checked here, because the
+compiler and libnftables both trust it: libnftables copies some strings into buffers of 128 bytes
+and recurses into nested expressions.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ NUMBER_MAX = (1 << 63) - 1
 """jansson reads JSON integers into a long long."""
 
 _OPERATORS = ("==", "!=", "<", ">", "<=", ">=", "in")
-_WORDS = ("payload", "meta", "ct")
-"""Expressions whose fields the compiler reads."""
+_FLAT_EXPRESSIONS = ("payload", "meta", "ct")
+"""The expressions whose fields the compiler reads."""
 _LIMIT = {"rate", "per", "burst", "rate_unit", "burst_unit", "inv"}
 _PER = ("second", "minute", "hour", "day", "week")
 
 
-def _checked(snippet: Any) -> dict[str, Any] | str:
+def _validate(snippet: Any) -> dict[str, Any] | str:
+    """Validate and return one condition, in nft syntax or JSON. Raises ValueError."""
     if isinstance(snippet, str):
         words = snippet.replace("\n", " ").strip()
         bare = re.sub('"[^"]*"', "", words)
@@ -43,15 +44,16 @@ def _checked(snippet: Any) -> dict[str, Any] | str:
     ((word, body),) = snippet.items()
     if not isinstance(body, dict):
         raise ValueError(f"{word} must be a mapping, as in libnftables-json(5)")
-    _bounded(word, body, 1)
+    _check_bounds(word, body, 1)
     if word == "match":
-        _match(body)
+        _check_match(body)
     else:
-        _limit(body)
+        _check_limit(body)
     return snippet
 
 
-def _match(body: dict[str, Any]) -> None:
+def _check_match(body: dict[str, Any]) -> None:
+    """Raise ValueError unless a JSON `match` has a valid operator and two valid sides."""
     if body.keys() != {"op", "left", "right"}:
         raise ValueError("match must have op, left and right, and nothing else")
     if body["op"] not in _OPERATORS:
@@ -59,35 +61,38 @@ def _match(body: dict[str, Any]) -> None:
     if not isinstance(body["left"], dict):
         raise ValueError("match.left must be an expression such as {meta: {key: mark}}")
     for side in ("left", "right"):
-        _expression(f"match.{side}", body[side])
+        _check_expression(f"match.{side}", body[side])
 
 
-def _expression(path: str, value: Any) -> None:
-    """A mapping is one expression, named by its only key; the fields of it are its own."""
+def _check_expression(path: str, value: Any) -> None:
+    """Raise ValueError unless a value is a well-formed nft JSON expression, a list of them or a
+    scalar.
+    """
     if isinstance(value, list):
         for item in value:
-            _expression(path, item)
+            _check_expression(path, item)
     if not isinstance(value, dict):
         return
     if len(value) != 1:
         raise ValueError(f"{path}: an expression has one key, its name")
     ((name, body),) = value.items()
     path = f"{path}.{name}"
-    if name in _WORDS:
+    if name in _FLAT_EXPRESSIONS:
         fields = body.values() if isinstance(body, dict) else ()
         if not fields or any(isinstance(field, dict | list) for field in fields):
             raise ValueError(f"{path} must be a mapping of words and numbers")
     elif name == "set":
         if not isinstance(body, list) or not body:
             raise ValueError(f"{path} must be a list of at least one element")
-        _expression(path, body)
+        _check_expression(path, body)
     elif isinstance(body, list):
-        _expression(path, body)
+        _check_expression(path, body)
     elif not isinstance(body, dict):
         raise ValueError(f"{path} must be a mapping or a list")
 
 
-def _limit(body: dict[str, Any]) -> None:
+def _check_limit(body: dict[str, Any]) -> None:
+    """Raise ValueError unless a JSON `limit` has valid keys and values."""
     if unknown := body.keys() - _LIMIT:
         raise ValueError(f"limit has no {', '.join(sorted(unknown))}")
     for key in ("rate", "burst"):
@@ -103,8 +108,10 @@ def _limit(body: dict[str, Any]) -> None:
             raise ValueError(f"limit.{key} must be a word")
 
 
-def _bounded(path: str, value: Any, depth: int) -> None:
-    """Raises ValueError for what JSON has no word for, and for what is too long or too deep."""
+def _check_bounds(path: str, value: Any, depth: int) -> None:
+    """Raise ValueError if a value is not plain JSON, or is too long, too large or nested too
+    deeply.
+    """
     if depth > DEPTH_MAX:
         raise ValueError(f"is nested more than {DEPTH_MAX} deep")
     match value:
@@ -112,11 +119,11 @@ def _bounded(path: str, value: Any, depth: int) -> None:
             for key, item in value.items():
                 if not isinstance(key, str):
                     raise ValueError(f"{path}: {key} is no name")
-                _bounded(path, key, depth)
-                _bounded(f"{path}.{key}", item, depth + 1)
+                _check_bounds(path, key, depth)
+                _check_bounds(f"{path}.{key}", item, depth + 1)
         case list():
             for item in value:
-                _bounded(path, item, depth + 1)
+                _check_bounds(path, item, depth + 1)
         case str():
             if len(value.encode(errors="replace")) > BYTES_MAX or "\0" in value:
                 raise ValueError(f"a text in {path} is longer than {BYTES_MAX} bytes or has a NUL")
@@ -128,7 +135,7 @@ def _bounded(path: str, value: Any, depth: int) -> None:
 
 
 _ONE = {"type": ["string", "object"]}
-Snippet = Annotated[dict[str, Any] | str, PlainValidator(_checked)]
+Snippet = Annotated[dict[str, Any] | str, PlainValidator(_validate)]
 Snippets = Annotated[
     list[Snippet],
     Field(max_length=16),

@@ -1,4 +1,4 @@
-"""What the gateways share beside their files: generations of the policy (`terms`) and live lists
-(`spans`), on the disk (`store`) and in the kernel (`elements`). `hafw.node.generations` keeps them
-alike.
+"""Storage for the state that gateways share: policy generations and live address lists.
+
+`hafw.node.generations` keeps this state equal on all gateways.
 """

@@ -1,7 +1,7 @@
-"""Live lists as elements of nftables sets. Shell: reads the clock, the store and the kernel.
+"""Write live lists to nftables sets and read them back, over netlink. Shell.
 
-linux/netfilter/nf_tables.h: in a set with intervals a span is two elements, its first address
-with the timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
+In an interval set (linux/netfilter/nf_tables.h) a span is two elements: its first address with the
+timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
 """
 
 from __future__ import annotations
@@ -32,35 +32,43 @@ from hafw.policy.stored.store import LISTS, Store
 
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
 STEP_SPANS, STEPS_MAX = 1024, 64
-"""A transaction holds its CPU, and takes a page for each element to tell listeners of it
-(nf_tables_setelem_notify): 100,000 spans at once take longer than the longest lease. But each
-also walks the whole set, so very many spans make larger steps."""
+"""The size and number of transactions for one change. A transaction holds its CPU and allocates a
+page per element for notifications (nf_tables_setelem_notify), so 100,000 spans at once outlast the
+longest lease. Each one also walks the whole set, so huge changes use larger steps.
+"""
 LATE_MS_MAX = 5000
-"""A timeout in the kernel that is off by no more is left as it is."""
+"""A timeout in the kernel that differs by at most this much is not corrected."""
 _INET = 1
 _NEWSET, _GETSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 10, 12, 13, 14
 _REQUEST, _CREATE = 0x1, 0x400
 _INTERVAL_TIMEOUT = struct.pack("!I", 0x4 | 0x10)
 _END = attribute(3, struct.pack("!I", 1))
 _SPANS_A_MESSAGE = 512
-"""An attribute has less than 64 kB."""
+"""A netlink attribute is limited to 64 kB."""
 
 
 class StoredLists(msgspec.Struct, frozen=True):
+    """The format of the file in which a gateway stores its live lists."""
+
     lists: Lists = {}
     version: int = 1
 
 
 def now_ms() -> int:
+    """Return the wall-clock time in milliseconds since 1970."""
     return time.time_ns() // 1_000_000
 
 
 def read_lists(store: Store) -> Lists:
+    """Return the live lists from the store, or none if the file is missing or damaged."""
     return (store.read(LISTS, StoredLists) or StoredLists()).lists
 
 
 def filling(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
-    """What fills the live sets that a ruleset's batch makes, in the same transaction."""
+    """Return netlink messages that fill the live sets created by `batch` from the stored lists.
+
+    They are sent in the same transaction as the batch.
+    """
     lists, now = read_lists(Store(paths)), now_ms()
     if not lists:
         return b""
@@ -73,11 +81,12 @@ def filling(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
 
 
 def live_sets() -> list[str]:
-    """Those that the kernel has. Raises KernelError."""
+    """Return the names of the live sets in the kernel. Raises KernelError."""
     return _live(content for _, content in dump_nftables(_GETSET, _INET))
 
 
 def _live(sets: Iterable[bytes]) -> list[str]:
+    """Return the names of hafw's live sets among netlink set descriptions."""
     return [
         name
         for fields in map(attributes, sets)
@@ -87,7 +96,11 @@ def _live(sets: Iterable[bytes]) -> list[str]:
 
 
 def spared(config: ClusterConfig, name: str) -> list[Span]:
-    """What is never blocked: a list of bogons would cut the nodes off from each other."""
+    """Return the addresses that must stay out of a block set: loopback, link-local and the nodes'
+    own.
+
+    A bogon list would otherwise cut the nodes off from each other.
+    """
     if name not in BLOCKED.values():
         return []
     own = [ip_network(network) for network in ("127.0.0.0/8", "::1", "fe80::/10")]
@@ -99,23 +112,26 @@ def spared(config: ClusterConfig, name: str) -> list[Span]:
 
 
 def in_kernel(config: ClusterConfig, name: str, spans: list[Span], now: int) -> list[Span]:
+    """Return the spans that a kernel set should hold now: not expired, and not the nodes' own."""
     return without(listed(spans, now), spared(config, name))
 
 
 def refill(name: str, spans: list[Span], now: int) -> bytes:
-    """Leave a set with these alone."""
+    """Return netlink messages that flush a set and add these spans."""
     return _message(_DELSETELEM, name, b"") + _elements(_NEWSETELEM, name, spans, now)
 
 
 def difference(name: str, old: list[Span], new: list[Span], now: int) -> bytes:
-    """Make the one of the other. The kernel refuses it if it has not `old`."""
+    """Return netlink messages that change a set from `old` to `new`. They fail if it lacks
+    `old`.
+    """
     both = set(old) & set(new)
-    gone, come = ([span for span in spans if span not in both] for spans in (old, new))
-    return _elements(_DELSETELEM, name, gone, now) + _elements(_NEWSETELEM, name, come, now)
+    removed, added = ([span for span in spans if span not in both] for spans in (old, new))
+    return _elements(_DELSETELEM, name, removed, now) + _elements(_NEWSETELEM, name, added, now)
 
 
 def transactions(name: str, old: list[Span], new: list[Span], now: int) -> Iterator[bytes]:
-    """`difference` in short steps."""
+    """Yield short netlink transactions that change a set from `old` to `new` step by step."""
     if not old:
         yield refill(name, [], now)
     for before, after in steps(old, new, max(STEP_SPANS, (len(old) + len(new)) // STEPS_MAX)):
@@ -123,7 +139,10 @@ def transactions(name: str, old: list[Span], new: list[Span], now: int) -> Itera
 
 
 def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
-    """What the kernel has; what is as `wanted` has its words. Raises KernelError."""
+    """Read the spans of a set from the kernel. Raises KernelError.
+
+    A span that matches one in `wanted`, with nearly the same expiry, gets that span's stamp.
+    """
     edges = {(BEYOND, 0)}
     for _, content in dump_nftables(_GETSETELEM, _INET, _named(name)):
         for _, element in each_attribute(attributes(content).get(3, b"")):
@@ -131,15 +150,18 @@ def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
             until = now + max(1, int.from_bytes(fields[5])) if 5 in fields else FOREVER
             if 1 in fields:
                 edges.add((fields[1][4:], 0 if any(fields.get(3, b"")) else until))
-    words, found = {span[:2]: span[2] for span in wanted}, []
+    stamps, found = {span[:2]: span[2] for span in wanted}, []
     for (start, until), (end, _) in pairwise(sorted(edges)):
         if until:
-            word = words.get((start, end), (0, 0))
-            found.append((start, end, word if abs(word[1] - until) <= LATE_MS_MAX else (0, until)))
+            stamp = stamps.get((start, end), (0, 0))
+            found.append(
+                (start, end, stamp if abs(stamp[1] - until) <= LATE_MS_MAX else (0, until))
+            )
     return found
 
 
 def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
+    """Return netlink messages that add or delete (`kind`) the elements of the spans in a set."""
     found = []
     for start, end, (_, until) in spans:
         timed = kind == _NEWSETELEM and until != FOREVER
@@ -152,16 +174,18 @@ def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
 
 
 def _element(key: bytes, more: bytes) -> bytes:
-    """NFTA_LIST_ELEM, in it NFTA_SET_ELEM_KEY, in it NFTA_DATA_VALUE."""
+    """Encode one set element: NFTA_LIST_ELEM, holding NFTA_SET_ELEM_KEY and further attributes."""
     size = len(key)
     return struct.pack("=6H", 12 + size + len(more), 1, 8 + size, 1, 4 + size, 1) + key + more
 
 
 def _named(name: str) -> bytes:
+    """Return the netlink attributes that name a live set and its table."""
     return attribute(1, _table(name).encode() + b"\0") + attribute(2, name.encode() + b"\0")
 
 
 def _message(kind: int, name: str, elements: bytes) -> bytes:
+    """Return one netlink message that adds or deletes encoded elements of a set."""
     flags = _REQUEST | (_CREATE if kind == _NEWSETELEM else 0)
     return message(
         NFTABLES | kind, flags, struct.pack("=BBH", _INET, 0, 0) + _named(name) + elements
@@ -169,4 +193,5 @@ def _message(kind: int, name: str, elements: bytes) -> bytes:
 
 
 def _table(name: str) -> str:
+    """Return the name of the nftables table that holds a live set."""
     return "hafw_state" if name in BLOCKED.values() else "hafw_policy"

@@ -1,8 +1,8 @@
-"""Live lists as sorted spans of addresses, which any two gateways can merge. Pure.
+"""Live address lists as sorted spans that any two gateways can merge. Pure.
 
-For each address the newest word counts, by its stamp. So merging gives the same in any order and
-however often, and takes no quorum. What was deleted or has run out is remembered for
-`REMEMBER_S`: else a gateway that was away would bring it back.
+For each address the newest update wins. Merging is therefore commutative and idempotent, and needs
+no quorum. Deleted and expired entries are remembered for `REMEMBER_S`, so that a gateway that was
+offline cannot bring them back.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from itertools import pairwise
 from operator import itemgetter
 
 Word = tuple[int, int]
-"""When it was said, and until when the addresses are listed: milliseconds since 1970."""
+"""When an update was made, and when its addresses expire, in milliseconds since 1970."""
 Span = tuple[bytes, bytes, Word]
-"""The first address, and the one after the last, as on the wire."""
+"""The first address, the address after the last (both in network byte order), and their stamp."""
 Lists = dict[str, list[Span]]
-"""By the name of the kernel's set."""
+"""The spans of each live list, keyed by the name of its nftables set."""
 
 BEYOND = b"\xff" * 17
-"""After the last address of either family."""
+"""A value that sorts after the last address of either family."""
 DELETED, FOREVER = 0, 1 << 62
 REMEMBER_S = 30 * 86400
 _NOTHING: Word = (0, DELETED)
 
 
 def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: Word) -> list[Span]:
-    """Of sorted ranges that do not overlap, each its first and last address."""
+    """Convert sorted, disjoint (first, last) address ranges to spans with the given stamp."""
     size = 4 if family == 4 else 16
     top = (1 << 8 * size) - 1
     return [
@@ -37,12 +37,16 @@ def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: Word) -> list
 
 
 def range_of(span: Span) -> tuple[int, int]:
+    """Return the first and last address of a span as integers."""
     start, end, _ = span
     after = 1 << 8 * len(start) if end == BEYOND else int.from_bytes(end)
     return int.from_bytes(start), after - 1
 
 
 def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
+    """Merge two lists, taking the newest update for each address and forgetting long expired
+    spans.
+    """
     low, high = _window(spans, others)
     whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
     forgotten = now_ms - REMEMBER_S * 1000
@@ -50,8 +54,11 @@ def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
 
 
 def said(spans: list[Span], wanted: list[Span]) -> list[Span]:
-    """What to merge so that `wanted` counts, even if this clock is behind. To add never shortens:
-    an address with a timeout would leave a hole in a network without one."""
+    """Return the spans to merge so that `wanted` takes effect, even if this node's clock is
+    behind.
+
+    An addition never shortens a timeout, or one address could expire out of a permanent network.
+    """
 
     def choose(old: Word, new: Word) -> Word:
         if new == _NOTHING or old[1] > new[1] != DELETED:
@@ -64,7 +71,7 @@ def said(spans: list[Span], wanted: list[Span]) -> list[Span]:
 def replacement(spans: list[Span], wanted: list[Span], now_ms: int) -> list[Span]:
     """Return the one change that leaves only `wanted` listed: additions and deletions together.
 
-    What is listed already, and for as long as is wanted, is not part of the change.
+    Addresses that are already listed for at least as long as wanted are not part of the change.
     """
 
     def choose(old: Word, new: Word) -> Word:
@@ -76,15 +83,18 @@ def replacement(spans: list[Span], wanted: list[Span], now_ms: int) -> list[Span
 
 
 def listed(spans: list[Span], now_ms: int) -> list[Span]:
+    """Return the spans that are neither deleted nor expired."""
     return [span for span in spans if span[2][1] > now_ms]
 
 
 def within(spans: list[Span], others: list[Span]) -> list[Span]:
+    """Return the parts of `spans` that `others` also cover."""
     near = spans[slice(*_window(spans, others))]
     return _combined(near, others, lambda own, other: _NOTHING if other == _NOTHING else own)
 
 
 def without(spans: list[Span], few: list[Span]) -> list[Span]:
+    """Return `spans` with the addresses of the short list `few` cut out."""
     spans = list(spans)
     for hole in few:
         near = slice(*_window(spans, [hole]))
@@ -95,9 +105,11 @@ def without(spans: list[Span], few: list[Span]) -> list[Span]:
 
 
 def steps(old: list[Span], new: list[Span], size: int) -> Iterator[tuple[list[Span], list[Span]]]:
-    """A change as small ones, each of about `size` spans: what is there before, and after. A
-    border moves up through the addresses, with the new spans below it and the old ones above. So
-    an address that both list is listed all the time."""
+    """Split the change from `old` to `new` into (before, after) steps of about `size` spans.
+
+    A boundary moves up through the addresses, with the new spans below it and the old ones above.
+    An address in both lists thus stays listed throughout.
+    """
     both = set(old) & set(new)
     old, new = ([span for span in spans if span not in both] for spans in (old, new))
     starts = sorted(span[0] for span in (*old, *new))
@@ -112,7 +124,7 @@ def steps(old: list[Span], new: list[Span], size: int) -> Iterator[tuple[list[Sp
 
 
 def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
-    """Those that the others may touch: one address costs little in a long list."""
+    """Return the slice bounds of the spans that `others` may touch, found by binary search."""
     if not others:
         return 0, 0
     low = bisect_left(spans, others[0][0], key=itemgetter(1))
@@ -122,11 +134,14 @@ def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
 def _combined(
     one: list[Span], other: list[Span], choose: Callable[[Word, Word], Word]
 ) -> list[Span]:
-    """Address by address. Neighbours with one word are one span, so equal lists look equal."""
+    """Combine two lists, using `choose` to pick the stamp for each address.
+
+    Adjacent spans with the same stamp are joined, so that equal lists compare equal.
+    """
     edges = sorted(dict.fromkeys(edge for span in (*one, *other) for edge in span[:2]))
-    words = map(choose, _words(one, edges), _words(other, edges))
+    stamps = map(choose, _stamps(one, edges), _stamps(other, edges))
     found: list[Span] = []
-    for start, end, word in zip(edges, edges[1:], words, strict=False):
+    for start, end, word in zip(edges, edges[1:], stamps, strict=False):
         if found and found[-1][1:] == (start, word):
             found[-1] = found[-1][0], end, word
         elif word != _NOTHING:
@@ -134,7 +149,8 @@ def _combined(
     return found
 
 
-def _words(spans: list[Span], edges: list[bytes]) -> Iterator[Word]:
+def _stamps(spans: list[Span], edges: list[bytes]) -> Iterator[Word]:
+    """Yield the stamp that applies at each of the sorted boundary addresses."""
     changes = {end: _NOTHING for _, end, _ in spans} | {start: word for start, _, word in spans}
     word = _NOTHING
     for edge in edges:

@@ -1,7 +1,7 @@
-"""The files of generations and live lists, in ``LIB/policy``. Shell.
+"""The on-disk store of policy generations and live lists, in ``LIB/policy``. Shell.
 
-What the disk does not take, or need not, lies in ``RUN/policy`` and is read from there: a gateway
-with a full disk follows the others until its next boot.
+Temporary files, and files that the disk refuses, go to ``RUN/policy`` and are read from there. A
+gateway with a full disk thus follows the others until its next boot.
 """
 
 from __future__ import annotations
@@ -24,33 +24,41 @@ from hafw.policy.stored.terms import Ledger, name_of
 LEDGER, LISTS, BASES = "ledger", "lists", "bases"
 _CHANGING = (LEDGER, LISTS, BASES)
 UNUSED_S = 600.0
-"""A file that nothing names may belong to a change that is going on, for so long."""
+"""An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")
 
 
 class Store:
-    """Any thread may use it."""
+    """A thread-safe file store for policy packs, the ledger and live lists, with a fallback in
+    RAM.
+    """
 
     def __init__(self, paths: NodePaths) -> None:
         self._disk, self._memory = paths.generations, paths.staged
         self._writing = threading.RLock()
         self.error = ""
-        """Why something is not on the disk."""
+        """The reason why a file could not be written to disk, or ""."""
         self.damaged: set[str] = set()
 
     def path(self, name: str) -> Path:
+        """Return the path of the current version of a file, on disk or in the RAM directory."""
         in_memory = not self.on_disk(name) and (self._memory / name).exists()
         return (self._memory if in_memory else self._disk) / name
 
     def holds(self, file: Path) -> bool:
+        """Return True if a path lies in one of the store's two directories."""
         return file.parent in (self._disk, self._memory)
 
     def on_disk(self, name: str) -> bool:
+        """Return True if the current version of a file is on disk."""
         outdated = name in _CHANGING and (self._memory / name).exists()
         return (self._disk / name).exists() and not outdated
 
     def pack(self, name: str) -> bytes | None:
-        """None if it is missing, or damaged: then it is removed, to be fetched again."""
+        """Return the content of a policy pack, or None if it is missing or damaged.
+
+        A damaged pack is removed, so that it is fetched again.
+        """
         with self._writing, suppress(OSError):
             content = self.path(name).read_bytes()
             if name_of(content) == name:
@@ -59,10 +67,13 @@ class Store:
         return None
 
     def ledger(self) -> Ledger:
+        """Return the stored ledger, or an empty one."""
         return self.read(LEDGER, Ledger) or Ledger()
 
     def read(self, name: str, kind: type[Stored]) -> Stored | None:
-        """What `sealed` has made. None if it is missing or damaged."""
+        """Read and decode a file encoded by `encode_with_checksum`; return None if it is missing
+        or damaged.
+        """
         file = self.path(name)
         with suppress(OSError, ValueError):
             content = file.read_bytes()
@@ -73,7 +84,10 @@ class Store:
         return None
 
     def write(self, name: str, content: bytes, *, durably: bool = True) -> None:
-        """Raises StateError; then it is in memory, if there is room."""
+        """Write a file atomically to disk, or only to RAM if not `durably`.
+
+        If the disk fails, the file goes to RAM and StateError is raised.
+        """
         with self._writing:
             try:
                 _write(self._disk if durably else self._memory, name, content)
@@ -82,11 +96,12 @@ class Store:
                 _write(self._memory, name, content)
                 raise
             self.damaged.discard(name)
-            if durably and name in _CHANGING:  # A worker may be about to read a pack there.
+            # A pack stays in RAM, where a worker may be about to read it.
+            if durably and name in _CHANGING:
                 (self._memory / name).unlink(missing_ok=True)
 
     def stage(self, pack: bytes) -> str:
-        """Have it for a while; its name. Raises StateError."""
+        """Store a policy pack temporarily and return its name. Raises StateError."""
         if self.pack(name := name_of(pack)) is None:
             self.write(name, pack, durably=False)
         with suppress(OSError):
@@ -94,7 +109,9 @@ class Store:
         return name
 
     def tidy(self, packs: Collection[str]) -> None:
-        """Bring to the disk what belongs there, and remove what is not needed any more."""
+        """Move needed files from RAM to disk, and delete old files other than `packs` and the
+        state files.
+        """
         needed = {*_CHANGING, *packs}
         with self._writing, suppress(OSError, StateError):
             for file in (*self._disk.glob("*"), *self._memory.glob("*")):
@@ -108,17 +125,18 @@ class Store:
 
 
 def sealed(value: object) -> bytes:
-    """msgpack behind its SHA-256 in hex."""
+    """Encode a value as msgpack, prefixed with its SHA-256 in hex."""
     content = msgspec.msgpack.encode(value, order="deterministic")
     return name_of(content).encode() + content
 
 
-def _write(folder: Path, name: str, content: bytes) -> None:
+def _write(directory: Path, name: str, content: bytes) -> None:
+    """Write a file atomically and durably, creating its directory if needed. Raises StateError."""
     try:
-        if not folder.is_dir():
-            folder.mkdir(mode=0o700, parents=True)
-            sync_folder(folder.parent)
-        write_atomically(folder / name, content, mode=0o600)
-        sync_folder(folder)
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, parents=True)
+            sync_folder(directory.parent)
+        write_atomically(directory / name, content, mode=0o600)
+        sync_folder(directory)
     except OSError as error:
-        raise StateError(f"cannot write {folder}: {error.strerror}") from None
+        raise StateError(f"cannot write {directory}: {error.strerror}") from None

@@ -1,7 +1,7 @@
-"""Generations of the policy, what a gateway keeps of them, and what gateways ask each other. Pure.
+"""The data types of policy generations, and the messages that gateways exchange about them. Pure.
 
-A pack (`hafw.policy.pack`) is named by its SHA-256. Fields that a reader does not know are
-skipped, so that releases understand each other.
+A pack (`hafw.policy.sources`) is named by its SHA-256. Readers skip unknown fields, so that
+different releases understand each other.
 """
 
 from __future__ import annotations
@@ -19,12 +19,16 @@ PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
 
 def name_of(content: bytes) -> str:
+    """Return the SHA-256 of the content in hex, which is the name of a pack."""
     return hashlib.sha256(content).hexdigest()
 
 
 class Generation(msgspec.Struct, frozen=True):
-    """`back` is the pack that was in force before. With `confirm_s` it is on trial: unless it is
-    confirmed in that time it is `undone` (why, in words), and `back` is in force again."""
+    """One numbered version of the cluster's policy.
+
+    `back` is the pack that was in force before. With `confirm_s` the generation is on trial.
+    Unless it is confirmed in that time, `undone` gets the reason and `back` is in force again.
+    """
 
     number: int
     pack: PackName
@@ -37,14 +41,17 @@ class Generation(msgspec.Struct, frozen=True):
     confirm_s: float = 0.0
     undone: str = ""
     keeps_flows: bool = False
-    """An operator ended the trial, so the gateways do not end the flows that it let in."""
+    """True if an operator ended the trial, so the gateways keep the flows that it accepted."""
     is_rollback: bool = False
-    """It repeats an earlier generation; `file` was not read again."""
+    """True if this repeats an earlier generation, without reading `file` again."""
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The history, newest last. Raft holds `step` and the random `id` alone. Step 0: the cluster
-    has no generation, and each gateway loads its own file."""
+    """The cluster's agreed history of policy generations, newest last.
+
+    Raft stores only `step` and the random `id`. At step 0 there is no generation, and each gateway
+    loads its own file.
+    """
 
     step: int = 0
     id: str = ""
@@ -52,62 +59,79 @@ class Decision(msgspec.Struct, frozen=True):
 
     @property
     def last(self) -> Generation:
+        """The newest generation."""
         return self.history[-1]
 
     @property
     def rank(self) -> str:
-        """Of two the higher one counts, whoever tells of it and however late."""
+        """A sort key for decisions. The higher one wins, whoever reports it and however late."""
         return f"{self.step:020} {self.id} {bool(self.last.undone):d}"
 
     @property
     def pack(self) -> str:
-        """What is to be in force."""
+        """The name of the pack that should be in force."""
         return self.last.back if self.last.undone else self.last.pack
 
     @property
     def on_trial(self) -> bool:
+        """True if the newest generation still awaits confirmation."""
         return bool(self.last.confirm_s) and not self.last.undone
 
     def generation_of(self, pack: str) -> Generation | None:
+        """Return the newest generation with this pack, preferring one that was not undone, or
+        None.
+        """
         found = [one for one in self.history if one.pack == pack]
         return max(found, key=lambda one: (not one.undone, one.number), default=None)
 
     def numbered(self, number: int) -> Generation:
+        """Return the generation with this number. Raises RefusedError if there is none."""
         for one in self.history:
             if one.number == number and one.pack:
                 return one
         raise RefusedError(f"there is no generation {number}: hafwctl policy history")
 
     def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
+        """Return a copy in which the newest generation is marked as undone for the reason
+        `why`.
+        """
         undone = replace(self.last, undone=why, keeps_flows=keep_flows)
         return replace(self, history=(*self.history[:-1], undone))
 
 
 class Ledger(msgspec.Struct, frozen=True):
-    """What a gateway has on its disk."""
+    """A gateway's persistent record of the policy decisions that it knows and has loaded."""
 
     head: Decision = Decision()
     offers: tuple[Decision, ...] = ()
-    """Tried by all, and waiting for Raft."""
+    """Decisions that all gateways have tested and that wait for Raft."""
     trial_ends: float = 0.0
-    """Seconds of CLOCK_BOOTTIME."""
+    """When the current trial ends, in seconds of CLOCK_BOOTTIME."""
     followed: str = ""
-    """The rank that was loaded last. What a person loads afterwards stays until the next one."""
+    """The rank of the decision loaded last. A policy loaded by hand afterwards stays until the
+    next decision.
+    """
     own_file: bool = False
-    """That is the file which cluster.yaml names, so it stays over a boot, too."""
+    """True if the policy loaded by hand is the file named in cluster.yaml, so it survives a
+    reboot.
+    """
     file_hash: str = ""
-    """Of that file when a generation was loaded last: another one means that it was edited."""
+    """The hash of that file when a generation was last loaded. A different hash means it was
+    edited.
+    """
     version: int = 1
     flushed: str = ""
     """The rank of the last undone trial whose flows this gateway has ended."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
-    """Base: tagged by class name."""
+    """The base of the requests between gateways, tagged by class name on the wire."""
 
 
 class Tell(_Request, frozen=True):
-    """Answered with the other's `head`, and how far it has followed."""
+    """A request that announces the sender's newest decision. The answer has the receiver's, and
+    whether it is loaded.
+    """
 
     head: Decision
     restart_trial: bool = False
@@ -115,23 +139,29 @@ class Tell(_Request, frozen=True):
 
 
 class Try(_Request, frozen=True):
-    """Compile the pack and ask the kernel. Answered with `facts`."""
+    """A request to compile a pack and dry-run it against the kernel. The answer has `facts`."""
 
     pack: PackName
 
 
 class Offer(_Request, frozen=True):
-    """Keep the decision and its packs on the disk; it counts once Raft names it."""
+    """A request to store a proposed decision and its packs on disk. It takes effect once Raft
+    commits it.
+    """
 
     decision: Decision
 
 
 class GetPack(_Request, frozen=True):
+    """A request for the content of a policy pack."""
+
     pack: PackName
 
 
 class ShareLists(_Request, frozen=True):
-    """Take these entries; with `fetch`, answer with all of yours."""
+    """A request to merge these live list entries. With `fetch`, the answer has all of the
+    receiver's.
+    """
 
     lists: bytes
     fetch: bool = False
@@ -141,7 +171,9 @@ Request = Tell | Try | Offer | GetPack | ShareLists
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """Of a policy on one gateway; `generation` counts its loads."""
+    """A summary of a policy as compiled on one gateway. `generation` counts that gateway's
+    loads.
+    """
 
     hash: str = ""
     generation: int = 0
@@ -151,8 +183,11 @@ class Facts(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`error`: why the request is refused; to `Tell`, why the head cannot be loaded. `lists` is a
-    hash of the live lists."""
+    """A gateway's reply to any policy request.
+
+    `error` says why the request was refused or, for `Tell`, why the newest decision cannot be
+    loaded. `lists` is a hash of the live lists.
+    """
 
     error: str = ""
     head: Decision = Decision()

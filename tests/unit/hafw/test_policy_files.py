@@ -15,7 +15,7 @@ from hafw.errors import StateError
 from hafw.node.generations.policy_files import PolicyFiles
 from hafw.node.run_folder import write_hafwd_record
 from hafw.paths import NodePaths
-from hafw.policy.pack import pack
+from hafw.policy.load import pack
 from hafw.policy.stored.store import LEDGER, Store, sealed
 from hafw.policy.stored.terms import HISTORY_MAX, Decision, Generation, Ledger
 

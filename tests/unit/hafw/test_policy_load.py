@@ -18,10 +18,10 @@ from hafw.policy.apply import (
     write_batch,
 )
 from hafw.policy.compile import compile_policy, document_rules
-from hafw.policy.culprit import find_culprit
 from hafw.policy.file.model import Policy
 from hafw.policy.load import load_policy
 from hafw.policy.loaded import expected_counts
+from hafw.policy.trial import find_culprit
 
 ROOT = Path(__file__).resolve().parents[3]
 CLUSTER = load_cluster(ROOT / "hafw/lab/cluster.yaml")

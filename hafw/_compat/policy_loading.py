@@ -1,0 +1,16 @@
+"""The one-step policy load that an earlier release exported."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hafw.config.model import ClusterConfig
+from hafw.paths import NodePaths
+from hafw.policy.apply import PolicyResult
+from hafw.policy.loading import prepare, put
+
+
+def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
+    """Prepare a policy and, unless `only_try`, load it into the kernel. Raises HafwError."""
+    prepared = prepare(cluster, paths.node, file)
+    return prepared.result if only_try else put(paths, prepared)
