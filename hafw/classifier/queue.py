@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import socket
-import struct
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import cast
 
 from netfilterqueue import NetfilterQueue, Packet
 
-from hafw.kernel.netlink import attribute, message
+from hafw.kernel import netlink, uapi
 
 COPY_BYTES_MAX = 3072
 """NetfilterQueue reads 4,096 bytes including the netlink headers. A larger message is lost, and
@@ -22,11 +21,7 @@ its packet would stay in the queue forever.
 _SOCKET_BYTES = 32 << 20
 """Large enough that the queue length, not the socket buffer, is the limit."""
 _READS_MAX = 8
-# linux/netfilter/nfnetlink_queue.h
-_CONFIG, _MAXLEN, _MASK, _FLAGS, _FAIL_OPEN = 3 << 8 | 2, 3, 4, 5, 1
-_GSO = 4
-"""NFQA_CFG_F_GSO: queue a packet that GRO has merged as it is. Without the flag the kernel splits
-it, and some kernels drop the pieces of a first packet, which share an unconfirmed entry."""
+_CONFIG = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_CONFIG
 
 
 class Queue:
@@ -48,10 +43,15 @@ class Queue:
 
         The library has no call for this.
         """
-        flags = _GSO | _FAIL_OPEN * accept_more
-        values = {_MAXLEN: packets_max, _MASK: _GSO | _FAIL_OPEN, _FLAGS: flags}
-        config = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
-        self.socket.send(message(_CONFIG, 1, struct.pack("!BBH", 0, 0, self._number) + config))
+        # With GSO a packet that GRO has merged is queued as it is. Otherwise the kernel splits it,
+        # and some kernels drop the pieces of a first packet, which share an unconfirmed entry.
+        values = {
+            uapi.NFQA_CFG_QUEUE_MAXLEN: packets_max,
+            uapi.NFQA_CFG_MASK: uapi.NFQA_CFG_F_GSO | uapi.NFQA_CFG_F_FAIL_OPEN,
+            uapi.NFQA_CFG_FLAGS: uapi.NFQA_CFG_F_GSO | uapi.NFQA_CFG_F_FAIL_OPEN * accept_more,
+        }
+        body = netlink.nfgenmsg(resource=self._number) + netlink.pack_attributes(values)
+        netlink.send_request(self.socket, _CONFIG, body)
 
     def read(self) -> None:
         """Process a few queued packets. The library alone would read forever under a flood."""

@@ -15,6 +15,7 @@ from hafw.kernel.netlink import (
     Attributes,
     attribute,
     attributes,
+    be32,
     dump_nftables,
     each_attribute,
     message,
@@ -26,6 +27,9 @@ from hafw.kernel.netlink import (
 
 TABLE_ATTRIBUTE = uapi.NFTA_TABLE_NAME
 """The attribute that names the table. It has this number, and comes first, in every message."""
+INTERVAL_END = be32(uapi.NFTA_SET_ELEM_FLAGS, uapi.NFT_SET_ELEM_INTERVAL_END)
+"""The attribute of a set element whose key is the first value after an interval."""
+_ELEMENT_HEADERS = struct.Struct("=6H")
 _COMMENT = 0
 """The type of a comment in the user data of a rule or an element. libnftnl defines it."""
 
@@ -115,6 +119,16 @@ def parse_elements(content: bytes) -> Iterator[Attributes]:
 def element_key(element: Attributes) -> bytes:
     """Return the key in the attributes of a set element, or b"" for a catch-all element."""
     return data_value(element.get(uapi.NFTA_SET_ELEM_KEY, b""))
+
+
+def pack_element(key: bytes, more: bytes = b"") -> bytes:
+    """Encode a set element from its key and its further attributes."""
+    # One call packs all three nested headers, because a list may have millions of elements.
+    size, padding = len(key), -len(key) % 4
+    item, nest, value = uapi.NFTA_LIST_ELEM, uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_DATA_VALUE
+    nested = 8 + size + padding
+    headers = _ELEMENT_HEADERS.pack(4 + nested + len(more), item, nested, nest, 4 + size, value)
+    return headers + key + bytes(padding) + more
 
 
 def name_set(table: str, name: str) -> bytes:

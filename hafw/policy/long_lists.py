@@ -11,7 +11,8 @@ import socket  # noqa: TID251 - for inet_pton alone
 from dataclasses import replace
 from typing import Any
 
-from hafw.kernel.netlink import attribute, attributes, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, attributes, be32, pack_attributes, text
 from hafw.kernel.nft_dump import TableContents
 
 LONG = 1024
@@ -45,14 +46,14 @@ def filled(tried: TableContents, keys: Keys) -> TableContents:
     elements = []
     for listed in tried.elements:
         fields = attributes(listed)
-        if (own := keys.get(text(fields[2]))) is None:
+        if (own := keys.get(text(fields[uapi.NFTA_SET_ELEM_LIST_SET]))) is None:
             elements.append(listed)
             continue
-        named = attribute(1, fields[1]) + attribute(2, fields[2])
-        head, _, tail = fields[3].rpartition(own[0])
+        head, _, tail = fields.pop(uapi.NFTA_SET_ELEM_LIST_ELEMENTS).rpartition(own[0])
+        named = pack_attributes(fields)
         for at in range(0, len(own), LONG):
             some = head + (tail + head).join(own[at : at + LONG]) + tail
-            elements.append(named + attribute(3, some))
+            elements.append(named + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, some))
     return replace(tried, sets=[_sized(made, keys) for made in tried.sets], elements=elements)
 
 
@@ -61,12 +62,16 @@ def _sized(made: bytes, keys: Keys) -> bytes:
     large.
     """
     fields = attributes(made)
-    if own := keys.get(text(fields[2])):
-        fields[9] = attribute(1, len(own).to_bytes(4))
-    return b"".join(attribute(*each) for each in fields.items())
+    if own := keys.get(text(fields[uapi.NFTA_SET_NAME])):
+        fields[uapi.NFTA_SET_DESC] = be32(uapi.NFTA_SET_DESC_SIZE, len(own))
+    return pack_attributes(fields)
 
 
 def emptied(whole: TableContents, keys: Keys) -> TableContents:
     """Return the table contents without the elements of the large sets."""
-    others = [listed for listed in whole.elements if text(attributes(listed)[2]) not in keys]
+    others = [
+        listed
+        for listed in whole.elements
+        if text(attributes(listed)[uapi.NFTA_SET_ELEM_LIST_SET]) not in keys
+    ]
     return replace(whole, elements=others)

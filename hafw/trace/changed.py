@@ -22,9 +22,10 @@ from typing import NamedTuple
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.flow import FlowEntry, FlowKey, Tuple, mark_group
-from hafw.kernel.netlink import attribute
+from hafw.kernel import uapi
+from hafw.kernel.netlink import NFLOG, nflog_config
 from hafw.policy.loading import prepare
-from hafw.trace.branches import LOG_GROUP, SLOTS, SLOTS_AT, Choice, Diced, Die, Tag
+from hafw.trace.dice import LOG_GROUP, SLOTS, SLOTS_AT, Choice, Diced, Die, Tag
 from hafw.trace.packets import HEADERS_BYTES_MAX, WITH_PORTS, build, tuple_of
 from hafw.trace.twin import Twin, ask, twin_of
 
@@ -34,7 +35,6 @@ TRIES_MAX = 256
 """Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
 _NO_CHOICE = Choice(False, None, None)
-_LOG_CONFIG, _PAYLOAD, _PREFIX = 4 << 8 | 1, 9, 10
 
 
 class Changes(NamedTuple):
@@ -122,10 +122,8 @@ class _FlowTester:
         self._twin, self._tags = twin, diced.tags
         self._groups = {group.index: name for name, group in twin.cluster.groups.items()}
         self._log = twin.listener()
-        # NFULA_CFG_CMD: bind; _MODE: copy this much of the packet; _QTHRESH: report each at once.
-        wanted = {1: b"\1", 2: struct.pack("!IBx", SLOTS_AT, 2), 5: struct.pack("!I", 1)}
-        body = struct.pack("!2xH", LOG_GROUP) + b"".join(attribute(*w) for w in wanted.items())
-        if code := ask(self._log, _LOG_CONFIG, body, 0):
+        body = nflog_config(LOG_GROUP, SLOTS_AT, {uapi.NFULA_CFG_QTHRESH: 1})  # No batching.
+        if code := ask(self._log, NFLOG | uapi.NFULNL_MSG_CONFIG, body, 0):
             raise KernelError(code, "NFLOG", "a copy of the gateway", "it needs nfnetlink_log")
         twin.watch(f"log group {LOG_GROUP} drop")
         twin.load(diced.batch, lists)
@@ -153,10 +151,10 @@ class _FlowTester:
             self._twin.send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.heard(self._log):
-            packet = report.get(_PAYLOAD, b"")
+            packet = report.get(uapi.NFULA_PAYLOAD, b"")
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
                 tags, left = reports[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]
-                if prefix := report.get(_PREFIX, b"").rstrip(b"\0"):
+                if prefix := report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0"):
                     tags.append(self._tags[int(prefix)])
                 else:
                     left.append(tuple_of(packet))

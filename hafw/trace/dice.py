@@ -5,18 +5,34 @@ the MAC address and time of the first packet. In the netlink form of the rules, 
 expression becomes a *branch*: it reads its result from a slot in the packet, and reports by NFLOG
 that it was reached. Every path of a first packet can thus be tried, even through nft files. A NAT
 statement likewise reports the addresses and ports that it may choose from.
-
-Numbers are those of linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
 
-import struct
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from hafw.kernel.netlink import NFTABLES, attribute, attributes, each_attribute, message, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
+    NFTABLES,
+    Attributes,
+    attribute,
+    attributes,
+    be32,
+    message,
+    messages_with_flags,
+    pack_attributes,
+)
+from hafw.kernel.nft_messages import (
+    TABLE_ATTRIBUTE,
+    Expression,
+    element_key,
+    pack_comment,
+    pack_expression,
+    parse_elements,
+    parse_expressions,
+)
 from hafw.trace.packets import HEADERS_BYTES_MAX
 
 QUEUED = "a program decides; here it is taken to accept"
@@ -26,16 +42,39 @@ SLOTS_AT, SLOTS = HEADERS_BYTES_MAX + 8, 43
 packet.
 """
 
-_RULE, _SET, _ELEMENTS = (NFTABLES | kind for kind in (6, 9, 12))
-_LIMIT_OBJECTS = (2, 4, 5)
-_UNKNOWN_META = (0, 2, 8, 9, 10, 11, 20, 23, 24, 25, 26, 27, 30, 31, 32)
-"""Length, priority, types and kinds of devices, owner, CPU, cgroup, random, IPsec, time."""
+_RULE, _SET = NFTABLES | uapi.NFT_MSG_NEWRULE, NFTABLES | uapi.NFT_MSG_NEWSET
+_ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
+_LIMIT_OBJECTS = (uapi.NFT_OBJECT_QUOTA, uapi.NFT_OBJECT_LIMIT, uapi.NFT_OBJECT_CONNLIMIT)
+_UNKNOWN_META = (
+    uapi.NFT_META_LEN, uapi.NFT_META_PRIORITY, uapi.NFT_META_IIFTYPE, uapi.NFT_META_OIFTYPE,
+    uapi.NFT_META_SKUID, uapi.NFT_META_SKGID, uapi.NFT_META_CPU, uapi.NFT_META_CGROUP,
+    uapi.NFT_META_PRANDOM, uapi.NFT_META_SECPATH, uapi.NFT_META_IIFKIND, uapi.NFT_META_OIFKIND,
+    uapi.NFT_META_TIME_NS, uapi.NFT_META_TIME_DAY, uapi.NFT_META_TIME_HOUR,
+)  # fmt: skip
 _TESTS = ("cmp", "range", "lookup")
 _BETWEEN = ("bitwise", "byteorder")
-_DESTINATION = {"payload": 1, "meta": 1, "exthdr": 1, "osf": 1, "xfrm": 1, "socket": 2}
+_DESTINATION = {
+    "payload": uapi.NFTA_PAYLOAD_DREG,
+    "meta": uapi.NFTA_META_DREG,
+    "exthdr": uapi.NFTA_EXTHDR_DREG,
+    "osf": uapi.NFTA_OSF_DREG,
+    "xfrm": uapi.NFTA_XFRM_DREG,
+    "socket": uapi.NFTA_SOCKET_DREG,
+}
 """The expressions that may load an unpredictable value, and the attribute with their register."""
-_ANONYMOUS, _FILLED = 0x1, 0x20
-_NETMAP = 0x40
+_RANDOM = {
+    "numgen": (uapi.NFTA_NG_DREG, uapi.NFTA_NG_MODULUS, uapi.NFTA_NG_OFFSET),
+    "hash": (uapi.NFTA_HASH_DREG, uapi.NFTA_HASH_MODULUS, uapi.NFTA_HASH_OFFSET),
+}
+_SET_NAME = {"lookup": uapi.NFTA_LOOKUP_SET, "dynset": uapi.NFTA_DYNSET_SET_NAME}
+_IS_NOT_ZERO = pack_expression(
+    "cmp",
+    {
+        uapi.NFTA_CMP_SREG: uapi.NFT_REG_1,
+        uapi.NFTA_CMP_OP: uapi.NFT_CMP_NEQ,
+        uapi.NFTA_CMP_DATA: be32(uapi.NFTA_DATA_VALUE, 0),
+    },
+)
 
 
 class Die(NamedTuple):
@@ -62,33 +101,21 @@ packet.
 """
 
 
-class _Expression(NamedTuple):
-    """One expression of an nftables rule in netlink form: its name, attributes and raw bytes."""
+def _loads(one: Expression) -> bool:
+    """Return True if an expression loads packet data or metadata into a register."""
+    return _DESTINATION.get(one.name) in one.fields
 
-    name: str
-    fields: dict[int, bytes]
-    whole: bytes
 
-    def number(self, kind: int) -> int:
-        """Return an attribute as a big-endian integer, or 0 if it is missing."""
-        return int.from_bytes(self.fields.get(kind, b""))
-
-    def value(self, kind: int) -> bytes:
-        """Return the NFTA_DATA_VALUE nested in an attribute, or empty bytes."""
-        return attributes(self.fields.get(kind, b"")).get(1, b"")
-
-    @property
-    def loads(self) -> bool:
-        """True if the expression loads packet data or metadata into a register."""
-        return _DESTINATION.get(self.name) in self.fields
-
-    @property
-    def is_unknown(self) -> bool:
-        """True if the expression loads a value that a conntrack entry does not record."""
-        if self.name == "payload":  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
-            base, at = self.number(2), self.number(3)
-            return self.loads and {1: at < 6, 2: at >= 4 and at != 13}.get(base, True)
-        return self.loads and (self.name != "meta" or self.number(2) in _UNKNOWN_META)
+def _is_unknown(one: Expression) -> bool:
+    """Return True if an expression loads a value that a conntrack entry does not record."""
+    if not _loads(one):
+        return False
+    if one.name == "payload":  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
+        base, at = one.number(uapi.NFTA_PAYLOAD_BASE), one.number(uapi.NFTA_PAYLOAD_OFFSET)
+        if base == uapi.NFT_PAYLOAD_NETWORK_HEADER:
+            return at < 6
+        return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (at >= 4 and at != 13)
+    return one.name != "meta" or one.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
 
 
 class Diced:
@@ -103,7 +130,7 @@ class Diced:
         self._branch_count = 0
         self._sets: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
         self._unused: set[bytes] = set()
-        parts = list(_parts(batch))
+        parts = list(messages_with_flags(batch))
         for kind, _, body in parts:
             if kind in (_SET, _ELEMENTS):
                 self._sets[_set_of(body)].append((kind, body))
@@ -118,84 +145,89 @@ class Diced:
         """Rewrite one rule message: unpredictable expressions become branches, and NAT is
         reported.
         """
-        fields = attributes(body[4:])
-        table, rest = body[:1] + fields[1], _expressions(fields)
+        fields = attributes(body[NFGENMSG_BYTES:])
+        table, rest = body[:1] + fields[TABLE_ATTRIBUTE], parse_expressions(fields)
         made, registers = [], {}
         while rest:
             one = rest.pop(0)
             if one.name == "immediate":
-                registers[one.number(1)] = one.value(2)
-            if one.name in ("numgen", "hash"):
+                register = one.number(uapi.NFTA_IMMEDIATE_DREG)
+                registers[register] = one.value(uapi.NFTA_IMMEDIATE_DATA)
+            if one.name in _RANDOM:
                 made.append(self._random_branch(one, rest, table))
-            elif self._is_limit(one, table) or (one.is_unknown and self._remove_test(rest, table)):
-                is_not_0 = _encoded("cmp", {1: 1, 2: 1, 3: attribute(1, bytes(4))})
-                made.append(self._branch(1, {0, 1}) + is_not_0)
+            elif self._is_limit(one, table) or (
+                _is_unknown(one) and self._remove_test(rest, table)
+            ):
+                made.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_NOT_ZERO)
                 self._drop_anonymous_set(one, table)
             elif one.name in ("nat", "masq", "redir"):
-                made.append(self._tag(_nat_ranges(one, registers)) + one.whole)
-            elif one.name in ("synproxy", "tproxy") or (one.name, one.number(1)) == ("objref", 10):
-                made.append(self._tag(None) + _verdict(0))
+                made.append(self._tag(_nat_ranges(one, registers)) + pack_expression(*one))
+            elif (
+                one.name in ("synproxy", "tproxy") or _object_type(one) == uapi.NFT_OBJECT_SYNPROXY
+            ):
+                made.append(self._tag(None) + _verdict(uapi.NF_DROP))
             elif one.name in ("log", "dynset"):
                 self._drop_anonymous_set(one, table)
             else:
-                made.append(_verdict(1) if _is_queue(one) else one.whole)
+                made.append(_accept_if_queue(one))
         return _with_expressions(body, fields, made)
 
-    def _is_limit(self, one: _Expression, table: bytes) -> bool:
+    def _is_limit(self, one: Expression, table: bytes) -> bool:
         """Return True if an expression depends on earlier traffic: a limit, a quota or a dynamic
         set.
         """
-        if one.name == "objref":
-            return one.number(1) in _LIMIT_OBJECTS
         if one.name == "dynset":
-            return b"limit\0" in one.whole + self._set(one, table) or b"quota\0" in one.whole
+            encoded = pack_expression(*one)
+            return b"limit\0" in encoded + self._set(one, table) or b"quota\0" in encoded
         if one.name == "lookup":  # A dynamic set depends on earlier packets.
-            return 3 not in one.fields and self._set_is(_FILLED, one, table)
-        return one.name in ("limit", "connlimit", "quota")
+            return not _is_map(one) and self._set_is(uapi.NFT_SET_EVAL, one, table)
+        return one.name in ("limit", "connlimit", "quota") or _object_type(one) in _LIMIT_OBJECTS
 
-    def _set(self, one: _Expression, table: bytes) -> bytes:
+    def _set(self, one: Expression, table: bytes) -> bytes:
         """Return the netlink definition of the set that an expression refers to."""
-        return next(body for kind, body in self._sets[table + one.fields[1]] if kind == _SET)
+        return next(body for kind, body in self._sets[_set_used(one, table)] if kind == _SET)
 
-    def _set_is(self, flag: int, one: _Expression, table: bytes) -> bool:
+    def _set_is(self, flag: int, one: Expression, table: bytes) -> bool:
         """Return True if the set that an expression refers to has the given flag."""
-        return bool(attributes(self._set(one, table)[4:]).get(3, b"\0")[-1] & flag)
+        fields = attributes(self._set(one, table)[NFGENMSG_BYTES:])
+        return bool(int.from_bytes(fields.get(uapi.NFTA_SET_FLAGS, b"")) & flag)
 
-    def _drop_anonymous_set(self, one: _Expression, table: bytes) -> None:
+    def _drop_anonymous_set(self, one: Expression, table: bytes) -> None:
         """Mark the anonymous set of a removed expression for removal; the kernel refuses an unused
         one.
         """
-        if one.name in ("lookup", "dynset") and self._set_is(_ANONYMOUS, one, table):
-            self._unused.add(table + one.fields[1])
+        if one.name in _SET_NAME and self._set_is(uapi.NFT_SET_ANONYMOUS, one, table):
+            self._unused.add(_set_used(one, table))
 
-    def _remove_test(self, rest: list[_Expression], table: bytes) -> bool:
+    def _remove_test(self, rest: list[Expression], table: bytes) -> bool:
         """Remove from `rest` the comparison of a value just loaded; return False if it is used
         otherwise.
         """
-        at = next((i for i, e in enumerate(rest) if not (e.loads or e.name in _BETWEEN)), None)
+        at = next((i for i, e in enumerate(rest) if not (_loads(e) or e.name in _BETWEEN)), None)
         if at is None or (test := rest[at]).name not in _TESTS:
             return False
-        if test.name == "lookup" and 3 in test.fields:  # A map.
+        if _is_map(test):
             return False
         self._drop_anonymous_set(test, table)
         del rest[: at + 1]
         return True
 
-    def _random_branch(self, one: _Expression, rest: list[_Expression], table: bytes) -> bytes:
+    def _random_branch(self, one: Expression, rest: list[Expression], table: bytes) -> bytes:
         """Replace a `numgen` or `hash` expression with a branch over the values that the rule
         distinguishes.
         """
-        register, count, first = map(one.number, (1, 2, 4) if one.name == "numgen" else (2, 4, 6))
+        register, count, first = map(one.number, _RANDOM[one.name])
         every = range(first, first + count)
         test = next((each for each in rest if each.name != "byteorder"), one)
         if test.name not in _TESTS:
             return self._branch(register, set(every[:1024]))
         if test.name == "lookup":
-            lists = (body for k, body in self._sets[table + test.fields[1]] if k == _ELEMENTS)
-            elements = (e for body in lists for _, e in each_attribute(attributes(body[4:])[3]))
-            values = [attributes(attributes(e).get(1, b"")).get(1, b"") for e in elements]
-        else:
-            values = [test.value(3), test.value(4)]
+            lists = (body for k, body in self._sets[_set_used(test, table)] if k == _ELEMENTS)
+            values = [
+                element_key(e) for body in lists for e in parse_elements(body[NFGENMSG_BYTES:])
+            ]
+        else:  # NFTA_CMP_DATA has the number of NFTA_RANGE_FROM_DATA.
+            values = [test.value(uapi.NFTA_RANGE_FROM_DATA), test.value(uapi.NFTA_RANGE_TO_DATA)]
         edges = {n for v in values for n in (int.from_bytes(v), int.from_bytes(v, "little"))}
         beyond = {max((n for n in edges if n in every), default=first) + 1}
         return self._branch(register, {n for n in (first, *edges, *beyond) if n in every})
@@ -206,13 +238,19 @@ class Diced:
         """
         branch = Die(self._branch_count % SLOTS, tuple(sorted(faces)))
         self._branch_count += 1
-        read = {1: register, 2: 1, 3: SLOTS_AT + 4 * branch.slot, 4: 4}
-        return self._tag(branch) + _encoded("payload", read)
+        read = {
+            uapi.NFTA_PAYLOAD_DREG: register,
+            uapi.NFTA_PAYLOAD_BASE: uapi.NFT_PAYLOAD_NETWORK_HEADER,
+            uapi.NFTA_PAYLOAD_OFFSET: SLOTS_AT + 4 * branch.slot,
+            uapi.NFTA_PAYLOAD_LEN: 4,
+        }
+        return self._tag(branch) + pack_expression("payload", read)
 
     def _tag(self, tag: Tag) -> bytes:
         """Register a tag and return a `log` expression that reports its index by NFLOG."""
         self.tags.append(tag)
-        return _encoded("log", {1: LOG_GROUP.to_bytes(2), 2: b"%d\0" % (len(self.tags) - 1)})
+        group, prefix = LOG_GROUP.to_bytes(2), b"%d\0" % (len(self.tags) - 1)
+        return pack_expression("log", {uapi.NFTA_LOG_GROUP: group, uapi.NFTA_LOG_PREFIX: prefix})
 
 
 def without_queues(batch: bytes) -> bytes:
@@ -220,66 +258,75 @@ def without_queues(batch: bytes) -> bytes:
     `QUEUED`.
     """
     made = []
-    for kind, flags, body in _parts(batch):
+    for kind, flags, body in messages_with_flags(batch):
         if kind == _RULE and b"queue\0" in body.lower():
-            fields = attributes(body[4:])
-            if any(map(_is_queue, original := _expressions(fields))):
-                fields[7] = bytes((0, len(QUEUED) + 1)) + QUEUED.encode() + b"\0"
-                now = [_verdict(1) if _is_queue(one) else one.whole for one in original]
-                body = _with_expressions(body, fields, now)
+            fields = attributes(body[NFGENMSG_BYTES:])
+            if any(map(_is_queue, original := parse_expressions(fields))):
+                fields[uapi.NFTA_RULE_USERDATA] = pack_comment(QUEUED)
+                body = _with_expressions(body, fields, list(map(_accept_if_queue, original)))
         made.append(message(kind, flags, body))
     return b"".join(made)
 
 
-def _nat_ranges(one: _Expression, registers: dict[int, bytes]) -> Choice:
+def _nat_ranges(one: Expression, registers: dict[int, bytes]) -> Choice:
     """Return the address and port ranges of a `nat`, `masq` or `redir` expression."""
 
     def span(kind: int) -> tuple[bytes, bytes] | None:
+        """Return the range whose *_MIN attribute is `kind`. Its *_MAX has the next number."""
         first, last = (registers.get(one.number(each)) for each in (kind, kind + 1))
         return (first, last or first) if first else None
 
-    if one.name != "nat":
-        return Choice(one.name == "masq", None, span(2 if one.name == "masq" else 1))
-    return Choice(one.number(1) == 0, None if one.number(7) & _NETMAP else span(3), span(5))
+    if one.name == "masq":
+        return Choice(True, None, span(uapi.NFTA_MASQ_REG_PROTO_MIN))
+    if one.name == "redir":
+        return Choice(False, None, span(uapi.NFTA_REDIR_REG_PROTO_MIN))
+    is_netmap = one.number(uapi.NFTA_NAT_FLAGS) & uapi.NF_NAT_RANGE_NETMAP
+    return Choice(
+        one.number(uapi.NFTA_NAT_TYPE) == uapi.NFT_NAT_SNAT,
+        None if is_netmap else span(uapi.NFTA_NAT_REG_ADDR_MIN),
+        span(uapi.NFTA_NAT_REG_PROTO_MIN),
+    )
 
 
-def _is_queue(one: _Expression) -> bool:
+def _is_queue(one: Expression) -> bool:
     """Return True if an expression sends packets to NFQUEUE."""
-    return one.name == "queue" or (one.name, one.fields.get(1)) == ("target", b"NFQUEUE\0")
+    return one.name == "queue" or one.xtables_target == "NFQUEUE"
 
 
-def _parts(batch: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the type, flags and body of each netlink message in a batch."""
-    at = 0
-    while at < len(batch):
-        length, kind, flags = struct.unpack_from("=IHH", batch, at)
-        yield kind, flags, batch[at + 16 : at + length]
-        at += length + -length % 4
+def _accept_if_queue(one: Expression) -> bytes:
+    """Encode an expression, or an accept verdict in its place if it queues packets."""
+    return _verdict(uapi.NF_ACCEPT) if _is_queue(one) else pack_expression(*one)
+
+
+def _is_map(one: Expression) -> bool:
+    """Return True if an expression is a lookup that yields a value."""
+    return one.name == "lookup" and uapi.NFTA_LOOKUP_DREG in one.fields
+
+
+def _object_type(one: Expression) -> int:
+    """Return the NFT_OBJECT_* of the stateful object that an expression names, or 0."""
+    return one.number(uapi.NFTA_OBJREF_IMM_TYPE) if one.name == "objref" else 0
 
 
 def _set_of(body: bytes) -> bytes:
     """Return a key of family, table and name for the set that a netlink message is about."""
-    fields = attributes(body[4:])
-    return body[:1] + fields[1] + fields[2]
+    fields = attributes(body[NFGENMSG_BYTES:])
+    return body[:1] + fields[uapi.NFTA_SET_TABLE] + fields[uapi.NFTA_SET_NAME]
 
 
-def _expressions(rule: dict[int, bytes]) -> list[_Expression]:
-    """Parse the list of expressions from a rule's netlink attributes."""
-    found = [(attributes(each), each) for _, each in each_attribute(rule.get(4, b""))]
-    return [_Expression(text(f[1]), attributes(f.get(2, b"")), attribute(1, e)) for f, e in found]
+def _set_used(one: Expression, table: bytes) -> bytes:
+    """Return the key, as `_set_of` builds it, of the set that a lookup or dynset refers to."""
+    return table + one.fields[_SET_NAME[one.name]]
 
 
-def _with_expressions(body: bytes, fields: dict[int, bytes], made: list[bytes]) -> bytes:
+def _with_expressions(body: bytes, fields: Attributes, made: list[bytes]) -> bytes:
     """Return a rule message with its expressions replaced."""
-    return body[:4] + b"".join(attribute(*each) for each in (fields | {4: b"".join(made)}).items())
-
-
-def _encoded(name: str, fields: Mapping[int, int | bytes]) -> bytes:
-    """Encode an nftables expression as netlink attributes."""
-    encoded = (attribute(k, v.to_bytes(4) if isinstance(v, int) else v) for k, v in fields.items())
-    return attribute(1, attribute(1, name.encode() + b"\0") + attribute(2, b"".join(encoded)))
+    replaced = fields | {uapi.NFTA_RULE_EXPRESSIONS: b"".join(made)}
+    return body[:NFGENMSG_BYTES] + pack_attributes(replaced)
 
 
 def _verdict(code: int) -> bytes:
-    """Encode an immediate verdict expression: 0 is NF_DROP, 1 is NF_ACCEPT."""
-    return _encoded("immediate", {1: 0, 2: attribute(2, attribute(1, code.to_bytes(4)))})
+    """Encode an immediate verdict such as NF_DROP."""
+    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, code))
+    fields = {uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT}
+    return pack_expression("immediate", {**fields, uapi.NFTA_IMMEDIATE_DATA: verdict})

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.flow import AF_INET, FlowEntry, Tuple
-from hafw.kernel.netlink import attributes, text
+from hafw.kernel import uapi
+from hafw.kernel.netlink import text
+from hafw.kernel.nft_messages import parse_verdict
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.kernel.nftables import Nftables
 from hafw.policy.load import read_policy
@@ -25,13 +27,13 @@ from hafw.trace.places import Place, Places
 from hafw.trace.twin import FAMILY, FIRST, SELF, TABLE, Twin, chain
 from sync.conntrack.sockets import RequestSocket
 
-_TRACE_GROUPS = 1 << 8
-_TABLE, _CHAIN, _HANDLE, _TYPE, _VERDICT = 1, 2, 3, 4, 5
-_IP, _TRANSPORT, _OIF, _POLICY = 8, 9, 12, 16
-_BY_POLICY = 1
-_VERDICTS = {0: "drop", 1: "accept", 2: "stolen", -3: "jump", -4: "goto", -5: "return"}
+_TRACE_GROUPS = 1 << uapi.NFNLGRP_NFTRACE - 1
+_VERDICTS = {
+    uapi.NF_DROP: "drop", uapi.NF_ACCEPT: "accept", uapi.NF_STOLEN: "stolen",
+    uapi.NFT_JUMP: "jump", uapi.NFT_GOTO: "goto", uapi.NFT_RETURN: "return",
+}  # fmt: skip
 _LISTED_AS = 1 << 2 | 1 << 3 | 1 << 11
-"""NFT_CTX_OUTPUT_STATELESS, _HANDLE and _TERSE."""
+"""NFT_CTX_OUTPUT_STATELESS, uapi.NFTA_TRACE_RULE_HANDLE and _TERSE."""
 DROPS = {
     "forward_refused": "no rule accepts it",
     "input_refused": "no rule with `to: self` accepts it",
@@ -119,25 +121,36 @@ def _record_event(
     journey: Journey, event: dict[int, bytes], places: Places, twin: Twin, way: str
 ) -> None:
     """Update a trace result with one nftrace message from the kernel."""
-    family, table, name = FAMILIES[event[FAMILY][0]], text(event[_TABLE]), text(event[_CHAIN])
-    if _IP in event and family in ("inet", "ip", "ip6"):
-        journey.left = tuple_of(event[_IP] + event.get(_TRANSPORT, b""))
-    if _OIF in event:
-        journey.way_out = twin.names.get(int.from_bytes(event[_OIF]))
+    family, table, name = (
+        FAMILIES[event[FAMILY][0]],
+        text(event[uapi.NFTA_TRACE_TABLE]),
+        text(event[uapi.NFTA_TRACE_CHAIN]),
+    )
+    if uapi.NFTA_TRACE_NETWORK_HEADER in event and family in ("inet", "ip", "ip6"):
+        journey.left = tuple_of(
+            event[uapi.NFTA_TRACE_NETWORK_HEADER]
+            + event.get(uapi.NFTA_TRACE_TRANSPORT_HEADER, b"")
+        )
+    if uapi.NFTA_TRACE_OIF in event:
+        journey.way_out = twin.names.get(int.from_bytes(event[uapi.NFTA_TRACE_OIF]))
     if table == TABLE:
         if name == "input":
             journey.verdict, journey.why, journey.way_out = "delivered", "", SELF
         elif name == "postrouting":
             journey.verdict, journey.why = "sent" if way == SELF else "forwarded", ""
         return
-    table, kind = table.removeprefix(FILE_TABLE_PREFIX), int.from_bytes(event[_TYPE])
-    if kind == _BY_POLICY:
-        verdict = _VERDICTS[int.from_bytes(event[_POLICY])]
+    table, kind = (
+        table.removeprefix(FILE_TABLE_PREFIX),
+        int.from_bytes(event[uapi.NFTA_TRACE_TYPE]),
+    )
+    if kind == uapi.NFT_TRACETYPE_POLICY:
+        verdict = _VERDICTS[int.from_bytes(event[uapi.NFTA_TRACE_POLICY])]
         place = places.of_policy((family, table, name), verdict)
-    elif _HANDLE in event:  # The end of a chain has none.
-        code = int.from_bytes(attributes(event[_VERDICT])[1], signed=True)
-        verdict = _VERDICTS.get(code if -5 <= code < 0 else code & 0xFF, "continue")
-        place = places.of_rule(family, table, int.from_bytes(event[_HANDLE]))
+    elif uapi.NFTA_TRACE_RULE_HANDLE in event:  # The end of a chain has none.
+        code = parse_verdict(event[uapi.NFTA_TRACE_VERDICT])[0] or 0
+        code = code if uapi.NFT_RETURN <= code < 0 else code & uapi.NF_VERDICT_MASK
+        verdict = _VERDICTS.get(code, "continue")
+        place = places.of_rule(family, table, int.from_bytes(event[uapi.NFTA_TRACE_RULE_HANDLE]))
         verdict = "reject" if verdict == "drop" and _rule_contains(place, "reject") else verdict
     else:
         return

@@ -22,24 +22,36 @@ from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, Tuple
-from hafw.kernel import sysctl
+from hafw.kernel import rtnetlink, sysctl, uapi
 from hafw.kernel.device_list import DeviceState, parse_devices
 from hafw.kernel.netlink import (
-    NETLINK_NETFILTER,
-    NFTABLES,
+    NFGENMSG_BYTES,
+    Attributes,
     attribute,
     attributes,
     dump,
     dump_nftables,
-    each_attribute,
-    message,
+    host_number,
     messages,
+    open_socket,
+    pack_attributes,
+    request,
+    string,
     text,
+    u32,
 )
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft_batch import send_batch
+from hafw.kernel.nft_messages import (
+    INTERVAL_END,
+    element_key,
+    name_set,
+    nft_request,
+    pack_element,
+    read_elements,
+)
 from hafw.kernel.nftables import Nftables
-from hafw.kernel.rtnetlink import matching_prefixes
+from hafw.kernel.rtnetlink import link_header, link_info, lookup_route, matching_prefixes
 from hafw.kernel.rules import uplink_rules
 from hafw.node.machine.uplinks import keep_routes, loaded_uplinks
 from hafw.policy.loaded import send_ruleset
@@ -55,20 +67,19 @@ FAMILY = 0
 """Among the attributes of what is `heard`, the family in its header."""
 WAIT_S_MAX = 10.0
 
-_LINK, _ADDRESS, _ROUTE, _GET_ROUTE = 16, 20, 24, 26
-_RULE, _DELETE_RULE, _GET_RULE = 32, 33, 34
-_GET_SET, _ELEMENTS, _GET_ELEMENTS = 10, 12, 13
-_REQUEST, _ACK, _CREATE_APPEND = 0x1, 0x4, 0xC00
-_UP, _NOARP = 0x1, 0x80
-_NODAD_NOPREFIXROUTE = 0x202
-_ONLINK, _CLONED = 0x4, 0x200
-_RTA_DST, _RTA_OIF, _RTA_MULTIPATH, _RTA_NH_ID = 1, 4, 9, 30
-_DEVICE_SETTINGS = {"rp_filter": 8, "accept_local": 23, "src_valid_mark": 24, "route_localnet": 26}
-"""IPV4_DEVCONF_* that decide whether a packet is routed."""
+_LINK, _ADDRESS = uapi.RTM_NEWLINK, uapi.RTM_NEWADDR
+_ROUTE, _RULE = uapi.RTM_NEWROUTE, uapi.RTM_NEWRULE
+_CREATE_APPEND = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
+_DEVICE_SETTINGS = {
+    "rp_filter": uapi.IPV4_DEVCONF_RP_FILTER,
+    "accept_local": uapi.IPV4_DEVCONF_ACCEPT_LOCAL,
+    "src_valid_mark": uapi.IPV4_DEVCONF_SRC_VMARK,
+    "route_localnet": uapi.IPV4_DEVCONF_ROUTE_LOCALNET,
+}
+"""The per-interface sysctls that decide whether a packet is routed."""
 _FENCE = 0x88B5
 """The EtherType for experiments."""
 _FENCE_DEVICE = "twin-fence"
-_SO_RCVBUFFORCE = 33
 
 
 @contextmanager
@@ -96,10 +107,10 @@ class Twin:
         with entered(far):
             if sysctl.has_ipv6():
                 sysctl.write("net/ipv6/conf/default/disable_ipv6", "1")
-            self._far_netlink = self._socket(socket.AF_NETLINK)
+            self._far_netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
             _make_room(self._far_netlink)
             self._wire = self._socket(socket.AF_PACKET)
-        self._netlink = self._socket(socket.AF_NETLINK)
+        self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
         _make_room(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
         self.virtual = {device.name: device for device in virtual_devices(cluster, node)}
@@ -114,7 +125,7 @@ class Twin:
         sysctl.enable_forwarding()
         links = zip(parse_devices(said[_LINK], said[_ADDRESS]), said[_LINK], strict=True)
         for device, body in sorted(links, key=lambda link: link[0].name in self.virtual):
-            self._add(device, attributes(body[16:]))
+            self._add(device, attributes(body[rtnetlink.IFINFOMSG.size :]))
         self.add_device(_FENCE_DEVICE)
         had = {ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses}
         self.own = {address.packed: name for address, name in had.items()}
@@ -127,12 +138,10 @@ class Twin:
         return made
 
     def listener(self, groups: int = 0) -> socket.socket:
-        """Of nfnetlink, with much room."""
-        made = self._socket(socket.AF_NETLINK, NETLINK_NETFILTER)
-        made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 256 << 20)
-        made.bind((0, groups))
-        made.setblocking(False)
-        return made
+        """Open a non-blocking netfilter socket with a large buffer. `groups` is a bit mask."""
+        sock = open_socket(uapi.NETLINK_NETFILTER, timeout_s=0, receive_bytes=256 << 20)
+        self._stack.enter_context(sock).bind((0, groups))
+        return sock
 
     # -- the machine
 
@@ -140,43 +149,47 @@ class Twin:
         """One that the gateway does not have just now."""
         self._add(DeviceState(name, max(self.names) + 1, True, "", "", "", 0), {})
 
-    def _add(self, device: DeviceState, had: dict[int, bytes]) -> None:
-        """IFLA_ADDRESS 1, _IFNAME 3, _MTU 4, _LINK 5, _LINKINFO 18, _AF_SPEC 26, _GROUP 27,
-        _NET_NS_FD 28."""
-        name, mac = device.name, had.get(1, b"")
+    def _add(self, device: DeviceState, had: Attributes) -> None:
+        """Create the copy of an interface, given the attributes of the original's link message."""
+        name, mac = device.name, had.get(uapi.IFLA_ADDRESS, b"")
         if len(mac) != 6 or not any(mac):
             mac = b"\2\0" + device.ifindex.to_bytes(4)
         index = _index(device.ifindex)
         self.devices[name], self.names[index], self._macs[name] = device, name, mac
-        named = attribute(3, name.encode() + b"\0")
-        mtu = min(max(_number(had.get(4, bytes(4))) or 1500, 68), 65535)
-        alike = named + _word(4, mtu) + attribute(27, had.get(27, bytes(4)))
-        made = _link(index, _NOARP | _UP * device.up) + alike + attribute(1, mac)
+        named = string(uapi.IFLA_IFNAME, name)
+        mtu = min(max(host_number(had.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
+        link = link_header(index, uapi.IFF_NOARP | uapi.IFF_UP * device.up) + named
+        link += u32(uapi.IFLA_MTU, mtu) + attribute(uapi.IFLA_ADDRESS, mac)
+        link += u32(uapi.IFLA_GROUP, host_number(had.get(uapi.IFLA_GROUP)))
         if name == "lo":
-            code = ask(self._netlink, _LINK, _link(1, _UP))
+            code = ask(self._netlink, _LINK, link_header(1, uapi.IFF_UP))
         elif name in self.virtual:
-            kind = attribute(18, attribute(1, b"macvlan"))
-            code = ask(self._netlink, _LINK, made + _word(5, _index(device.parent_ifindex)) + kind)
+            parent = u32(uapi.IFLA_LINK, _index(device.parent_ifindex))
+            code = ask(self._netlink, _LINK, link + parent + link_info("macvlan"))
         else:
-            peer = bytes(16) + named + _word(4, 65535) + _word(28, int(self._far.name))
-            kind = attribute(18, attribute(1, b"veth") + attribute(2, attribute(1, peer)))
-            code = ask(self._netlink, _LINK, made + kind)
-            code = code or ask(self._far_netlink, _LINK, _link(0, _UP) + named)
+            peer = link_header() + named + u32(uapi.IFLA_MTU, 65535)
+            peer += u32(uapi.IFLA_NET_NS_FD, int(self._far.name))
+            link += link_info("veth", attribute(uapi.VETH_INFO_PEER, peer))
+            code = ask(self._netlink, _LINK, link)
+            code = code or ask(self._far_netlink, _LINK, link_header(0, uapi.IFF_UP) + named)
         if code:
             raise KernelError(code, "a copy", f"device {name}", "the kernel needs veth")
-        settings = attributes(attributes(had.get(26, b"")).get(AF_INET, b"")).get(1, b"")
+        of_ipv4 = attributes(had.get(uapi.IFLA_AF_SPEC, b"")).get(AF_INET, b"")
+        settings = attributes(of_ipv4).get(uapi.IFLA_INET_CONF, b"")
         for key, at in _DEVICE_SETTINGS.items():
-            if any(value := settings[4 * at - 4 : 4 * at]):
-                sysctl.write(f"net/ipv4/conf/{name}/{key}", str(_number(value)))
+            if value := host_number(settings[4 * at - 4 : 4 * at]):
+                sysctl.write(f"net/ipv4/conf/{name}/{key}", str(value))
 
     def _copy(self, said: dict[int, list[bytes]]) -> int:
-        for _, rule in list(dump(socket.NETLINK_ROUTE, _GET_RULE, bytes(12), "rules")):
-            ask(self._netlink, _DELETE_RULE, rule, 0)
-        # Of two attributes of one type the last counts: here IFA_FLAGS, and below FRA_PRIORITY.
-        flags = _word(8, _NODAD_NOPREFIXROUTE)
-        wanted = [(_ADDRESS, a[:4] + _moved(a[4:8]) + a[8:] + flags) for a in said[_ADDRESS]]
-        wanted += [(_RULE, body[:12] + _word(6, 0) + body[12:]) for body in said[_RULE]]
-        wanted += [(_ROUTE, _settable(r)) for r in said[_ROUTE] if not _number(r[8:]) & _CLONED]
+        """Copy the gateway's addresses, rules and routes. Return how many the kernel refuses."""
+        query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETRULE]
+        for _, rule in list(dump(uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, query, "rules")):
+            ask(self._netlink, uapi.RTM_DELRULE, rule, 0)
+        wanted = [(_ADDRESS, _copy_address(body)) for body in said[_ADDRESS]]
+        # A dump omits priority 0. Of two attributes of one type the last one counts.
+        size, priority = rtnetlink.FIB_RULE_HDR.size, u32(uapi.FRA_PRIORITY, 0)
+        wanted += [(_RULE, body[:size] + priority + body[size:]) for body in said[_RULE]]
+        wanted += [(_ROUTE, route) for route in map(_copy_route, said[_ROUTE]) if route]
         for _ in range(2):  # A next hop is refused until the route to it is there.
             wanted = [w for w in wanted if ask(self._netlink, *w) not in (0, errno.EEXIST)]
         return len(wanted)
@@ -210,13 +223,12 @@ class Twin:
     def route_to(self, address: bytes) -> str | None:
         """The device."""
         if address not in self._routed:
-            head = struct.pack(
-                "=BB10x", AF_INET if len(address) == 4 else AF_INET6, 8 * len(address)
-            )
-            self._netlink.send(message(_GET_ROUTE, _REQUEST, head + attribute(_RTA_DST, address)))
-            kind, body = next(messages(self._netlink.recv(4096)))
-            found = attributes(body[12:]) if kind == _ROUTE else {}
-            self._routed[address] = self.names.get(_number(found.get(_RTA_OIF, bytes(4))))
+            try:
+                self._routed[address] = self.names.get(
+                    lookup_route(self._netlink, address).ifindex
+                )
+            except OSError:
+                self._routed[address] = None
         return self._routed[address]
 
     def carrier(self, device: str) -> str:
@@ -287,8 +299,8 @@ class Twin:
         with suppress(BlockingIOError):
             while True:
                 for kind, body in messages(listener.recv(8192)):
-                    if kind >> 8:
-                        yield {FAMILY: body[:1], **attributes(body[4:])}
+                    if kind >= uapi.NLMSG_MIN_TYPE:
+                        yield {FAMILY: body[:1], **attributes(body[NFGENMSG_BYTES:])}
 
 
 def chain(hook: str, priority: int, rules: str) -> str:
@@ -296,53 +308,71 @@ def chain(hook: str, priority: int, rules: str) -> str:
 
 
 def ask(netlink: socket.socket, kind: int, body: bytes, flags: int = _CREATE_APPEND) -> int:
-    """The errno."""
-    netlink.send(message(kind, _REQUEST | _ACK | flags, body))
-    return -int(struct.unpack_from("=i", netlink.recv(1 << 16), 16)[0])
+    """Send a netlink request. Return 0 if the kernel accepts it, or else the errno."""
+    try:
+        request(netlink, kind, body, uapi.NLM_F_ACK | flags)
+    except OSError as error:
+        return error.errno or errno.ETIMEDOUT
+    return 0
 
 
 def live_elements() -> list[bytes]:
     """What was added at run time to live lists and blocked addresses, in the calling thread's
     network namespace: a transaction for each set. Raises KernelError."""
     found = []
-    for family, content in dump_nftables(_GET_SET):
-        table, name = (attributes(content)[kind] for kind in (1, 2))
-        if f"{text(table)} {text(name)}".startswith(("hafw_policy live_", "hafw_state ")):
-            head = bytes((family, 0, 0, 0))
-            named = attribute(1, table) + attribute(2, name)
-            parts = dump_nftables(_GET_ELEMENTS, family, named)
-            elements = [e for _, part in parts for _, e in each_attribute(attributes(part)[3])]
-            made = (head + named + attribute(3, each) for each in _members(elements))
-            found.append(b"".join(message(NFTABLES | _ELEMENTS, 0x401, body) for body in made))
+    for family, content in dump_nftables(uapi.NFT_MSG_GETSET):
+        fields = attributes(content)
+        table, name = text(fields[uapi.NFTA_SET_TABLE]), text(fields[uapi.NFTA_SET_NAME])
+        if f"{table} {name}".startswith(("hafw_policy live_", "hafw_state ")):
+            bodies = (
+                name_set(table, name) + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, member)
+                for member in _members(read_elements(table, name, family))
+            )
+            add, flags = uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE
+            found.append(b"".join(nft_request(add, body, flags, family) for body in bodies))
     return list(filter(None, found))
 
 
-def _members(elements: list[bytes]) -> Iterator[bytes]:
-    """Each without its timeout, and with its end (NFTA_SET_ELEM_FLAGS) if it begins an interval.
-    Of an interval that has expired, the kernel still lists the end."""
-    keys = sorted((fields[1], not any(fields.get(3, b""))) for fields in map(attributes, elements))
+def _members(elements: Iterable[Attributes]) -> Iterator[bytes]:
+    """Encode each set element without its timeout, together with its end if it begins an interval.
+
+    Ends without a beginning are dropped: the kernel still lists the end of an expired interval."""
+    keys = sorted(
+        (element_key(one), not any(one.get(uapi.NFTA_SET_ELEM_FLAGS, b""))) for one in elements
+    )
     for (key, begins), (after, other) in pairwise([*keys, (b"", True)]):
         if begins:
-            end = attribute(1, attribute(1, after) + attribute(3, (1).to_bytes(4)))
-            yield attribute(1, attribute(1, key)) + (b"" if other else end)
+            yield pack_element(key) + (b"" if other else pack_element(after, INTERVAL_END))
 
 
-def _settable(route: bytes) -> bytes:
-    """Without what only a kernel may say of next hops (dead, link down), and with the hops of a
-    next-hop object in the place of its number."""
-    fields = attributes(route[12:])
-    fields.pop(_RTA_NH_ID, None)
-    if _RTA_OIF in fields:
-        fields[_RTA_OIF] = _moved(fields[_RTA_OIF])
-    if hops := bytearray(fields.get(_RTA_MULTIPATH, b"")):
-        at = 0
-        while at < len(hops):
-            hops[at + 2] &= _ONLINK
-            hops[at + 4 : at + 8] = _moved(bytes(hops[at + 4 : at + 8]))
-            at += max(8, struct.unpack_from("=H", hops, at)[0])
-        fields[_RTA_MULTIPATH] = bytes(hops)
-    flags = struct.pack("=I", _number(route[8:]) & _ONLINK)
-    return route[:8] + flags + b"".join(attribute(*each) for each in fields.items())
+def _copy_address(body: bytes) -> bytes:
+    """Adapt a dumped address to the copied interface, without DAD or a route of its own."""
+    *header, index = rtnetlink.IFADDRMSG.unpack_from(body)
+    flags = u32(uapi.IFA_FLAGS, uapi.IFA_F_NODAD | uapi.IFA_F_NOPREFIXROUTE)
+    rest = body[rtnetlink.IFADDRMSG.size :]
+    return rtnetlink.IFADDRMSG.pack(*header, _index(index)) + rest + flags
+
+
+def _copy_route(body: bytes) -> bytes | None:
+    """Adapt a dumped route to the copied interfaces. A cached route gives None.
+
+    Flags that only the kernel may set (dead, link down) are cleared. The id of a nexthop object is
+    dropped, because the dump also lists its hops."""
+    route = rtnetlink.parse_route(body)
+    if route is None or route.flags & uapi.RTM_F_CLONED:
+        return None
+    fields, hop = route.attributes, rtnetlink.RTNEXTHOP
+    fields.pop(uapi.RTA_NH_ID, None)
+    if uapi.RTA_OIF in fields:
+        fields[uapi.RTA_OIF] = struct.pack("=I", _index(route.ifindex))
+    if uapi.RTA_MULTIPATH in fields:
+        fields[uapi.RTA_MULTIPATH] = b"".join(
+            hop.pack(hop.size + len(rest), flags & uapi.RTNH_F_ONLINK, weight, _index(index))
+            + rest
+            for flags, weight, index, rest in rtnetlink.multipath_hops(fields[uapi.RTA_MULTIPATH])
+        )
+    *header, flags = rtnetlink.RTMSG.unpack_from(body)
+    return rtnetlink.RTMSG.pack(*header, flags & uapi.RTNH_F_ONLINK) + pack_attributes(fields)
 
 
 def _is_to_many(of: Tuple) -> bool:
@@ -354,24 +384,8 @@ def _make_room(netlink: socket.socket) -> None:
     cannot be removed. It gets another name, and the copies get indices beyond it."""
     for index, name in socket.if_nameindex():
         if name != "lo":
-            ask(netlink, _LINK, _link(index, 0) + attribute(3, b"twin-%d\0" % index), 0)
+            ask(netlink, _LINK, link_header(index) + string(uapi.IFLA_IFNAME, f"twin-{index}"), 0)
 
 
 def _index(real: int) -> int:
     return real + 100 if real > 1 else real
-
-
-def _moved(index: bytes) -> bytes:
-    return struct.pack("=I", _index(_number(index)))
-
-
-def _link(index: int, flags: int) -> bytes:
-    return struct.pack("=4xiII", index, flags, flags)
-
-
-def _word(kind: int, value: int) -> bytes:
-    return attribute(kind, struct.pack("=I", value))
-
-
-def _number(value: bytes) -> int:
-    return int(struct.unpack_from("=I", value)[0])

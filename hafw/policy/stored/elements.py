@@ -6,7 +6,6 @@ timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
 
 from __future__ import annotations
 
-import struct
 import time
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
@@ -15,15 +14,23 @@ from itertools import pairwise
 import msgspec
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel import uapi
 from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
     NFTABLES,
     attribute,
     attributes,
     dump_nftables,
-    each_attribute,
-    message,
     messages,
     text,
+)
+from hafw.kernel.nft_messages import (
+    INTERVAL_END,
+    element_key,
+    name_set,
+    nft_request,
+    pack_element,
+    read_elements,
 )
 from hafw.paths import NodePaths
 from hafw.policy.file.addresses import list_of
@@ -38,11 +45,8 @@ longest lease. Each one also walks the whole set, so huge changes use larger ste
 """
 LATE_MS_MAX = 5000
 """A timeout in the kernel that differs by at most this much is not corrected."""
-_INET = 1
-_NEWSET, _GETSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 10, 12, 13, 14
-_REQUEST, _CREATE = 0x1, 0x400
-_INTERVAL_TIMEOUT = struct.pack("!I", 0x4 | 0x10)
-_END = attribute(3, struct.pack("!I", 1))
+_ADD, _DELETE = uapi.NFT_MSG_NEWSETELEM, uapi.NFT_MSG_DELSETELEM
+_INTERVAL_TIMEOUT = (uapi.NFT_SET_INTERVAL | uapi.NFT_SET_TIMEOUT).to_bytes(4)
 _SPANS_A_MESSAGE = 512
 """A netlink attribute is limited to 64 kB."""
 
@@ -72,7 +76,8 @@ def filling(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
     lists, now = read_lists(Store(paths)), now_ms()
     if not lists:
         return b""
-    made = _live(content[4:] for kind, content in messages(batch) if kind == NFTABLES | _NEWSET)
+    new_set = NFTABLES | uapi.NFT_MSG_NEWSET
+    made = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
     return b"".join(
         refill(name, in_kernel(config, name, lists[name], now), now)
         for name in made
@@ -82,7 +87,7 @@ def filling(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
 
 def live_sets() -> list[str]:
     """Return the names of the live sets in the kernel. Raises KernelError."""
-    return _live(content for _, content in dump_nftables(_GETSET, _INET))
+    return _live(content for _, content in dump_nftables(uapi.NFT_MSG_GETSET, uapi.NFPROTO_INET))
 
 
 def _live(sets: Iterable[bytes]) -> list[str]:
@@ -90,8 +95,9 @@ def _live(sets: Iterable[bytes]) -> list[str]:
     return [
         name
         for fields in map(attributes, sets)
-        if (name := text(fields[2])).startswith("live_")
-        and (text(fields[1]), fields.get(3)) == (_table(name), _INTERVAL_TIMEOUT)
+        if (name := text(fields[uapi.NFTA_SET_NAME])).startswith("live_")
+        and text(fields[uapi.NFTA_SET_TABLE]) == _table(name)
+        and fields.get(uapi.NFTA_SET_FLAGS) == _INTERVAL_TIMEOUT
     ]
 
 
@@ -118,7 +124,7 @@ def in_kernel(config: ClusterConfig, name: str, spans: list[Span], now: int) -> 
 
 def refill(name: str, spans: list[Span], now: int) -> bytes:
     """Return netlink messages that flush a set and add these spans."""
-    return _message(_DELSETELEM, name, b"") + _elements(_NEWSETELEM, name, spans, now)
+    return _message(_DELETE, name, b"") + _elements(_ADD, name, spans, now)
 
 
 def difference(name: str, old: list[Span], new: list[Span], now: int) -> bytes:
@@ -127,7 +133,7 @@ def difference(name: str, old: list[Span], new: list[Span], now: int) -> bytes:
     """
     both = set(old) & set(new)
     removed, added = ([span for span in spans if span not in both] for spans in (old, new))
-    return _elements(_DELSETELEM, name, removed, now) + _elements(_NEWSETELEM, name, added, now)
+    return _elements(_DELETE, name, removed, now) + _elements(_ADD, name, added, now)
 
 
 def transactions(name: str, old: list[Span], new: list[Span], now: int) -> Iterator[bytes]:
@@ -144,12 +150,11 @@ def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
     A span that matches one in `wanted`, with nearly the same expiry, gets that span's stamp.
     """
     edges = {(BEYOND, 0)}
-    for _, content in dump_nftables(_GETSETELEM, _INET, _named(name)):
-        for _, element in each_attribute(attributes(content).get(3, b"")):
-            fields = attributes(element)  # NFTA_SET_ELEM_*: 1 key, 3 flags, 5 expiration.
-            until = now + max(1, int.from_bytes(fields[5])) if 5 in fields else FOREVER
-            if 1 in fields:
-                edges.add((fields[1][4:], 0 if any(fields.get(3, b"")) else until))
+    for element in read_elements(_table(name), name):
+        left_ms = element.get(uapi.NFTA_SET_ELEM_EXPIRATION)
+        until = now + max(1, int.from_bytes(left_ms)) if left_ms else FOREVER
+        if key := element_key(element):
+            edges.add((key, 0 if any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b"")) else until))
     stamps, found = {span[:2]: span[2] for span in wanted}, []
     for (start, until), (end, _) in pairwise(sorted(edges)):
         if until:
@@ -164,32 +169,23 @@ def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
     """Return netlink messages that add or delete (`kind`) the elements of the spans in a set."""
     found = []
     for start, end, (_, until) in spans:
-        timed = kind == _NEWSETELEM and until != FOREVER
-        first = _element(start, attribute(4, (until - now).to_bytes(8)) if timed else b"")
-        found.append(first if end == BEYOND else first + _element(end, _END))
+        timed = kind == _ADD and until != FOREVER
+        timeout = (
+            attribute(uapi.NFTA_SET_ELEM_TIMEOUT, (until - now).to_bytes(8)) if timed else b""
+        )
+        first = pack_element(start, timeout)
+        found.append(first if end == BEYOND else first + pack_element(end, INTERVAL_END))
     return b"".join(
-        _message(kind, name, attribute(3, b"".join(found[at : at + _SPANS_A_MESSAGE])))
+        _message(kind, name, b"".join(found[at : at + _SPANS_A_MESSAGE]))
         for at in range(0, len(found), _SPANS_A_MESSAGE)
     )
 
 
-def _element(key: bytes, more: bytes) -> bytes:
-    """Encode one set element: NFTA_LIST_ELEM, holding NFTA_SET_ELEM_KEY and further attributes."""
-    size = len(key)
-    return struct.pack("=6H", 12 + size + len(more), 1, 8 + size, 1, 4 + size, 1) + key + more
-
-
-def _named(name: str) -> bytes:
-    """Return the netlink attributes that name a live set and its table."""
-    return attribute(1, _table(name).encode() + b"\0") + attribute(2, name.encode() + b"\0")
-
-
 def _message(kind: int, name: str, elements: bytes) -> bytes:
-    """Return one netlink message that adds or deletes encoded elements of a set."""
-    flags = _REQUEST | (_CREATE if kind == _NEWSETELEM else 0)
-    return message(
-        NFTABLES | kind, flags, struct.pack("=BBH", _INET, 0, 0) + _named(name) + elements
-    )
+    """Return one netlink message that adds or deletes encoded elements. Deleting none flushes."""
+    listed = elements and attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, elements)
+    flags = uapi.NLM_F_CREATE if kind == _ADD else 0
+    return nft_request(kind, name_set(_table(name), name) + listed, flags)
 
 
 def _table(name: str) -> str:
