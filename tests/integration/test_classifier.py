@@ -329,6 +329,9 @@ def test_under_a_flood_other_rules_lose_nothing(gateway, site):
     finally:
         flood.kill()
         flood.wait()
+    # The queue is still full for a moment, and would drop the first packet of the next test.
+    server = old[0][0]
+    wait_for("a new flow passes", lambda: gateway.send(server, b"yes") and not silent(server))
 
 
 @both
