@@ -18,6 +18,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from hafw.conditions import Condition
 from hafw.flow import FlowKey
 
 HEARS_NOBODY = "hears no other node"
@@ -216,7 +217,7 @@ class RaftPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     age_ms: float | None
 
 
-class RaftStatus(_Message, frozen=True):
+class RaftStatus(_Message, frozen=True, omit_defaults=True):
     """hafw-raftd's reply to `RaftStatusRequest`.
 
     `role` is follower, candidate or leader. `leader_id` is 0 if no leader is known, and the state
@@ -241,6 +242,8 @@ class RaftStatus(_Message, frozen=True):
     digest: str
     counters: dict[str, int]
     alarms: list[str]
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases send none."""
 
 
 class ReportsRequest(_Message, frozen=True):
@@ -430,13 +433,16 @@ class Weights(Message, frozen=True, omit_defaults=True):
     why_not: dict[int, str] = {}
 
 
-class Blocked(Message, frozen=True):
+class Blocked(Message, frozen=True, omit_defaults=True):
     """A report to hafw-leased of the groups whose new flows a third party's ruleset drops here.
 
-    `reasons` is keyed by group index, and is valid until the next message.
+    `reasons` is keyed by group index, and is valid until the next message. `conditions` has the
+    same reasons, typed. An older hafw-leased drops a message that has them, so hafwd sends each
+    report twice, first with and then without.
     """
 
     reasons: dict[int, str]
+    conditions: dict[int, Condition] = {}
 
 
 class HeavyWork(Message, frozen=True):
@@ -503,7 +509,7 @@ class VotersReply(Message, frozen=True):
 # ---- status ------------------------------------------------------------------------------------
 
 
-class LeasedStatus(Message, frozen=True):
+class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """hafw-leased's reply to `StatusRequest`. `counters` counts refusals and events by name."""
 
     node_id: int
@@ -534,6 +540,8 @@ class LeasedStatus(Message, frozen=True):
     """True in two-node mode, where one node may decide alone."""
     unfit: list[str] = []
     """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases send none."""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -661,6 +669,8 @@ class SyncdStatus(Message, frozen=True, omit_defaults=True):
     opens_keys: dict[int, int] = {}
     """The fingerprints of the keys that this node can decrypt with, by key id."""
     balance: list[BalanceStatus] = []
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases send none."""
 
 
 class VerifyRequest(Message, frozen=True):

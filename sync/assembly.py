@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import zmq
 
+from hafw.conditions import Condition, syncd
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
@@ -163,7 +164,7 @@ class Parts:
             try:
                 self.balanced[site.group] = Balance(site, ports)
             except (KernelError, OSError) as error:
-                self.problems.append(f"group {name}: flows cannot be handed off: {error}")
+                self.problems.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
         return list(self.balanced.values())
 
     def _open_reader(self, random: RandomBits, balanced: list[Balance]) -> None:
@@ -241,11 +242,11 @@ class Parts:
             session=secrets.randbits(63) | 1,
         )
 
-    def _filter_events(self) -> list[str]:
+    def _filter_events(self) -> list[Condition]:
         try:
             self.events.attach_filter(self.applier.port_id)
         except KernelError as error:
-            return [f"{error}: the echo of every replica is read"]
+            return [syncd.EVENT_FILTER_FAILED(error=str(error))]
         return []
 
     def find_blank(self) -> None:

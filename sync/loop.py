@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from msgspec.structs import replace
 
+from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.keyring import Keyring
@@ -110,7 +111,7 @@ class Syncd:
         self._stopping = self._reloading = False
         self._key_problem = ""
         self._counters: Counter[str] = Counter()
-        self._server_problems: list[str] = []
+        self._server_problems: list[Condition] = []
         self._waiting = Waiting(parts)
         self._read_from = 0
         self._beacon_s = config.sync.beacon_ms / 1e3
@@ -479,7 +480,7 @@ class Syncd:
         counters = self._counters.copy()
         for part in self._parts.counters():
             counters.update(part)
-        alarms = [self._key_problem] if self._key_problem else []
+        alarms = [syncd.KEY_FILE_REFUSED(error=self._key_problem)] if self._key_problem else []
         alarms += [*self._parts.problems, *self._transport.problems(), *self._server_problems]
         alarms += self._parts.prober.alarms(now=time.monotonic())
         alarms += [alarm for balance in self._balanced.values() for alarm in balance.alarms()]

@@ -6,9 +6,10 @@ falls back to unicast or to a segment, and raises alarms.
 
 from __future__ import annotations
 
+from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from sync.event_reader import EventReader
-from sync.peers.detour import is_segment
+from sync.peers.detour import is_segment, segment_of
 from sync.peers.link_state import HEADERS_BYTES, SIZES, ProbeOver
 from sync.peers.outbox import Outbox
 from sync.peers.reach import Reach
@@ -74,38 +75,36 @@ class Prober:
         payload = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
         self._transport.over(probe.peer_id, probe.link, self._outbox.seal(payload))
 
-    def alarms(self, *, now: float) -> list[str]:
+    def alarms(self, *, now: float) -> list[Condition]:
         """Return alarms about network faults that replication works around: a small MTU, missing
         multicast, cut links.
         """
         name, device = self._config.node_name, self._transport.device
-        small = [
-            f"{_display_name(link)} ({device(link)}): datagrams of more than {size} bytes do not "
-            f"reach {name(peer)}; what lies between carries an MTU of less than "
-            f"{min(s for s in SIZES if s > size) + HEADERS_BYTES}. All datagrams are made smaller "
-            "meanwhile"
-            for peer, link, size in self._paths.small(now=now)
+        found = [
+            syncd.SYNC_PATH_MTU(
+                link="" if is_segment(path) else path,
+                segment=segment_of(path) if is_segment(path) else "",
+                interface=device(path),
+                size=size,
+                peer=name(peer),
+                mtu=min(s for s in SIZES if s > size) + HEADERS_BYTES,
+            )
+            for peer, path, size in self._paths.small(now=now)
         ]
-        unheard = [
-            f"sync link {link} ({device(link)}): multicast to {self._config.sync.multicast} does "
-            f"not reach {name(peer)}, unicast does, so all is sent to it by unicast. Does a "
-            "switch snoop IGMP without a querier? Or set sync.transport to unicast"
+        found += [
+            syncd.SYNC_MULTICAST_LOST(
+                link=link,
+                interface=device(link),
+                address=str(self._config.sync.multicast),
+                peer=name(peer),
+            )
             for peer, link in self._paths.unheard(now=now)
         ]
-        half_dead = self._detour.multicast_alone
-        cut = [
-            (
-                f"the sync links from {name(peer)} pass multicast and no unicast"
-                if peer in half_dead
-                else f"all sync links to {name(peer)} are cut"
-            )
-            + f": replication goes over {over} ({device(over)})"
-            for peer, over in self._detour.away.items()
-            if over
-        ]
-        return small + unheard + cut
-
-
-def _display_name(way: str) -> str:
-    """Return the name of a link or segment as alarms show it."""
-    return way if is_segment(way) else f"sync link {way}"
+        for peer, path in self._detour.away.items():
+            if path:
+                half_dead = peer in self._detour.multicast_alone
+                kind = syncd.SYNC_UNICAST_LOST if half_dead else syncd.SYNC_LINKS_CUT
+                found.append(
+                    kind(peer=name(peer), segment=segment_of(path), interface=device(path))
+                )
+        return found

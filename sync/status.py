@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 
-from hafw.config.key_mismatch import other_keys
+from hafw.conditions import Condition, syncd
+from hafw.conditions.model import sentences
+from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.keyring import Keyring
 from hafw.messages import (
@@ -72,7 +74,7 @@ class Reporter:
         session: int,
         seq: int,
         counters: dict[str, int],
-        alarms: list[str],
+        alarms: list[Condition],
         ring: Keyring,
         now: float,
     ) -> SyncdStatus:
@@ -81,40 +83,32 @@ class Reporter:
         peers = [self._peer_status(sender_id, now) for sender_id in self._peer_ids]
         names = {group.index: name for name, group in self._config.groups.items()}
         alarms = alarms + [
-            f"group {names[group.group]}: held, but {group.reason}"
+            syncd.HOLDER_NOT_SYNCED(group=names[group.group], reason=group.reason)
             for group in groups
             if group.active and not group.synced
         ]
         alarms += [
-            f"group {names[number]}: digests differ from the holder's after "
-            f"{FAILURES_MAX} repairs; all is fetched again"
+            syncd.DIGESTS_DIFFER(group=names[number], count=FAILURES_MAX)
             for number, watch in self._follower.upkeep.watches.items()
             if watch.alarm and not self._roles[number].active
         ]
         alarms += [
-            f"group {names[number]}: {held.unheard} flows left it unheard and are replicated no "
-            "more; does somebody else's rule set the ct mark without a mask? Its upper 16 bits "
-            "are hafw's"
+            syncd.FLOWS_LOST_MARK(group=names[number], count=held.unheard)
             for number, held in self._holder.held.items()
             if held.unheard
         ]
         alarms += [
-            f"group {names[number]}: {held.strays} flows had lost their ct mark before this node "
-            "took over, and have it again; does somebody else's rule or tool set it without a "
-            "mask? Its upper 16 bits are hafw's"
+            syncd.FLOW_MARKS_RESTORED(group=names[number], count=held.strays)
             for number, held in self._holder.held.items()
             if held.strays
         ]
         alarms += [
-            f"group {names[number]}: the ct mark of {count} replicas was changed by somebody else "
-            "and is set again; who sets it must leave its upper 16 bits, which are hafw's"
+            syncd.REPLICA_MARKS_RESTORED(group=names[number], count=count)
             for number, count in self._follower.upkeep.marks.lately(now=now).items()
         ]
         if flushed := self._holder.deleted.lately(now=now):
-            alarms.append(
-                f"the conntrack table was flushed (conntrack -F?): {flushed} flows were put back. "
-                "To end flows use conntrack -D, with a filter"
-            )
+            alarms.append(syncd.CONNTRACK_FLUSHED(count=flushed))
+        alarms += self._key_alarms(now)
         return SyncdStatus(
             node_id=self._node_id,
             pid=os.getpid(),
@@ -124,23 +118,26 @@ class Reporter:
             groups=groups,
             peers=peers,
             counters=counters,
-            alarms=[*alarms, *self._key_alarms(now)],
+            alarms=sentences(alarms),
+            conditions=alarms,
             seals_key=self._outbox.sealer.key_id,
             opens_keys=ring.fingerprints,
             balance=[balance.status(now=now) for balance in self._balanced.values()],
         )
 
-    def _key_alarms(self, now: float) -> list[str]:
+    def _key_alarms(self, now: float) -> list[Condition]:
         """Return alarms about peers that encrypt with a key that this node does not have."""
         own = self._config.node_name(self._node_id)
         strangers = self._inbox.peer_keys.strangers(now=now)
         heard = {peer for peer, at in self._inbox.beacon_at.items() if now - at <= HEARD_S}
         others = set(self._inbox.peer_keys.others(now=now)) - heard
-        return other_keys(self._config, self._node_id, refused=others, heard=bool(heard)) + [
-            f"what {self._config.node_name(peer_id)} sends is refused: it is sealed with key "
-            f"{key_id}, which {own} does not have; one of the two missed a rotation: compare "
-            "hafwctl key show on both, then on the one behind: hafwctl key rotate accept "
-            "--node NODE --from COPY"
+        found = key_conditions(
+            self._config, self._node_id, "syncd", refused=others, heard=bool(heard)
+        )
+        return found + [
+            syncd.KEY_ROTATION_MISSED(
+                peer=self._config.node_name(peer_id), key=key_id, observer=own
+            )
             for peer_id, key_id in strangers.items()
         ]
 

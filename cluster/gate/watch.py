@@ -16,6 +16,7 @@ from cluster.errands import Errands
 from cluster.gate import attach as gate
 from cluster.gate.deadlines import GateWriter, pinned_map_id
 from cluster.gate.program import Hook
+from hafw.conditions import Condition, fitness
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
@@ -58,7 +59,7 @@ class GateWatch:
         self._next_ns = 0
         self._rechecking = False
         """Whether the device that is checked next had no gate at the last check."""
-        self.unfit: tuple[tuple[int, str], ...] = ()
+        self.unfit: tuple[tuple[int, Condition], ...] = ()
         """The group index and the reason for each device that lacks the gate's programs."""
 
     def look(self, now_ns: int) -> str:
@@ -93,7 +94,7 @@ class GateWatch:
             return
         self._rechecking = False
         self._next = (self._next + 1) % len(self._devices)
-        fault = (group_index, f"{ifname} has no gate: hafwd mends it, or: systemctl restart hafwd")
+        fault = (group_index, fitness.GATE_MISSING(interface=ifname))
         self.unfit = tuple(one for one in self.unfit if one != fault) + (fault,) * ungated
 
     def _is_map_replaced(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.lease.wire import Envelope, Voters
+from hafw.conditions import Condition
 from hafw.config.model import (
     DRIFT,
     LEASE_MS_MAX,
@@ -56,6 +57,12 @@ class GroupParams(msgspec.Struct, frozen=True):
     """
     families: tuple[int, ...] = ()
     """The address families of the group's VIPs: 4, 6 or both."""
+    name: str = ""
+
+    @property
+    def label(self) -> str:
+        """The group's name for messages, or its index if it has no name."""
+        return self.name or str(self.index)
 
 
 def is_sound(voters: VoterSet | Voters) -> bool:
@@ -113,6 +120,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """True for two voters, of which one may decide alone (`cluster.lease.two_node`)."""
     nodes: tuple[int, ...] = ()
     damping: DampingParams | None = None
+    node_names: tuple[tuple[int, str], ...] = ()
+    """The (id, name) pairs of the nodes, for messages."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -134,9 +143,11 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     max((at.interval_ms for at in group.upstream.values()), default=0) * NS_PER_MS
                     + UPSTREAM_BEATS * config.lease.heartbeat_ms * NS_PER_MS,
                     tuple(sorted(group.families)),
+                    group_name,
                 )
-                for group in config.groups.values()
+                for group_name, group in config.groups.items()
             ),
+            node_names=tuple((node.id, name) for name, node in config.nodes.items()),
             heartbeat_ns=config.lease.heartbeat_ms * NS_PER_MS,
             lease_ns=config.lease.lease_ms * NS_PER_MS,
             beacon_ns=config.sync.beacon_ms * NS_PER_MS,
@@ -150,6 +161,10 @@ class LeaseParams(msgspec.Struct, frozen=True):
             if config.damping.losses
             else None,
         )
+
+    def label(self, node_id: int) -> str:
+        """Return a node's name for messages, or ``node ID`` if cluster.yaml does not have it."""
+        return dict(self.node_names).get(node_id, f"node {node_id}")
 
     def shorter(self, duration_ns: int) -> int:
         """Shorten a duration by the clock drift, to T(1-ε): the time that a holder may use."""
@@ -239,7 +254,7 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
     dead: frozenset[str] = frozenset()
     unanswered: frozenset[tuple[int, str]] = frozenset()
-    unfit: tuple[tuple[int, str], ...] = ()
+    unfit: tuple[tuple[int, Condition | str], ...] = ()
     unfiltered: bool = False
     routeless: frozenset[int] = frozenset()
     absent: frozenset[str] = frozenset()
@@ -248,7 +263,7 @@ class OwnFaults(msgspec.Struct, frozen=True):
 class BlockedSaid(msgspec.Struct, frozen=True):
     """hafwd's report of the groups whose new flows a third party's ruleset drops, with reasons."""
 
-    reasons: Mapping[int, str]
+    reasons: Mapping[int, Condition | str]
 
 
 class HeavyUntil(msgspec.Struct, frozen=True):

@@ -12,18 +12,15 @@ from collections.abc import Mapping
 
 from cluster.lease.events import BlockedSaid, LeaseParams, Note, OwnFaults
 from cluster.lease.wire import REASON_CHARS_MAX
+from hafw.conditions import Condition, fitness
+from hafw.conditions.model import as_condition, sentences
 
 FAMILIES = (4, 6)
 OUTDONE_BEATS = 3
-FORWARDING_OFF = "forwarding is off"
-NO_CARRIER = "no carrier on"
-NO_INTERFACE = "there is no interface"
-UNFILTERED = "no policy is in force: hafwctl policy show"
-_ROUTE_ADD = {4: "ip route add", 6: "ip -6 route add"}
 
 
 def upstream_fails(segment: str) -> str:
-    """hafwd looks for these words among the alarms, to keep new flows off an uplink."""
+    """Describe a failing upstream check, for the log and for the history of moves."""
     return f"the upstream check of segment {segment} fails"
 
 
@@ -34,10 +31,10 @@ class Fitness:
         self._groups = {group.index: group for group in params.groups}
         self._own = params.node_id
         self.faults = OwnFaults()
-        self._blocked: Mapping[int, str] = {}
+        self._blocked: dict[int, Condition] = {}
         self._outdone: dict[tuple[int, int], int] = {}
         """For how many heartbeats only a peer has had a default route, by group and family."""
-        self._reasons: dict[int, list[str]] = {}
+        self._reasons: dict[int, list[Condition]] = {}
         self._noted = "", ""
         self._recomputed = False
         """True if the reasons were recomputed since the last call of `news`."""
@@ -45,7 +42,14 @@ class Fitness:
     def take(self, faults: OwnFaults | BlockedSaid) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
         if isinstance(faults, BlockedSaid):
-            self._blocked = faults.reasons
+            # hafwd repeats each report as plain sentences, which must not replace the conditions.
+            known: dict[Condition | str, Condition] = {
+                str(reason): reason for reason in self._blocked.values()
+            }
+            self._blocked = {
+                group: known.get(reason) or as_condition(reason)
+                for group, reason in faults.reasons.items()
+            }
         else:
             self.faults = faults
         self._recompute()
@@ -80,21 +84,17 @@ class Fitness:
         self._reasons = {}
         self._recomputed = True
         for index in self._groups:
-            carrier = self.carrier(index)
-            reasons = [carrier] if carrier else []
+            reasons = self._dead_segments(index)
+            found = [as_condition(why) for group, why in self.faults.unfit if group == index]
             if self.faults.unfiltered:
-                reasons.append(UNFILTERED)
-            reasons += [
-                why
-                for group, why in self.faults.unfit
+                reasons.append(fitness.NO_POLICY())
                 # Without a policy hafwd keeps forwarding off, which is no separate fault.
-                if group == index and not (self.faults.unfiltered and FORWARDING_OFF in why)
-            ]
+                found = [why for why in found if why.kind is not fitness.FORWARDING_OFF]
+            reasons += found
             if index in self._blocked:
                 reasons.append(self._blocked[index])
             reasons += [
-                f"no IPv{family} default route, a peer has one: "
-                f"{_ROUTE_ADD[family]} default via ROUTER"
+                fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router="")
                 for (group, family), beats in sorted(self._outdone.items())
                 if group == index and beats >= OUTDONE_BEATS
             ]
@@ -103,9 +103,13 @@ class Fitness:
 
     # ---- reasons ------------------------------------------------------------------------------
 
-    def all_reasons(self) -> list[str]:
-        """Return the distinct reasons for being unfit over all groups, each with its remedy."""
+    def conditions(self) -> list[Condition]:
+        """Return the distinct reasons for being unfit, over all groups."""
         return list(dict.fromkeys(why for whys in self._reasons.values() for why in whys))
+
+    def all_reasons(self) -> list[str]:
+        """Return the reasons for being unfit as sentences."""
+        return sentences(self.conditions())
 
     def news(self) -> list[Note]:
         """Return a log event if fitness or upstream checks have changed since the last call."""
@@ -122,30 +126,30 @@ class Fitness:
     def why_not(self, group: int) -> str:
         """Return the main reason why this node cannot forward the group, or "" if it can.
 
-        The reason is shortened to fit in a heartbeat.
+        The text has no remedy, and is shortened to fit in a heartbeat.
         """
         reasons = self._reasons.get(group)
-        if not reasons:
-            return ""
-        worst = reasons[0]
-        if len(worst) > REASON_CHARS_MAX and not self.carrier(group):
-            worst = worst.partition(": ")[0]  # Drop the remedy rather than cut a command.
-        return worst[:REASON_CHARS_MAX]
+        return (self.carrier(group) or reasons[0].text[:REASON_CHARS_MAX]) if reasons else ""
 
     def carrier(self, group: int) -> str:
         """Describe the group's segments that have no carrier here. Return "" if all have one."""
         if not self.faults.dead or group not in self._groups:
             return ""
-        absent = self.faults.absent
-        return "; ".join(
-            f"segment {name}: {NO_INTERFACE if name in absent else NO_CARRIER} {device}"
+        return "; ".join(why.text for why in self._dead_segments(group))[:REASON_CHARS_MAX]
+
+    def _dead_segments(self, group: int) -> list[Condition]:
+        """Return a reason for each segment of the group that has no carrier or no interface."""
+        return [
+            fitness.NO_INTERFACE(segment=name, interface=device)
+            if name in self.faults.absent
+            else fitness.NO_CARRIER(segment=name, interface=device)
             for name, device in self._groups[group].segments
             if name in self.faults.dead
-        )[:REASON_CHARS_MAX]
+        ]
 
     def upstream(self, group: int) -> str:
         """Describe the group's first failing upstream check. Return "" if none fails."""
         if not self.faults.unanswered:
             return ""
         silent = sorted(segment for index, segment in self.faults.unanswered if index == group)
-        return "".join(map(upstream_fails, silent[:1]))
+        return upstream_fails(silent[0]) if silent else ""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cluster.lease.events import NS_PER_MS, Effect, Note, ReplyMove
+from cluster.lease.events import NS_PER_MS, Effect, LeaseParams, Note, ReplyMove
 from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate
 from cluster.lease.view import NodeView
 from cluster.lease.wire import DryMoveAsk, MoveAnswer, MoveAsk
@@ -90,7 +90,9 @@ class Asks:
                 effects.append(self._view.send(ask.holder, ask.message))
             else:
                 del self._asks[number]
-                silent = f"node {ask.holder} holds the group and did not answer"
+                silent = (
+                    f"{self._view.params.label(ask.holder)} holds the group and did not answer"
+                )
                 dry_run = isinstance(ask.message, DryMoveAsk)
                 effects += self._refuse(ask.wanted.token, "" if dry_run else silent)
         for index, (token, until_ns) in list(self._forced.items()):
@@ -100,7 +102,8 @@ class Asks:
                 effects.append(ReplyMove(token, reply))
             elif now_ns >= until_ns:
                 effects += self._refuse(
-                    token, self._why_not(index, now_ns) or _not_won(group, now_ns)
+                    token,
+                    self._why_not(index, now_ns) or _not_won(self._view.params, group, now_ns),
                 )
             else:
                 continue
@@ -159,7 +162,7 @@ class Asks:
         if not holder or holder == self._view.params.node_id:
             return self._await_holder(wanted, "no node is known to hold the group now", now_ns)
         if not self._view.alive(holder, now_ns):
-            silent = f"node {holder} holds the group and is not heard"
+            silent = f"{self._view.params.label(holder)} holds the group and is not heard"
             return self._await_holder(wanted, silent, now_ns)
         return self._forward(wanted, holder, now_ns)
 
@@ -176,7 +179,8 @@ class Asks:
         view, own = self._view, self._view.params.node_id
         refusal = self._why_not(group.params.index, now_ns)
         if request.target_id != own:
-            refusal = f"a group is forced to a node by that node: ask node {request.target_id}"
+            target = self._view.params.label(request.target_id)
+            refusal = f"a group is forced to a node by that node: ask {target}"
         elif own not in group.params.order:
             refusal = no_candidate(own, group.params)
         elif group.active:
@@ -236,9 +240,9 @@ class Asks:
         return [ReplyMove(token, reply)]
 
 
-def _not_won(group: GroupCore, now_ns: int) -> str:
+def _not_won(params: LeaseParams, group: GroupCore, now_ns: int) -> str:
     """Return the reason why a forced claim did not win the lease in time."""
     running = group.acceptor.running_for(now_ns)
     if running:
-        return f"the lease of node {running} is still running"
+        return f"the lease of {params.label(running)} is still running"
     return f"no majority granted a lease within {FORCE_MS / 1000:g} s"

@@ -7,6 +7,7 @@ Comparing the two over `SPAN_NS` reveals the error well before the tolerance is 
 
 from __future__ import annotations
 
+from hafw.conditions import Condition, leased
 from hafw.config.model import DRIFT
 
 SPAN_NS = 10_000_000_000
@@ -31,12 +32,9 @@ class ClockRate:
         error = (boottime_ns - boottime_from) / (raw_ns - raw_from) - 1
         self._error = 0.0 if abs(error) > _SUSPEND_ERROR else error
 
-    def alarms(self) -> list[str]:
+    def alarms(self) -> list[Condition]:
         """Return an alarm if the last measured rate error exceeds `RATE_ERROR_MAX`."""
         if abs(self._error) <= RATE_ERROR_MAX:
             return []
-        return [
-            f"the clock runs {abs(self._error):.1%} too {'fast' if self._error > 0 else 'slow'}, "
-            f"leases allow {DRIFT:.0%}: limit the slew of the time daemon (chrony: maxslewrate "
-            f"5000)"
-        ]
+        percent = abs(self._error) * 100
+        return [leased.CLOCK_RATE(percent=percent, fast=self._error > 0, limit=DRIFT * 100)]

@@ -53,7 +53,7 @@ from cluster.lease.events import (
     Unreadable,
 )
 from cluster.lease.group import BATCH_GAP_NS
-from cluster.lease.wire import Codec, DatagramError, derive_key
+from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
 from cluster.leased.clock_rate import ClockRate
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import plan_paths
@@ -62,16 +62,18 @@ from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.realtime import Collector, Punctuality, be_helper, make_realtime, read_clocks
 from cluster.leased.sockets import LinkSockets, Recent
 from cluster.leased.standing_file import read_standing
-from cluster.leased.status import GateFacts, in_words, leased_status, other_release
+from cluster.leased.status import GateFacts, in_words, leased_status
 from cluster.leased.terms import Terms
 from cluster.machine.needs import Needs
 from cluster.machine.upstream import plan_checks
 from cluster.machine.upstream_io import UpstreamSockets
 from cluster.machine.watch import MachineWatch
 from cluster.refusals import LEASED, Refusals
+from hafw.conditions import Condition
+from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import daemon_main
-from hafw.config.key_mismatch import other_keys
+from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.instance import claim_instance
@@ -426,7 +428,7 @@ class Leased:
         except OSError:
             self._core.view.counters["log_errors"] += 1  # A full disk must not end a lease.
 
-    def _refused_alarms(self, now_ns: int) -> list[str]:
+    def _refused_alarms(self, now_ns: int) -> list[Condition]:
         """Return alarms for peers that only send heartbeats with the wrong key or version."""
         view = self._core.view
         alive = {peer.node_id for peer in view.alive_peers(now_ns)}
@@ -440,14 +442,20 @@ class Leased:
             ]
 
         return [
-            *other_keys(
+            *key_conditions(
                 self._config,
                 self._node_id,
+                "leased",
                 refused=silent(self._other_key_ns),
                 heard=bool(alive),
             ),
             *(
-                other_release(self._config.node_name(node), self._versions[node])
+                HEARTBEAT_VERSION_DIFFERS(
+                    peer=self._config.node_name(node),
+                    newer=self._versions[node] > VERSION,
+                    version=self._versions[node],
+                    own_version=VERSION,
+                )
                 for node in silent(self._other_version_ns)
             ),
         ]

@@ -25,6 +25,7 @@ from cluster.lease.events import (
 from cluster.leased.era_file import had_voters, read_era, write_durable, write_era
 from cluster.leased.realtime import be_helper
 from cluster.leased.voters_file import encode_voters, read_voters, write_voters
+from hafw.conditions import Condition, leased
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
@@ -68,7 +69,8 @@ class DiskWriter:
         self._wake = wake
         self._lock = threading.Lock()  # Guards both files. The lease loop never takes it.
         self._done: deque[Written] = deque()
-        self._alarm, self._alarm_until = "", 0.0
+        self._alarm: Condition | None = None
+        self._alarm_until = 0.0
         self._store = AsRoot(self._store_files)
         self._missing = AsRoot(self._missing_files)
 
@@ -86,9 +88,9 @@ class DiskWriter:
         """Start a thread that restores removed state files and logs each time through `log`."""
         threading.Thread(target=self._monitor, args=(log,), name="keep", daemon=True).start()
 
-    def alarms(self) -> list[str]:
+    def alarms(self) -> list[Condition]:
         """Return an alarm if a state file was found missing within the last minute."""
-        return [self._alarm] if time.monotonic() < self._alarm_until else []
+        return [self._alarm] if self._alarm and time.monotonic() < self._alarm_until else []
 
     def write_era(self, era: int) -> None:
         """Start storing the era in the background. `finished` returns the result."""
@@ -166,18 +168,15 @@ class DiskWriter:
                 return ""
             if not gone or not self.era:  # Without an era, the core requests the first write.
                 return ""
-            message = f"somebody removed {gone}"
             try:
                 self._write(self.era)
+                alarm = leased.STATE_FILES_RESTORED(file=gone)
             except OSError as error:
-                message += (
-                    f", and hafw-leased cannot write it again ({error.strerror or error}): do not "
-                    f"restart it before it can; see: df {self._paths.lib}"
+                alarm = leased.STATE_FILES_LOST(
+                    file=gone, error=error.strerror or str(error), directory=str(self._paths.lib)
                 )
-            else:
-                message += ": written again"
-        self._alarm, self._alarm_until = message, time.monotonic() + SAID_S
-        return message
+        self._alarm, self._alarm_until = alarm, time.monotonic() + SAID_S
+        return str(alarm)
 
 
 def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:

@@ -16,6 +16,7 @@ from cluster.lease.events import (
     VotersAsked,
 )
 from cluster.lease.group import GroupCore
+from hafw.conditions.model import accept
 from hafw.config.model import VoterSet
 from hafw.messages import (
     Blocked,
@@ -61,8 +62,13 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return MoveAsked(sender, message)
         case Standing():
             return StandingSaid(message)
-        case Blocked(reasons):
-            return BlockedSaid(reasons)
+        case Blocked(reasons, conditions):
+            return BlockedSaid(
+                {
+                    group: accept(conditions[group], text) if group in conditions else text
+                    for group, text in reasons.items()
+                }
+            )
         case HeavyWork(for_s):
             return HeavyUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):

@@ -16,6 +16,8 @@ from contextlib import suppress
 
 import msgspec
 
+from hafw.conditions import Condition, leased
+
 FIFO_PRIORITY = 20
 _MCL_CURRENT, _MCL_FUTURE = 1, 2
 _THREAD_STACK_BYTES = 512 * 1024
@@ -32,40 +34,31 @@ class Punctuality(msgspec.Struct, frozen=True):
 
     realtime: bool
     refused: tuple[str, ...] = ()
-    alarms: tuple[str, ...] = ()
+    alarms: tuple[Condition, ...] = ()
 
 
 def make_realtime(cpu: int) -> Punctuality:
     """Pin this thread to `cpu`, lock memory and select SCHED_FIFO, skipping what is denied."""
     refused: list[str] = []
-    alarms: list[str] = []
+    alarms: list[Condition] = []
     try:
         os.sched_setaffinity(0, {cpu})
     except OSError as error:
         refused.append(f"CPU {cpu}: {error.strerror}")
-        alarms.append(
-            f"the lease loop cannot be bound to CPU {cpu} ({error.strerror}): policy loads may "
-            "hold it up"
-        )
+        alarms.append(leased.LOOP_NOT_PINNED(cpu=cpu, error=str(error.strerror)))
     threading.stack_size(_THREAD_STACK_BYTES)  # Stacks are locked, so 8 MB each would be waste.
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE):
         why = os.strerror(ctypes.get_errno())
         refused.append(f"mlockall: {why}")
-        alarms.append(
-            f"the memory of the lease loop is not locked (mlockall: {why}): paging may hold it "
-            "up; it needs CAP_IPC_LOCK"
-        )
+        alarms.append(leased.LOOP_MEMORY_UNLOCKED(error=why))
     realtime = True
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(FIFO_PRIORITY))
     except OSError as error:
         realtime = False
         refused.append(f"SCHED_FIFO: {error.strerror}")
-        alarms.append(
-            f"the lease loop is not real-time (SCHED_FIFO: {error.strerror}): other processes "
-            "may hold it up; it needs CAP_SYS_NICE"
-        )
+        alarms.append(leased.LOOP_NOT_REALTIME(error=str(error.strerror)))
     return Punctuality(realtime, tuple(refused), tuple(alarms))
 
 

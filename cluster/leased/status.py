@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import NEWCOMER, NS_PER_MS
-from cluster.lease.fitness import NO_CARRIER, NO_INTERFACE, upstream_fails
 from cluster.lease.voters import founders_missing
-from cluster.lease.wire import VERSION
 from cluster.leased.meters import LinkMeter
+from hafw.conditions import Condition, leased
+from hafw.conditions.model import as_condition, sentences
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.human import format_epoch
 from hafw.messages import (
@@ -38,12 +38,13 @@ def leased_status(
     delay: LoopDelay,
     links: LinkMeter,
     gate: Callable[[int], GateFacts] | None,
-    machine_alarms: Sequence[str] = (),
+    machine_alarms: Sequence[Condition | str] = (),
 ) -> LeasedStatus:
     """Build hafw-leased's status reply. `machine_alarms` are the alarms that the shell found."""
     view, params = core.view, core.params
     groups = [_group_status(core, index, now_ns, gate) for index in core.groups]
     peers = [_peer_status(core, node, now_ns, links) for node in sorted(view.peers)]
+    conditions = [*map(as_condition, machine_alarms), *_conditions(core, now_ns, delay)]
     return LeasedStatus(
         node_id=params.node_id,
         pid=pid,
@@ -59,7 +60,8 @@ def leased_status(
         peers=peers,
         loop_delay=delay,
         counters={name: count for name, count in sorted(view.counters.items()) if count},
-        alarms=[*machine_alarms, *_alarms(core, now_ns, delay)],
+        alarms=sentences(conditions),
+        conditions=conditions,
         voters=_voters_status(core, view.voters, now_ns),
         voters_next=_voters_status(core, core.voters.next, now_ns),
         voters_lost=view.voters_lost,
@@ -144,119 +146,70 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
     )
 
 
-def other_release(node: str, version: int) -> str:
-    """Return the alarm for a node whose heartbeats have another protocol version."""
-    age = "a newer" if version > VERSION else "an older"
-    return (
-        f"{node} runs {age} hafw, whose heartbeats this one cannot read (version {version}, here "
-        f"{VERSION}): the two count as lost to each other until they have the same release"
-    )
-
-
-def _damped_alarm(at: DampedStatus) -> str:
-    text = f"group {at.group}: node {at.node_id} is damped"
-    if not at.losses:
-        return f"{text}, as node {', '.join(map(str, at.told_by))} has counted"
-    # The remedy is omitted, because the alarm of the fault itself shows it.
-    why = at.why if NO_CARRIER in at.why or NO_INTERFACE in at.why else at.why.partition(": ")[0]
-    left = "the fault lasts" if at.left_s is None else f"{at.left_s:.0f} s of quiet are missing"
-    return (
-        f"{text} after {at.losses} losses ({why}): not preferred, {left}; to prefer it again "
-        f"at once: hafwctl node undamp node {at.node_id}"
-    )
-
-
-def _voters_alarms(core: LeaseCore, now_ns: int) -> list[str]:
-    """Return the alarms about the voter set and the voters file."""
-    view, change = core.view, core.voters
-    alarms: list[str] = []
-    if core.wrong_voters_ns is not None and now_ns - core.wrong_voters_ns < _WINDOW_NS:
-        alarms.append(
-            f"a node with another voter set {view.voters.id} is heard: its cluster.yaml names "
-            "other founders"
-        )
-    if view.voters.id == NEWCOMER:
-        silent = ", ".join(map(str, founders_missing(view, now_ns)))
-        alarms.append(
-            "this node is new and votes once it knows the voters: it waits for a node that does, "
-            "or for all of cluster.yaml to be heard and new, too"
-            + (
-                f" (missing: nodes {silent}). If one cannot come, take it out of cluster.yaml on "
-                "all the others and restart hafwd there; it is added once it is there"
-                if silent
-                else ""
-            )
-        )
-    alarms += [
-        f"node {node} is in voter set {view.voters.id} and not in cluster.yaml: it is never "
-        f"heard and counts as lost; take it out (hafwctl cluster voters --remove node{node}), "
-        "or put it back into the file"
-        for node in sorted({*view.voters.members} - {view.params.node_id, *view.peers})
-    ]
-    if view.voters_lost and view.is_voter:
-        alarms.append(
-            "this node has lost its voters file, or was installed anew, and does not vote: take "
-            "it out of the voters and in again while it runs (hafwctl cluster voters --remove, "
-            "then --add)"
-        )
-    if change.error:
-        alarms.append(f"the voters file cannot be written: {change.error}")
-    if change.rival is not None and change.next is not None:
-        alarms.append(
-            f"two different voter sets {change.rival.id} are stored: set {view.voters.id} goes "
-            "on, until enough of its voters are heard for one of the two to give way"
-        )
-    return alarms
-
-
-def _alarms(core: LeaseCore, now_ns: int, delay: LoopDelay) -> list[str]:
-    """Return all alarms that follow from the core's state and the loop's delay."""
+def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Condition]:
+    """Yield all conditions that follow from the core's state and the loop's delay."""
     view, params = core.view, core.params
-    alarms: list[str] = []
     if core.era_error:
-        alarms.append(f"the era file cannot be written, this node does not vote: {core.era_error}")
-    alarms += _voters_alarms(core, now_ns)
-    alarms += view.fitness.all_reasons()
+        yield leased.ERA_FILE_UNWRITABLE(error=core.era_error)
+    yield from _voter_conditions(core, now_ns)
+    yield from view.fitness.conditions()
     if core.twin_ns is not None and now_ns - core.twin_ns < _DUPLICATE_ID_NS:
-        alarms.append(
-            f"another machine runs as node {params.node_id}: stop one of the two at once, "
-            "both may be ACTIVE"
-        )
-    alarms += [
-        f"node {peer.node_id} names era {peer.beat.era}, ours is {view.era}: one of the two era "
-        f"files is damaged; on the node that differs from the others stop hafwd, write a number "
-        f"just above the others' era into the file, start hafwd"
-        for peer in view.alive_peers(now_ns)
-        if peer.beat is not None and not view.credible(peer.beat.era)
-    ]
-    for index, group in core.groups.items():
-        silent = sorted(name for at, name in view.fitness.faults.unanswered if at == index)
-        alarms += [f"group {index}: {upstream_fails(name)}" for name in silent]
-        alarms += [_damped_alarm(at) for at in _damped_status(core, index, now_ns)]
-        held = group.proposer.held
-        if held is None or not held.opened:
-            continue
-        if view.alone(index, now_ns, holding=True):
-            alarms.append(
-                f"group {index}: held alone, node {min(view.peers)} does not answer: if it lives, "
-                "both may be ACTIVE"
-            )
-        silent_ns = view.syncd_silent_ns(now_ns)
-        if silent_ns:
-            alarms.append(
-                f"group {index}: this node is ACTIVE and its syncd has been silent for "
-                f"{silent_ns / 1e9:.1f} s"
-            )
-        if held.unsynced and not view.own_sync(index, now_ns)[0]:
-            alarms.append(f"group {index}: taken unsynced, because no synced candidate was heard")
+        yield leased.DUPLICATE_NODE(peer=params.label(params.node_id))
+    for peer in view.alive_peers(now_ns):
+        if peer.beat is not None and not view.credible(peer.beat.era):
+            name = params.label(peer.node_id)
+            yield leased.ERA_IMPLAUSIBLE(peer=name, era=peer.beat.era, own_era=view.era)
+    for index in core.groups:
+        yield from _group_conditions(core, index, now_ns)
     round_trip_ms = max((p.rtt_ns or 0 for p in view.peers.values()), default=0) / NS_PER_MS
-    need_ms = params.heartbeat_ns / NS_PER_MS + 2 * round_trip_ms + delay.p99_ms
-    if need_ms > params.lease_ns / NS_PER_MS:
-        alarms.append(
-            f"the lease of {params.lease_ns // NS_PER_MS} ms is too short for this machine: "
-            f"heartbeat + 2 round trips + loop delay need {need_ms:.0f} ms"
-        )
-    return alarms
+    needed_ms = params.heartbeat_ns / NS_PER_MS + 2 * round_trip_ms + delay.p99_ms
+    if needed_ms > params.lease_ns / NS_PER_MS:
+        yield leased.LEASE_TOO_SHORT(lease_ms=params.lease_ns // NS_PER_MS, needed_ms=needed_ms)
+
+
+def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
+    """Yield the conditions about the voter set and the voters file."""
+    view, change, voter_set = core.view, core.voters, core.view.voters.id
+    if core.wrong_voters_ns is not None and now_ns - core.wrong_voters_ns < _WINDOW_NS:
+        yield leased.FOUNDERS_DIFFER(voter_set=voter_set)
+    if voter_set == NEWCOMER:
+        yield leased.VOTERS_UNKNOWN(peers=map(core.params.label, founders_missing(view, now_ns)))
+    for node in sorted({*view.voters.members} - {view.params.node_id, *view.peers}):
+        yield leased.VOTER_NOT_CONFIGURED(node_id=node, voter_set=voter_set)
+    if view.voters_lost and view.is_voter:
+        yield leased.VOTERS_FILE_LOST()
+    if change.error:
+        yield leased.VOTERS_FILE_UNWRITABLE(error=change.error)
+    if change.rival is not None and change.next is not None:
+        yield leased.VOTER_SETS_CONFLICT(next_voter_set=change.rival.id, voter_set=voter_set)
+
+
+def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Condition]:
+    """Yield the conditions of one group: upstream checks, damping, and how it is held."""
+    view, label = core.view, core.params.label
+    group, held = core.groups[index].params.label, core.groups[index].proposer.held
+    for segment in sorted(name for at, name in view.fitness.faults.unanswered if at == index):
+        yield leased.UPSTREAM_CHECK_FAILS(group=group, segment=segment)
+    for damped in _damped_status(core, index, now_ns):
+        peer = label(damped.node_id)
+        if damped.losses:
+            yield leased.DAMPED(
+                group=group,
+                peer=peer,
+                count=damped.losses,
+                reason=damped.why,
+                left_s=damped.left_s or 0,
+            )
+        else:
+            yield leased.DAMPED_BY_PEERS(group=group, peer=peer, peers=map(label, damped.told_by))
+    if held is None or not held.opened:
+        return
+    if view.alone(index, now_ns, holding=True):
+        yield leased.HELD_ALONE(group=group, peer=label(min(view.peers)))
+    if silent_ns := view.syncd_silent_ns(now_ns):
+        yield leased.ACTIVE_WITHOUT_SYNCD(group=group, age_s=silent_ns / 1e9)
+    if held.unsynced and not view.own_sync(index, now_ns)[0]:
+        yield leased.TAKEN_UNSYNCED(group=group)
 
 
 def in_words(config: ClusterConfig, facts: Mapping[str, object]) -> dict[str, object]:

@@ -13,7 +13,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import msgspec
 
-from cluster.lease.fitness import FORWARDING_OFF
+from hafw.conditions import Condition, fitness
 from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices, virtual_link_local
 from hafw.kernel.rtnetlink import (
@@ -24,7 +24,6 @@ from hafw.kernel.rtnetlink import (
     LinkMessage,
 )
 
-_HAFWD = "hafwd mends it, or: systemctl restart hafwd"
 _FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 _LINK_LOCAL = b"\xfe\x80"
 
@@ -46,6 +45,7 @@ class Port(msgspec.Struct, frozen=True):
     mac: bytes = b""
     next_hop: bool = False
     parent: str = ""
+    segment: str = ""
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -60,12 +60,10 @@ class Network(msgspec.Struct, frozen=True):
     host: bytes
 
     @property
-    def why(self) -> str:
-        """The reason for unfitness if the route is missing, with the command that adds the
-        route.
-        """
+    def route_missing(self) -> Condition:
+        """The reason for being unfit if the network has no route."""
         to = ip_network((self.own[0], self.own[1]), strict=False)
-        return f"no route to {to} on {self.device}: ip route add {to} dev {self.device}"
+        return fitness.ROUTE_MISSING(network=str(to), interface=self.device)
 
 
 class Needs(msgspec.Struct, frozen=True):
@@ -97,7 +95,14 @@ class Needs(msgspec.Struct, frozen=True):
                     str(at) for at in node.segments[name].addresses if at.version in used
                 )
                 ports.append(
-                    Port(segments[name], group.index, own, virtual=False, next_hop=next_hop)
+                    Port(
+                        segments[name],
+                        group.index,
+                        own,
+                        virtual=False,
+                        next_hop=next_hop,
+                        segment=name,
+                    )
                 )
         ports += [
             Port(
@@ -218,11 +223,11 @@ class Machine:
         segments = self._needs.segments.items()
         return frozenset(name for name, device in segments if device not in present)
 
-    def unfit(self) -> tuple[tuple[int, str], ...]:
+    def unfit(self) -> tuple[tuple[int, Condition], ...]:
         """Return the group and the reason of each unmet need, except for dead segments."""
         links = {link.name: link for link in self._links.values() if link.name in self._names}
         found = [
-            (group, f"IPv{family} {FORWARDING_OFF}: sysctl -w {_FORWARDING[family]}=1")
+            (group, fitness.FORWARDING_OFF(family=family, sysctl=_FORWARDING[family]))
             for group, families in self._needs.families.items()
             for family in sorted(families)
             if self._forwarding.get((family, ALL_DEVICES)) is False
@@ -233,34 +238,39 @@ class Machine:
             found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
         return tuple(found)
 
-    def _missing(self, port: Port, link: LinkMessage | None) -> Iterator[str]:
+    def _missing(self, port: Port, link: LinkMessage | None) -> Iterator[Condition]:
         """Yield the reasons why an interface does not meet a group's needs. `link` is None if
         absent.
         """
         name = port.device
         if link is None or (port.virtual and not link.up):
             if port.virtual:  # A missing physical interface is reported as a dead segment.
-                yield f"{name} is {'missing' if link is None else 'down'}: {_HAFWD}"
+                yield (fitness.VMAC_MISSING if link is None else fitness.VMAC_DOWN)(interface=name)
             return
         if port.mac and link.mac != port.mac:
-            yield f"{name} has another MAC: {_HAFWD}"
+            yield fitness.VMAC_WRONG_MAC(interface=name)
         missing = port.addresses - self._addresses.get(link.index, set())
         lacking = sorted(f"{ip_address(octets)}/{prefix}" for octets, prefix in missing)
         if port.virtual and lacking:
             # hafwd adds them in this order, so naming the last one keeps the text stable.
-            more = " and others" if len(lacking) > 1 else ""
-            yield f"{name} lacks {lacking[-1]}{more}: {_HAFWD}"
+            yield fitness.VIP_MISSING(interface=name, address=lacking[-1], more=len(lacking) > 1)
         elif not port.virtual:
-            yield from (f"{name} lacks {at}: ip addr add {at} dev {name}" for at in lacking)
+            for at in lacking:
+                yield fitness.ADDRESS_MISSING(
+                    interface=name,
+                    address=at,
+                    segment=port.segment,
+                    family=ip_interface(at).version,
+                )
             yield from self._missing_link_local(port, link)
         # The interface on which a packet arrives must have forwarding on (ip_route_input_slow).
         disabled = self._forwarding.get((4, link.index)) is False
         disabled = disabled and self._forwarding.get((4, ALL_DEVICES)) is not False
         forwards = port.virtual or port.next_hop
         if forwards and disabled and any(len(octets) == 4 for octets, _ in port.addresses):
-            yield f"{name} forwards no IPv4: sysctl -w net.ipv4.conf.{name}.forwarding=1"
+            yield fitness.INTERFACE_FORWARDING_OFF(interface=name)
 
-    def _missing_link_local(self, port: Port, link: LinkMessage) -> Iterator[str]:
+    def _missing_link_local(self, port: Port, link: LinkMessage) -> Iterator[Condition]:
         """Yield a reason if an interface that needs IPv6 has no link-local address.
 
         Without one, the kernel sends no neighbour solicitation for forwarded packets
@@ -272,4 +282,4 @@ class Machine:
         wanted = any(len(octets) == 16 for octets, _ in port.addresses)
         if wanted and not any(octets.startswith(_LINK_LOCAL) for octets, _ in held):
             at = f"{virtual_link_local(link.mac.hex(':'))}/64"
-            yield f"{port.device} lacks a link-local address: ip addr add {at} dev {port.device}"
+            yield fitness.LINK_LOCAL_MISSING(interface=port.device, address=at)

@@ -33,6 +33,7 @@ from cluster.errands import Errands
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
 from cluster.machine.needs import Machine, Needs, networks
+from hafw.conditions import Condition
 from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nat_anchor import hold_translations
@@ -79,7 +80,7 @@ class MachineWatch:
         self._machine = Machine(needs)
         self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
         self._networks = networks(needs.ports)
-        self._unrouted: tuple[tuple[int, str], ...] = ()
+        self._unrouted: tuple[tuple[int, Condition], ...] = ()
         """The group and the reason for each connected network that has no route."""
         self.faults = OwnFaults()
         """The result of the last poll. It does not include the upstream checks."""
@@ -169,7 +170,7 @@ class MachineWatch:
         lengths = matching_prefixes([network.host for network in wanted])
         self._checks += len(wanted) // LOOKS_MAX
         unrouted = tuple(
-            (network.group, network.why)
+            (network.group, network.route_missing)
             for network, length in zip(wanted, lengths, strict=True)
             if length is not None and length < network.own[1]
         )

@@ -38,8 +38,10 @@ from cluster.raft.state import (
 )
 from cluster.raft.wire import Wire
 from cluster.refusals import RAFTD, Refusals
+from hafw.conditions import raftd
+from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
-from hafw.config.key_mismatch import other_keys
+from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.instance import claim_instance
@@ -341,41 +343,25 @@ class Raftd:
     def _status(self, now: float) -> RaftStatus:
         """Build the reply to a status request, including the alarms."""
         facts, state = self._raft.facts(), self._raft.state
-        peers = self._net.facts(now)
+        peers, name = self._net.facts(now), self._config.node_name
         alarms = []
         if self._raft.amnesia:
-            alarms.append(f"this node does not vote in Raft until a leader is heard out: "
-                          f"{self._raft.amnesia}")  # fmt: skip
+            alarms.append(raftd.RECOVERING(reason=self._raft.amnesia))
         if self._raft.removed():
-            folder = NodePaths(self._config.node_name(self._node_id)).raft_folder
-            alarms.append(
-                f"somebody removed the journal in {folder}: hafw-raftd "
-                f"has all of it in memory only. While the other nodes are up, type: kill "
-                f"{os.getpid()} (hafwd starts it again, and it fetches everything from them); one "
-                "node after the other"
-            )
+            directory = NodePaths(name(self._node_id)).raft_folder
+            alarms.append(raftd.JOURNAL_REMOVED(directory=str(directory), pid=os.getpid()))
         if not facts.leader_id and now - self._leader_at > LEADERLESS_ALARM_S:
-            alarms.append(
-                f"no Raft leader for {now - self._leader_at:.0f} s: members, orders and history "
-                "are read-only; leases and forwarding go on"
-            )
-        alarms += [
-            f"two machines run as node {self._config.node_name(peer.id)}: one of them counts, the "
-            "other is refused; stop it"
-            for peer in peers
-            if peer.twin
-        ]
-        alarms += other_keys(
+            alarms.append(raftd.NO_LEADER(age_s=now - self._leader_at))
+        alarms += [raftd.DUPLICATE_PEER(peer=name(peer.id)) for peer in peers if peer.twin]
+        alarms += key_conditions(
             self._config,
             self._node_id,
+            "raftd",
             refused=[peer.id for peer in peers if peer.other_key],
             heard=any(peer.connected for peer in peers),
         )
         if facts.leader_id and now - self._agreed_at > DIFFERS_ALARM_S:
-            alarms.append(
-                "cluster.yaml of this node differs from what the cluster has agreed on, which is "
-                f"that of the Raft leader ({self._config.node_name(facts.leader_id)})"
-            )
+            alarms.append(raftd.CONFIG_DIFFERS(peer=name(facts.leader_id)))
         return RaftStatus(
             node_id=self._node_id,
             pid=os.getpid(),
@@ -396,7 +382,8 @@ class Raftd:
             state=encode(state),
             digest=digest(state),
             counters={name: count for name, count in sorted(self._counters.items()) if count},
-            alarms=alarms,
+            alarms=sentences(alarms),
+            conditions=alarms,
         )
 
 

@@ -27,6 +27,8 @@ from hafw.accounting.ipfix import Exporter, data_sets
 from hafw.accounting.listening import SLICE, Ends, LogGroup, take_counts
 from hafw.accounting.names import RuleNames
 from hafw.accounting.packets import read_packet
+from hafw.conditions import Condition, services
+from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
@@ -90,7 +92,7 @@ class Acctd:
         self._store_report = AsRoot(self._write_report)
         self._interim: Iterator[list[bytes]] | None = None
         self._interim_at = time.monotonic() + (config.interim_s or 0)
-        self._lately: dict[str, float] = {}
+        self._lately: dict[Condition, float] = {}
         """Alarms of what has happened, and until when they are shown."""
         self._stopping = False
 
@@ -147,7 +149,7 @@ class Acctd:
         except StopIteration:
             self._reader.parts.end_pass()
         except OSError as error:
-            self._alarm(f"the table cannot be read for interim records: {error}")
+            self._alarm(services.ACCOUNTING_DUMP_FAILED(error=str(error)))
         self._interim = None
         return more
 
@@ -188,8 +190,8 @@ class Acctd:
             self._reader.parts.begin_pass(now_ns=now_ns, before_ns=before_ns)
             self._interim = take_counts(partial(self._reader.has_news, before_ns=before_ns))
 
-    def _alarm(self, text: str) -> None:
-        self._lately[text] = time.monotonic() + ALARM_S
+    def _alarm(self, condition: Condition) -> None:
+        self._lately[condition] = time.monotonic() + ALARM_S
 
     def _tick(self, own: Instance) -> None:
         now, each_s = time.monotonic(), self._config.interim_s
@@ -202,12 +204,13 @@ class Acctd:
             file.close()
         alarms += [one.problem for one in self._files.values() if one.problem]
         alarms += [one.problem for one in self._exporters if one.problem]
-        alarms += [text for text, until in self._lately.items() if now < until]
+        alarms += [alarm for alarm, until in self._lately.items() if now < until]
         report = self._report
-        if alarms != report.alarms:
-            self._log.warning("accounting_alarms_changed", alarms=alarms)
+        if alarms != report.conditions:
+            self._log.warning("accounting_alarms_changed", alarms=sentences(alarms))
         report.at, report.counters = now, dict(self._counters)
-        report.alarms, report.notes = alarms, self._names.notes
+        report.alarms, report.conditions = sentences(alarms), alarms
+        report.notes = self._names.notes
         report.last_pass = self._reader.parts.last_pass
         with suppress(StateError, OSError):
             self._store_report(report)
@@ -222,11 +225,13 @@ class Acctd:
         ):
             if lost:
                 self._counters[counter] += lost
-                self._alarm(f"{kind} came too fast, and were left out: see accounting_{counter}")
+                self._alarm(
+                    services.ACCOUNTING_OVERRUN(what=kind, counter=f"accounting_{counter}")
+                )
                 if kind in self._files:
                     self._files[kind].left_out(lost, "queue")
 
-    def _mend(self, own: Instance) -> Iterator[str]:
+    def _mend(self, own: Instance) -> Iterator[Condition]:
         """What others may have changed; says what cannot be had."""
         _device.cache_clear()
         self._interfaces.forget()
@@ -238,12 +243,12 @@ class Acctd:
         try:
             sysctl.apply(terms.SYSCTLS if self._ends else ())
         except KernelError as error:
-            yield str(error)
+            yield services.ACCOUNTING_SYSCTL_FAILED(error=str(error))
         for number in sorted(set(self._config.log_groups) - set(self._groups)):
             try:
                 self._groups[number] = LogGroup(number)
             except OSError as error:
-                yield f"NFLOG group {number}: {error.strerror}"
+                yield services.NFLOG_GROUP_FAILED(log_group=number, error=str(error.strerror))
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.conditions import Condition, services
 from hafw.root_helper import AsRoot, Descriptor
 
 RESERVE_BYTES = 256 << 20
@@ -37,7 +38,7 @@ class LineFile:
         self._untold: Counter[str] = Counter()
         self._notices: list[dict[str, object]] = []
         self._open_file, self._shift_files = AsRoot(self._open_current), AsRoot(self._shift)
-        self.problem = ""
+        self.problem: Condition | None = None
 
     def notice(self, kind: str, **facts: object) -> None:
         """A line that waits until it can be written."""
@@ -57,10 +58,12 @@ class LineFile:
             if content := _lines([*self._notices, *lost, *records]):
                 self._append(content)
         except OSError as error:
-            self.problem = f"cannot write {self._path}: {error.strerror}"
+            self.problem = services.ACCOUNTING_FILE_UNWRITABLE(
+                file=str(self._path), error=str(error.strerror)
+            )
             self.left_out(len(records), "file")
             return len(records)
-        self._notices, self._untold, self.problem = [], Counter(), ""
+        self._notices, self._untold, self.problem = [], Counter(), None
         return 0
 
     def close(self) -> None:

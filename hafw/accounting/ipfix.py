@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 
 from hafw.accounting.flows import Flow
+from hafw.conditions import Condition, services
 from hafw.config.accounting import Collector
 
 DATAGRAM_BYTES = 1232
@@ -124,7 +125,7 @@ class Exporter:
         self._socket: socket.socket | None = None
         self._sequence = self._last = self._lost = self._well = 0
         self._templates_due, self._resting = True, False
-        self.problem = ""
+        self.problem: Condition | None = None
 
     def send(self, data_set: bytes, records: int) -> None:
         try:
@@ -147,7 +148,7 @@ class Exporter:
             self._failed(code)
         self._well = 0 if self._resting else self._well + 1
         if self._well >= WELL_TICKS:
-            self.problem = ""
+            self.problem = None
         self._templates_due, self._resting = True, False
         if self.problem:  # A node without flows, too, must learn that it is over.
             self.send(_TEMPLATES[self.biflow], 0)
@@ -178,4 +179,6 @@ class Exporter:
             self._lost, self._last = self._lost + self._last, 0  # The answer to that one.
             self.close()
         self._resting = True
-        self.problem = f"collector {self._collector.address} port {self._collector.port}: {why}"
+        self.problem = services.COLLECTOR_UNREACHABLE(
+            address=str(self._collector.address), port=self._collector.port, error=str(why)
+        )

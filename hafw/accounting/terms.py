@@ -7,6 +7,7 @@ from zlib import crc32
 
 import msgspec
 
+from hafw.conditions import Condition
 from hafw.config.given import encode_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.sysctl import Sysctl
@@ -45,6 +46,8 @@ class Report(msgspec.Struct):
     notes: list[str] = []
     last_pass: tuple[int, int] = (0, 0)
     """`hafw.accounting.flows.PartStarts.last_pass`, for the next process."""
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases send none."""
 
 
 def read_report(paths: NodePaths) -> Report:

@@ -2,7 +2,7 @@
 
 A `Condition` is a stable code with typed fields. Code compares codes and fields; the text is
 rendered last, for people. Each module declares the kinds of one origin and imports only `model`,
-so a daemon loads just its own. `catalogue` has all of them, and validates what is received.
+so a daemon loads just its own. `catalogue` imports all of them.
 
     from hafw.conditions import fitness
 

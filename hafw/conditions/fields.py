@@ -42,7 +42,7 @@ _NAMES = {
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
     "node_id own_era own_version pid port ports size table uplink version voter_set voters",
     FieldType.MEASURE: "age_s count left_s limit needed_ms other_count percent",
-    FieldType.FLAG: "answers fast ipv6 more newer several settled witness",
+    FieldType.FLAG: "answers fast ipv6 isolated more newer several settled witness",
     FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}

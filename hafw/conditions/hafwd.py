@@ -69,7 +69,7 @@ INTERFACE_ADDRESS_MISSING = Kind(
 CHAIN_DROPS_HEARTBEATS = Kind(
     "chain_drops_heartbeats",
     FAILURE,
-    "hears no other node: chain {chain} drops what the other nodes send",
+    "[hears no other node: {isolated}]chain {chain} drops what the other nodes send",
     "on {node}: `nft 'insert rule {chain} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} "
     "accept'`",
     inline=True,

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from string import Formatter
 from typing import NamedTuple
 
 import msgspec
 
-from hafw.conditions.fields import FIELD_TYPES, FieldType, Value
+from hafw.conditions.fields import FIELD_TYPES, FieldType, Value, is_valid
 
 KINDS: dict[str, Kind] = {}
 """The kinds of all imported catalogue modules, by code."""
@@ -55,7 +55,7 @@ class Command(NamedTuple):
 class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
     """One failure, warning or note: a stable code and its fields. Call a `Kind` to make one.
 
-    A condition from another process must pass `hafw.conditions.catalogue.accept` before use.
+    A condition from another process must pass `accept` before use.
     """
 
     code: str
@@ -235,3 +235,29 @@ UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}")
 def as_condition(reason: Condition | str) -> Condition:
     """Return the condition itself, or a plain sentence as an unclassified one."""
     return UNCLASSIFIED(text=reason) if isinstance(reason, str) else reason
+
+
+def accept(condition: Condition, sentence: str, allowed: Collection[str] = KINDS) -> Condition:
+    """Return a received condition if it is valid and allowed, or else its sentence, unclassified.
+
+    Remedies are built from the fields and typed by root, so every field must have its type. Fields
+    that a later release has added are dropped.
+    """
+    if condition.code in allowed:
+        names = condition.kind.fields
+        fields = {name: value for name, value in condition.fields.items() if name in names}
+        if len(fields) == len(names) and all(map(is_valid, fields, fields.values())):
+            return Condition(condition.code, fields)
+    return UNCLASSIFIED(text=sentence)
+
+
+def received(
+    texts: Sequence[str], conditions: Sequence[Condition], allowed: Collection[str] = KINDS
+) -> list[Condition]:
+    """Validate the conditions that were sent beside sentences, one for each and in their order.
+
+    An older release sends only the sentences.
+    """
+    if len(conditions) != len(texts):
+        return [UNCLASSIFIED(text=sentence) for sentence in texts]
+    return [accept(at, sentence, allowed) for at, sentence in zip(conditions, texts, strict=True)]

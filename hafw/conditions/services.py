@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import FAILURE, NOTE, WARNING, Kind
+from hafw.conditions.model import FAILURE, WARNING, Kind
 
 # ---- accounting --------------------------------------------------------------------------------
 
@@ -26,7 +26,6 @@ ACCOUNTING_SYSCTL_FAILED = Kind("accounting_sysctl_failed", FAILURE, "accounting
 NFLOG_GROUP_FAILED = Kind(
     "nflog_group_failed", FAILURE, "accounting: NFLOG group {log_group}: {error}"
 )
-RULES_NOT_NUMBERED = Kind("rules_not_numbered", NOTE, "accounting: {text}")
 
 # ---- classifiers -------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
+from hafw.conditions import Condition, fitness, hafwd
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, attributes, dump_nftables, host_number, string, text
 from hafw.kernel.nft_chains import dump_foreign_base_chains, has_drop_policy
@@ -56,29 +57,23 @@ class DeadEnd:
     """The ports of hafw's own protocols, if the chain blocks heartbeats."""
 
     @property
-    def why(self) -> str:
-        """A sentence that names the chain, and the command that unblocks it."""
-        place = f"{self.family} {self.table} {self.chain}"
+    def condition(self) -> Condition:
+        """The condition that names the chain, with the command that unblocks it as its remedy."""
+        chain = f"{self.family} {self.table} {self.chain}"
+        if self.ports and (self.table, self.chain) == ("filter", "INPUT"):
+            return hafwd.IPTABLES_DROPS_HEARTBEATS(chain=chain, ports=self.ports, isolated=False)
         if self.ports:
-            return f"chain {place} drops what the other nodes send: {self._accept_command(place)}"
+            return hafwd.CHAIN_DROPS_HEARTBEATS(chain=chain, ports=self.ports, isolated=False)
         if self.by_rule:
-            remedy = f"take that rule out: nft -a list chain {place}"
-        elif self.table == "filter" and self.chain == "FORWARD":
-            remedy = f"{'ip6tables' if self.family == 'ip6' else 'iptables'} -P FORWARD ACCEPT"
-        else:
-            remedy = f"nft 'add chain {place} {{ policy accept; }}'"
-        return f"chain {place} drops all new flows: {remedy}"
+            return fitness.RULE_DROPS_FLOWS(chain=chain)
+        if (self.table, self.chain) == ("filter", "FORWARD"):
+            return fitness.IPTABLES_DROPS_FLOWS(chain=chain, ipv6=self.family == "ip6")
+        return fitness.CHAIN_DROPS_FLOWS(chain=chain)
 
-    def _accept_command(self, place: str) -> str:
-        """Return the shell command that makes the chain accept hafw's ports."""
-        ports = [str(port) for port in self.ports]
-        if self.table == "filter" and self.chain == "INPUT":
-            return (
-                f"for p in udp tcp; do iptables -I INPUT -p $p -m multiport --dports "
-                f"{','.join(ports)} -j ACCEPT; done"
-            )
-        which = f"meta l4proto {{ tcp, udp }} th dport {{ {', '.join(ports)} }}"
-        return f"nft 'insert rule {place} {which} accept'"
+    @property
+    def why(self) -> str:
+        """The condition as a sentence."""
+        return str(self.condition)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
+from hafw.conditions import Condition, syncd
 from hafw.errors import KernelError
 from hafw.flow import FlowKey
 from hafw.kernel.device_list import mtu_of
@@ -13,7 +14,6 @@ from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
 from sync.handoff.directing import Directing
-from sync.handoff.director import SILENT
 from sync.handoff.neighbours import Neighbours
 from sync.handoff.owning import Owning
 from sync.handoff.ports import Ports
@@ -216,7 +216,7 @@ class Balance:
         self._failing = Counter({
             (node, way.link): self._failing[node, way.link] + 1
             for node, ways in directing.links.ways.items()
-            if self._is_director and directing.core.peers[node].why_not(now) != SILENT
+            if self._is_director and not directing.core.peers[node].is_silent(now)
             for way in ways
             if not way.works
         })  # fmt: skip
@@ -245,25 +245,29 @@ class Balance:
     def counters(self) -> Counter[str]:
         return self._directing.core.counters + self.windows.counters
 
-    def alarms(self) -> list[str]:
+    def alarms(self) -> list[Condition]:
         """Return alarms about a failed hand-off and about links that cannot carry dispatched
         packets.
         """
         site, mtu = self._site, self._directing.links.mtu
-        alarms = [f"flows cannot be handed off: {self._problem}"] if self._problem else []
+        alarms = (
+            [syncd.HANDOFF_FAILED(group=site.name, error=self._problem)] if self._problem else []
+        )
         small = {name for name, device in site.links.items() if 0 < mtu_of(device) < mtu}
         alarms += [
-            f"link {name} is too narrow for dispatched packets: "
-            f"ip link set {site.links[name]} mtu {mtu}"
+            syncd.DISPATCH_MTU_TOO_SMALL(
+                group=site.name, link=name, interface=site.links[name], mtu=mtu
+            )
             for name in sorted(small)
         ]
         alarms += [
-            f"link {link} carries no dispatched packets to {site.node_name(node)}: it has to pass "
-            f"an MTU of {mtu}, and frames from more than one MAC address"
+            syncd.DISPATCH_LINK_FAILS(
+                group=site.name, link=link, peer=site.node_name(node), mtu=mtu
+            )
             for (node, link), seconds in self._failing.items()
             if seconds >= ALARM_SECONDS * site.patience_s and link not in small
         ]
-        return [f"group {site.name}: {alarm}" for alarm in alarms]
+        return alarms
 
     def explain(self, key: FlowKey, *, now: float) -> FlowReply:
         """Explain why a flow is or is not handed off."""

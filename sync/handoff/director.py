@@ -112,9 +112,13 @@ class Peer(msgspec.Struct):
         """The number of flows that are dispatched to this gateway."""
         return len(self.flows) + len(self.pinned)
 
+    def is_silent(self, now: float) -> bool:
+        """Return True if this gateway has not answered a poll recently enough to be trusted."""
+        return self.answer is None or now >= self.trusted_until
+
     def why_not(self, now: float) -> str:
         """Return why this gateway cannot take flows, or an empty string if it can."""
-        if self.answer is None or now >= self.trusted_until:
+        if self.answer is None or self.is_silent(now):
             return SILENT
         return self.answer.why_not or self.barred or ("" if self.linked else NO_LINK)
 

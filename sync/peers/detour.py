@@ -53,6 +53,11 @@ def segment_name(segment: str) -> str:
     return _SEGMENT + segment
 
 
+def segment_of(path: str) -> str:
+    """Return the name of the segment behind a path that `segment_name` has named."""
+    return path.removeprefix(_SEGMENT)
+
+
 def is_segment(way: str) -> bool:
     """Else it is a link."""
     return way.startswith(_SEGMENT)

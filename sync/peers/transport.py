@@ -27,6 +27,7 @@ from ipaddress import ip_address
 
 import msgspec
 
+from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_ways
 from hafw.socket_filter import attach_filter
@@ -218,10 +219,12 @@ class Transport:
         """Return all open sockets."""
         return [s for link in self._links for s in (link.own, link.group) if s is not None]
 
-    def problems(self) -> list[str]:
-        """Return a status message for each link that cannot be used."""
+    def problems(self) -> list[Condition]:
+        """Return a condition for each link that cannot be used."""
         return [
-            f"sync link {link.name} ({link.device}, {link.address}): {link.problem}"
+            syncd.SYNC_LINK_UNUSABLE(
+                link=link.name, interface=link.device, address=link.address, error=link.problem
+            )
             for link in self._links
             # hafw-leased and hafwd report the faults of segments.
             if link.problem and not link.segment

@@ -36,6 +36,7 @@ from collections.abc import Callable, Collection
 import msgspec
 import zmq
 
+from hafw.conditions import Condition, syncd
 from hafw.flow import FlowEntry
 from hafw.keyring import Keyring
 from sync.conntrack.dumper import Dumper
@@ -170,9 +171,9 @@ class SnapshotServer:
         """A chunk could be sent now."""
         return any(self._sendable(job) for job in self._jobs.values())
 
-    def bind(self) -> list[str]:
+    def bind(self) -> list[Condition]:
         """Bind what is not bound yet (call it now and then); the problems left."""
-        problems: list[str] = []
+        problems: list[Condition] = []
         for endpoint, bound in self._endpoints.items():
             if bound:
                 continue
@@ -180,7 +181,9 @@ class SnapshotServer:
                 self._bind(endpoint)
                 self._endpoints[endpoint] = True
             except (zmq.ZMQError, OSError) as error:
-                problems.append(f"snapshot server {endpoint}: {error.strerror}")
+                problems.append(
+                    syncd.SNAPSHOT_SERVER_FAILED(what=endpoint, error=str(error.strerror))
+                )
         return problems
 
     def _endpoint(self, address: str) -> str:

@@ -345,7 +345,7 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
         for seq in range(20):
             daemon.send(as_other.seal(msgspec.structs.replace(envelope, session=session, seq=seq)))
     assert daemon.counter("unknown_sender", 20) == daemon.counter("own_id_heard", 20) == 20
-    assert any("machine runs as node 9" in alarm for alarm in daemon.status().alarms)
+    assert "duplicate_node" in [at.code for at in daemon.status().conditions]
     daemon.prove()
     daemon.send(replay := daemon.envelope(heard=[]))
     for _ in range(300):  # More than are told apart by their bytes alone.

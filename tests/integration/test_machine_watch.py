@@ -90,8 +90,10 @@ def await_faults(watch, wanted, what):
         watch.look(ready, now_boottime_ns())
 
 
-def said(words):
-    return lambda faults: any(words in why for _, why in faults.unfit)
+def reported(code, **fields):
+    return lambda faults: any(
+        why.code == code and fields.items() <= why.fields.items() for _, why in faults.unfit
+    )
 
 
 @pytest.mark.parametrize(
@@ -99,15 +101,17 @@ def said(words):
     [
         ("ip link set far down", lambda faults: faults.dead == {"lan"}),
         ("ip link set lan0 down", lambda faults: faults.dead == {"lan"}),
-        ("sysctl -w net.ipv4.ip_forward=0", said("IPv4 forwarding is off")),
-        ("sysctl -w net.ipv6.conf.all.forwarding=0", said("IPv6 forwarding is off")),
-        ("ip address del 192.0.2.1/24 dev lan0", said("lan0 lacks 192.0.2.1/24")),
-        ("ip address del 2001:db8:1::1/64 dev lan0", said("lan0 lacks 2001:db8:1::1/64")),
-        ("ip -6 address flush dev lan0 scope link", said("lan0 lacks a link-local address")),
-        ("ip route del 192.0.2.0/24 dev lan0", said("no route to 192.0.2.0/24 on lan0")),
-        ("ip -6 route flush 2001:db8:1::/64 dev lan0", said("no route to 2001:db8:1::/64")),
-        ("ip link set hv1-lan address 02:00:00:00:00:05", said("hv1-lan has another MAC")),
-        ("ip link set hv1-lan down", said("hv1-lan is down")),
+        ("sysctl -w net.ipv4.ip_forward=0", reported("forwarding_off", family=4)),
+        ("sysctl -w net.ipv6.conf.all.forwarding=0", reported("forwarding_off", family=6)),
+        ("ip address del 192.0.2.1/24 dev lan0", reported("address_missing", family=4)),
+        ("ip address del 2001:db8:1::1/64 dev lan0", reported("address_missing", family=6)),
+        ("ip -6 address flush dev lan0 scope link", reported("link_local_missing")),
+        ("ip route del 192.0.2.0/24 dev lan0",
+         reported("route_missing", network="192.0.2.0/24")),
+        ("ip -6 route flush 2001:db8:1::/64 dev lan0",
+         reported("route_missing", network="2001:db8:1::/64")),
+        ("ip link set hv1-lan address 02:00:00:00:00:05", reported("vmac_wrong_mac")),
+        ("ip link set hv1-lan down", reported("vmac_down")),
         ("nft flush ruleset", lambda faults: faults.unfiltered),
         ("nft delete table inet hafw_state", lambda faults: faults.unfiltered),
         ("ip route del default", lambda faults: faults.routeless == {4}),
@@ -130,7 +134,7 @@ def test_a_device_that_is_renamed_or_removed_is_missing(watch):
     ip("link set other name lan0")
     await_faults(watch, lambda faults: not faults.dead, "named as before")
     ip("link del hv1-lan")
-    await_faults(watch, said("hv1-lan is missing"), "removed")
+    await_faults(watch, reported("vmac_missing"), "removed")
 
 
 def test_rules_that_lead_to_no_route_are_told(watch):

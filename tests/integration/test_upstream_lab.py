@@ -13,7 +13,6 @@ pytestmark = [
     pytest.mark.integration, pytest.mark.timed, pytest.mark.long, pytest.mark.timeout(600),
 ]  # fmt: skip
 CLIENT = "192.0.2.10"
-ALARM = "group 1: the upstream check of segment lan fails"
 LOOK_S = 3.0
 
 
@@ -25,7 +24,7 @@ def lab(lab_alone, tmp_path_factory):
 
 
 def alarmed(sight, nodes):
-    return [ALARM in sight.leased_alarms(node) for node in nodes]
+    return [bool(sight.leased_conditions(node, "upstream_check_fails")) for node in nodes]
 
 
 def mute(lab, on):

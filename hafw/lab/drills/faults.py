@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
+from hafw.conditions import Condition
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
 from hafw.lab.drills.report import StrictReading
@@ -106,10 +107,10 @@ class Sight:
         groups = answer.groups if answer else []
         return next((g.epoch for g in groups if g.group == self._group.index), 0)
 
-    def leased_alarms(self, node: str) -> list[str]:
-        """What a node's leased complains of; nothing if it does not answer."""
+    def leased_conditions(self, node: str, code: str) -> list[Condition]:
+        """Return the conditions with this code that a node's hafw-leased reports, if it runs."""
         answer = self._leased(node)
-        return answer.alarms if answer else []
+        return [at for at in answer.conditions if at.code == code] if answer else []
 
     def path_is_silent(self, node: str, path: str) -> bool:
         """A node shows that nobody is heard over a link or segment, though others are."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.errors import StateError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
@@ -69,8 +70,10 @@ def segment(conductor: Conductor, variant: str) -> None:
             commanded=True,
             within_t=UPSTREAM_T,
         )
-        alarm = "group 1: the upstream check of segment lan fails"
-        conductor.require("an alarm says why", alarm in sight.leased_alarms(active))
+        failing = sight.leased_conditions(active, UPSTREAM_CHECK_FAILS.code)
+        conductor.require(
+            "an alarm says why", any(at.fields["segment"] == "lan" for at in failing)
+        )
         time.sleep(OUT_S)
     else:
         conductor.fault(

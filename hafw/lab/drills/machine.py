@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from hafw.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import NO_NODE, all_new
 from hafw.lab.probes.loop import now_ns
@@ -52,7 +53,7 @@ def disk(conductor: Conductor, _variant: str) -> None:
     time.sleep(VOTE_BOUND_S / 2)
     conductor.require(
         f"{active} does not vote while its disk is full, and says why",
-        any("era" in alarm for alarm in sight.leased_alarms(active))
+        bool(sight.leased_conditions(active, ERA_FILE_UNWRITABLE.code))
         and any(words.startswith(active) for words in sight.mute_voters()),
     )
     machine.free_disks()

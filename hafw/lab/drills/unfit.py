@@ -6,7 +6,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
+from hafw.conditions import fitness
 from hafw.errors import RefusedError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
@@ -20,7 +22,7 @@ SAID_S = 5.0
 @dataclass(frozen=True, slots=True)
 class Loss:
     """Of one thing: `words` for people, the commands that take it away and put it back (empty:
-    hafwd does), and what leased says then. `route`: the lab's gateways have it for this drill
+    hafwd does), and the code leased gives. `route`: the lab's gateways have it for this drill
     alone, and what takes it from them again. `found_by_hafwd`: and by nobody else."""
 
     words: str
@@ -37,59 +39,59 @@ LOSSES = {
         "IPv4 forwarding off",
         "sysctl -w net.ipv4.ip_forward=0",
         "sysctl -w net.ipv4.ip_forward=1",
-        "IPv4 forwarding is off",
+        fitness.FORWARDING_OFF.code,
     ),
     "forwarding6": Loss(
         "IPv6 forwarding off",
         "sysctl -w net.ipv6.conf.all.forwarding=0",
         "sysctl -w net.ipv6.conf.all.forwarding=1",
-        "IPv6 forwarding is off",
+        fitness.FORWARDING_OFF.code,
     ),
     "address": Loss(
         "own address on lan gone",
         "ip address del {own} dev {device}",
         "ip address replace {own} dev {device}",
-        "{device} lacks {own}",
+        fitness.ADDRESS_MISSING.code,
     ),
     "vip": Loss(
         "VIP gone",
         "ip address del {vip} dev {virtual}",
         "ip address replace {vip} dev {virtual}",
-        "{virtual} lacks {vip}",
+        fitness.VIP_MISSING.code,
     ),
     "device": Loss(
         "virtual MAC device down",
         "ip link set {virtual} down",
         "",  # Without its IPv6 addresses it would be a half repair: hafwd's.
-        "{virtual} is down",
+        fitness.VMAC_DOWN.code,
     ),
-    "policy": Loss("nftables ruleset flushed", "nft flush ruleset", "", "no policy is in force"),
+    "policy": Loss("nftables ruleset flushed", "nft flush ruleset", "", fitness.NO_POLICY.code),
     "chain": Loss(
         "foreign chain drops new flows",
         "nft add table ip filter ; add chain ip filter FORWARD "
         "{{ type filter hook forward priority 0 ; policy drop ; }}",
         "nft delete table ip filter",
-        "chain ip filter FORWARD drops all new flows",
+        fitness.IPTABLES_DROPS_FLOWS.code,
         found_by_hafwd=True,
     ),
     "network": Loss(
         "route to lan gone",
         "ip route del {network} dev {device}",
         "ip route replace {network} dev {device}",
-        "no route to {network} on {device}",
+        fitness.ROUTE_MISSING.code,
     ),
     "route": Loss(
         _ROUTE.format(4),
         "ip route del default",
         "ip route replace default via {router}",
-        "no IPv4 default route",
+        fitness.DEFAULT_ROUTE_MISSING.code,
         "ip route flush exact 0.0.0.0/0",
     ),
     "route6": Loss(
         _ROUTE.format(6),
         "ip -6 route del default",
         "ip -6 route replace default via {router6}",
-        "no IPv6 default route",
+        fitness.DEFAULT_ROUTE_MISSING.code,
         "ip -6 route flush exact ::/0",
     ),
 }
@@ -171,16 +173,15 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
             lambda _: commands.run(loss.lose, backup),
             takeover="never",
         )
-        said = commands.fill(loss.said, backup)
-        conductor.await_claim(
-            "it says why", SAID_S, lambda: any(said in why for why in sight.leased_alarms(backup))
-        )
+        reasons = partial(sight.leased_conditions, backup, loss.said)
+        conductor.await_claim("it says why", SAID_S, lambda: bool(reasons()))
         refusal = ""
         try:
             faults.move(active, backup)
         except RefusedError as error:
             refusal = str(error)
-        conductor.require("a move there is refused with the reason", said in refusal)
+        named = any(reason.text in refusal for reason in reasons())
+        conductor.require("a move there is refused with the reason", named)
         commands.run(loss.mend, backup)
         faults.thaw()
         conductor.returned()

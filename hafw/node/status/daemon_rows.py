@@ -88,7 +88,7 @@ def add_leased(
             }
             for link in peer.links
         ]  # fmt: skip
-    alarms = [named(config, alarm, by=node) for alarm in leased.alarms]
+    alarms = [named(config, alarm) for alarm in leased.alarms]
     add_common(tables, node, "leased", leased.counters, alarms)
 
 

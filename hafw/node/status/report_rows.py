@@ -38,7 +38,7 @@ def own_report(
         release=facts.host.release,
         up=node["up"],
         groups=[_group(tables, row) for row in tables["groups"] if row["role"] != "-"],
-        unfit=[named(config, text, by=facts.node)[:TEXT_CHARS] for text in unfit[:UNFIT_MAX]],
+        unfit=[named(config, text)[:TEXT_CHARS] for text in unfit[:UNFIT_MAX]],
         policy=_policy(facts),
         cluster_hash=facts.host.cluster_hash,
         cluster_file=facts.host.cluster_file,

@@ -31,7 +31,7 @@ def watched(error):
 def test_rate_error(error, said):
     alarms = watched(error).alarms()
     assert len(alarms) == bool(said)
-    assert all(said in alarm and "maxslewrate 5000" in alarm for alarm in alarms)
+    assert all(alarm.code == "clock_rate" and said in alarm.text for alarm in alarms)
 
 
 def test_alarm_ends_with_a_span_that_is_right():

@@ -21,7 +21,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.view import HEARD_BEATS
 from cluster.lease.wire import Beat, GroupBeat, Propose, Release
-from cluster.leased.status import _damped_alarm
+from hafw.conditions.leased import DAMPED
 from hafw.config.load import load_cluster
 from hafw.config.model import VoterSet
 from hafw.human import make_epoch
@@ -188,20 +188,10 @@ def test_a_peer_whose_cable_comes_and_goes_is_damped_and_said_so(bench):
     assert (said.group, said.node_id, said.losses, said.why) == (1, 2, LOSSES, FLAP)
     assert said.left_s == pytest.approx(60, abs=0.1)
     [alarm] = [alarm for alarm in status(bench).alarms if "damped" in alarm]
-    assert alarm == (
-        f"group 1: node 2 is damped after 3 losses ({FLAP}): not preferred, "
-        "60 s of quiet are missing; to prefer it again at once: hafwctl node undamp node 2"
-    )
+    assert alarm == DAMPED(group="1", peer="node 2", count=3, reason=FLAP, left_s=60).text
     [beat] = sent(bench.renew(), Beat)
     assert beat.groups[0].damped == [2]
     assert heirs(bench.core.view, bench.core.groups[1].params, bench.now) == [2], "the only one"
-
-
-def test_a_damped_node_is_told_without_the_command_of_its_fault():
-    """`cannot forward` has it, with the router's address."""
-    why = "no IPv4 default route, a peer has one: ip route add default via ROUTER"
-    told = _damped_alarm(DampedStatus(1, 2, 3, why, None, []))
-    assert "after 3 losses (no IPv4 default route, a peer has one): not preferred" in told
 
 
 def test_damped_the_only_heir_is_given_the_group_all_the_same(bench):

@@ -86,7 +86,7 @@ def test_what_is_removed_under_the_process_is_written_again(paths, removed):
         said = writer.put_back()
         assert said.startswith(f"somebody removed {paths.lib / (removed or 'voters')}")
         assert said.endswith(": written again")
-        assert writer.alarms() == [said]
+        assert [alarm.code for alarm in writer.alarms()] == ["state_files_restored"]
         assert writer.put_back() == ""
         again = DiskWriter(paths, wake, CONFIG)
         assert (again.era, again.record, again.wrong) == (7, TOLD, "")
@@ -100,7 +100,7 @@ def test_what_cannot_be_written_again_is_an_alarm_until_it_can(paths):
         shutil.rmtree(paths.lib)
         paths.lib.write_text("no folder")
         assert "cannot write it again (" in writer.put_back()
-        assert f"df {paths.lib}" in writer.alarms()[0]
+        assert writer.alarms()[0].fields["directory"] == str(paths.lib)
         paths.lib.unlink()
         assert writer.put_back().endswith(": written again")
         assert read_era(paths.era) == 1

@@ -14,14 +14,17 @@ from cluster.lease.events import (
     SetGate,
     SyncdSaid,
 )
-from cluster.lease.fitness import OUTDONE_BEATS, UNFILTERED
+from cluster.lease.fitness import OUTDONE_BEATS
 from cluster.lease.wire import Beat, Prepare, Release, routes_told
 from cluster.leased.local_events import local_event
+from hafw.conditions import fitness
+from hafw.conditions.model import UNCLASSIFIED
 from hafw.messages import Blocked, MoveRequest, Position, PositionReply
 from tests.unit.cluster.lease_bench import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
 
-WHY = "IPv4 forwarding is off: sysctl -w net.ipv4.ip_forward=1"
-UNFIT = OwnFaults(unfit=((1, WHY),))
+OFF = fitness.FORWARDING_OFF(family=4, sysctl="net.ipv4.ip_forward")
+WHY = OFF.text
+UNFIT = OwnFaults(unfit=((1, OFF),))
 BARE = OwnFaults(unfiltered=True)
 STRANDED = OwnFaults(routeless=frozenset({4}))
 BOTH = frozenset({4, 6})
@@ -52,7 +55,7 @@ def test_what_hafwd_has_found_counts_beside_what_leased_sees():
     assert event is not None
     assert done(bench.core.handle(event, now_ns=bench.now), AskPosition) == [AskPosition(1, epoch)]
     see(bench, UNFIT)
-    assert bench.core.view.fitness.all_reasons() == [WHY, "chain x drops all"]
+    assert bench.core.view.fitness.all_reasons() == [str(OFF), "chain x drops all"]
     see(bench, OwnFaults())
     assert bench.core.view.fitness.all_reasons() == ["chain x drops all"]
     bench.core.handle(BlockedSaid({}), now_ns=bench.now)
@@ -62,25 +65,25 @@ def test_what_hafwd_has_found_counts_beside_what_leased_sees():
 def test_without_a_policy_nobody_is_told_to_switch_forwarding_on():
     """hafwd has switched it off for that, and would do it again at once."""
     bench, _ = holder()
-    gone = "hv1-lan is missing: hafwd mends it"
-    see(bench, OwnFaults(unfit=((1, WHY), (1, gone)), unfiltered=True))
-    assert bench.core.view.fitness.all_reasons() == [UNFILTERED, gone]
+    gone = fitness.VMAC_MISSING(interface="hv1-lan")
+    see(bench, OwnFaults(unfit=((1, OFF), (1, gone)), unfiltered=True))
+    assert bench.core.view.fitness.conditions() == [fitness.NO_POLICY(), gone]
 
 
 def test_a_reason_of_another_group_moves_nothing():
     bench, _ = holder()
-    assert done(see(bench, OwnFaults(unfit=((2, WHY),))), SetGate) == []
+    assert done(see(bench, OwnFaults(unfit=((2, OFF),))), SetGate) == []
 
 
 def test_heartbeats_say_why_and_status_says_it_all():
     bench = Bench(2)
     bench.beacon()
-    more = OwnFaults(frozenset({"lan"}), unfit=((1, WHY), (1, "another")))
+    more = OwnFaults(frozenset({"lan"}), unfit=((1, OFF), (1, "another")))
     said = last_beat(see(bench, UNFIT) + bench.pass_time(HEARTBEAT))
     assert (said.synced, said.carrier, said.reason) == (False, False, WHY)
     see(bench, more)
     carrier = "segment lan: no carrier on lan0"
-    assert bench.core.view.fitness.all_reasons() == [carrier, WHY, "another"]
+    assert bench.core.view.fitness.all_reasons() == [carrier, str(OFF), "another"]
     said = last_beat(see(bench, OwnFaults()) + bench.beacon() + bench.pass_time(HEARTBEAT))
     assert (said.synced, said.carrier, said.reason) == (True, True, "")
 
@@ -88,11 +91,23 @@ def test_heartbeats_say_why_and_status_says_it_all():
 def test_no_heartbeat_ends_in_the_middle_of_a_command():
     bench = Bench(2)
     bench.beacon()
-    chain = "chain inet mine forward drops all new flows"
-    event = f"{chain}: nft 'add chain inet mine forward {{ policy accept; }}'"
-    bench.core.handle(BlockedSaid({1: event}), now_ns=bench.now)
-    assert bench.core.view.fitness.why_not(1) == chain
-    assert bench.core.view.fitness.all_reasons() == [event]
+    drops = fitness.CHAIN_DROPS_FLOWS(chain="inet mine forward")
+    bench.core.handle(BlockedSaid({1: drops}), now_ns=bench.now)
+    assert bench.core.view.fitness.why_not(1) == "chain inet mine forward drops all new flows"
+    assert bench.core.view.fitness.conditions() == [drops]
+
+
+def test_hafwds_reason_keeps_its_code_when_it_is_repeated_as_a_sentence():
+    bench, drops = Bench(2), fitness.CHAIN_DROPS_FLOWS(chain="inet mine forward")
+
+    def after(*report):
+        bench.core.handle(local_event(Blocked(*report), "", bench.now), now_ns=bench.now)
+        return bench.core.view.fitness.conditions()
+
+    assert after({1: str(drops)}, {1: drops}) == after({1: str(drops)}) == [drops]
+    of_a_later_release = type(drops)("new_reason", {"what": "x"})
+    assert after({1: "it is new"}, {1: of_a_later_release}) == [UNCLASSIFIED(text="it is new")]
+    assert after({}) == []
 
 
 def test_a_planned_move_to_it_is_refused_at_once_with_the_reason():
@@ -160,7 +175,7 @@ def test_with_no_fit_peer_the_lease_goes_on_and_the_gate_opens_with_the_policy()
 
     def renew():
         bench.beacon()
-        bench.beat(2, synced=False, carrier=False, reason=UNFILTERED)
+        bench.beat(2, synced=False, carrier=False, reason=fitness.NO_POLICY().text)
         bench.beat(9)
         effects = bench.pass_time(HEARTBEAT)
         return effects + bench.answer(effects)
@@ -233,4 +248,4 @@ def test_each_change_is_noted_once():
     effects += see(bench, STRANDED) + see(bench, UNFIT) + bench.pass_time(5 * HEARTBEAT)
     effects += see(bench, OwnFaults()) + bench.pass_time(5 * HEARTBEAT)
     noted = [dict(n.facts) for n in done(effects, Note) if n.event == "fitness_changed"]
-    assert [facts["cannot_forward"] for facts in noted] == [WHY, ""]
+    assert [facts["cannot_forward"] for facts in noted] == [str(OFF), ""]

@@ -84,9 +84,8 @@ def test_a_new_node_says_what_it_waits_for():
     bench = Bench()
     bench.core.view.act_in(VoterSet(id=0, members=VOTERS.members))
     bench.beat(9)
-    [alarm] = status(bench).alarms
-    assert "new and votes once it knows the voters" in alarm
-    assert "(missing: nodes 2). If one cannot come, take it out of cluster.yaml" in alarm
+    [alarm] = status(bench).conditions
+    assert (alarm.code, alarm.fields) == ("voters_unknown", {"peers": ["node 2"]})
 
 
 def test_absurd_era_of_a_peer_is_an_alarm():
@@ -274,16 +273,16 @@ elif sys.argv[1] == "memory":
 else:
     os.sched_setscheduler = lambda *_: (_ for _ in ()).throw(PermissionError(1, "not permitted"))
     found = make_realtime(min(os.sched_getaffinity(0)))
-print(json.dumps([found.realtime, found.alarms]))
+print(json.dumps([found.realtime, [alarm.code for alarm in found.alarms]]))
 """
 
 
 @pytest.mark.parametrize(
     ("what", "said"),
     [
-        ("bound", "cannot be bound to CPU 4095"),
-        ("fifo", "is not real-time"),
-        ("memory", "is not locked (mlockall: "),
+        ("bound", "loop_not_pinned"),
+        ("fifo", "loop_not_realtime"),
+        ("memory", "loop_memory_unlocked"),
     ],
 )
 def test_a_loop_that_cannot_be_made_punctual_says_so(what, said):
@@ -292,7 +291,7 @@ def test_a_loop_that_cannot_be_made_punctual_says_so(what, said):
         capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip
     realtime, alarms = json.loads(done.stdout)
-    assert any(said in alarm for alarm in alarms)
+    assert said in alarms
     if what == "fifo":
         assert realtime is False
 

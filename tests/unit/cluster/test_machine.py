@@ -159,11 +159,11 @@ def test_a_machine_with_all_that_it_needs_is_fit():
         ),
         (
             address(LAN, "192.0.2.1/24", kind=21),
-            "lan0 lacks 192.0.2.1/24: ip addr add 192.0.2.1/24 dev lan0",
+            "lan0 lacks 192.0.2.1/24 of segment lan: ip addr add 192.0.2.1/24 dev lan0",
         ),
         (
             address(LAN, "2001:db8:1::1/64", kind=21),
-            "lan0 lacks 2001:db8:1::1/64: ip addr add 2001:db8:1::1/64 dev lan0",
+            "lan0 lacks 2001:db8:1::1/64 of segment lan: ip addr add 2001:db8:1::1/64 dev lan0",
         ),
         (address(VIRTUAL, "192.0.2.254/32", kind=21), "hv7-lan lacks 192.0.2.254/32: "),
         (address(VIRTUAL, "2001:db8:1::fe/128", kind=21), "hv7-lan lacks 2001:db8:1::fe/128: "),
@@ -182,8 +182,8 @@ def test_whatever_is_missing_is_a_reason_with_what_to_do(news, why):
     assert found.take(parse(news)[0]), "it matters"
     [(group, said)] = found.unfit()
     assert group == GROUP
-    assert said.startswith(why)
-    assert len(said) <= REASON_CHARS_MAX
+    assert str(said).startswith(why)
+    assert len(said.text) <= REASON_CHARS_MAX
 
 
 def test_a_segment_without_carrier_is_no_second_reason():
@@ -222,7 +222,7 @@ def test_each_segment_with_a_vip_has_a_network_with_a_host_that_is_not_this_node
     four, six = networks(NEEDS.ports)
     assert ip_interface(four.host) == ip_interface("192.0.2.253"), "not the VIP"
     assert six.host[:8] == ip_interface("2001:db8:1::").ip.packed[:8]
-    assert four.why == "no route to 192.0.2.0/24 on lan0: ip route add 192.0.2.0/24 dev lan0"
+    assert four.route_missing.fields == {"network": "192.0.2.0/24", "interface": "lan0"}
     assert machine().attached([four, six]) == [four, six]
     lonely = [Port("lan0", 1, frozenset({(bytes([192, 0, 2, 1]), 32)}), virtual=False)]
     assert networks(lonely) == []
@@ -254,12 +254,10 @@ def test_a_segment_with_a_routers_next_hop_and_no_vip_is_needed_as_well():
     (group,) = LeaseParams.from_config(config, "gw1").groups
     assert group.segments == (("dmz", "dmz0"), ("lan", "lan0")), "their carrier"
     found = machine(text)
-    assert [why for _, why in found.unfit()] == [
-        "dmz0 lacks 203.0.113.1/24: ip addr add 203.0.113.1/24 dev dmz0"
-    ]
+    assert [why.text for _, why in found.unfit()] == ["dmz0 lacks 203.0.113.1/24 of segment dmz"]
     found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24)])
     assert found.unfit() == ()
     found.take([ForwardingMessage(4, 4, False)])
-    assert [why for _, why in found.unfit()] == [
+    assert [str(why) for _, why in found.unfit()] == [
         "dmz0 forwards no IPv4: sysctl -w net.ipv4.conf.dmz0.forwarding=1"
     ]

@@ -126,6 +126,7 @@ def _flapping():
 
 _ROUTES = ("default via 198.51.100.254", "10.0.0.0/8 via 192.0.2.9")
 _LAN = {"segment": "lan", "interface": "lan0"}
+_DROPS_HEARTBEATS = hafwd.CHAIN_DROPS_HEARTBEATS(chain="inet my in", ports=[7410], isolated=True)
 _STOPPED = "the process is stopped (SIGSTOP or a debugger)"
 
 FAULTS = {
@@ -172,7 +173,7 @@ FAULTS = {
         Cluster()
         .isolate("gw2")
         .group("gw2", holder_id=0)
-        .alarm("gw2", "hafwd", hafwd.CHAIN_DROPS_HEARTBEATS(chain="inet my in", ports=[7410]))
+        .alarm("gw2", "hafwd", _DROPS_HEARTBEATS)
         .alarm("gw1", "syncd", syncd.SYNC_LINKS_CUT(peer="gw2", **_LAN))
     ),
     "virtual MAC ungated": lambda: Cluster().set(

@@ -2,8 +2,7 @@
 
 import pytest
 
-from hafw.config.key_mismatch import other_keys
-from hafw.node.status.remedies import FAILURE, remedy_of
+from hafw.config.key_mismatch import key_conditions
 from tests.unit.hafw.node_facts import CONFIG
 
 GW1, GW2, WIT = 1, 2, 9
@@ -22,9 +21,6 @@ GW1, GW2, WIT = 1, 2, 9
     ],
 )  # fmt: skip
 def test_who_is_alone_with_its_keys_has_the_wrong_ones(own, refused, heard, said, do):
-    alarms = other_keys(CONFIG, own, refused=refused, heard=heard)
-    assert [alarm.startswith(said) for alarm in alarms] == [True] * bool(refused)
-    for alarm in alarms:
-        severity, remedy = remedy_of(alarm)
-        assert severity == FAILURE
-        assert remedy.startswith(do)
+    alarms = key_conditions(CONFIG, own, "leased", refused=refused, heard=heard)
+    assert [alarm.text.startswith(said) for alarm in alarms] == [True] * bool(refused)
+    assert all(alarm.remedy("gw1").startswith(do) for alarm in alarms)
