@@ -1,9 +1,10 @@
-"""ct_sync: every change of a connection, in the kernels of all gateways. hafw-syncd.
+"""hafw-syncd (ct_sync): replicates every change of a connection to the kernels of all gateways.
 
-From the ground up: `wire` (what datagrams hold), `conntrack` (the kernel's entries), `flows` (what
-is known of each beyond them), `peers` (links, order, loss, repair), `snapshots` (a whole group at
-once), `groups` (what a node does for one: hold it or follow it). `native` does what is done for
-every flow, in Cython. At the top is the process around them, and `assembly` joins the parts.
+The packages, from the bottom up: `wire` (datagram formats), `conntrack` (the kernel's entries),
+`flows` (the registry and digests), `peers` (links, ordering, retransmission), `snapshots` (bulk
+transfer of a group), `groups` (holding or following a group) and `handoff` (active-active).
+`native` is the per-flow hot path, in Cython. The top-level modules are the daemon, whose parts
+`assembly` connects.
 """
 
 import hafw  # noqa: F401  (old names of modules)

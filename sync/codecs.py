@@ -1,4 +1,4 @@
-"""Which codec runs: the native module, or the pure modules that are its reference. Shell."""
+"""Creates the native (Cython) implementations, or falls back to the Python reference. Shell."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 
 SLICE_BYTES = 128 << 10
-"""Some four hundred entries."""
+"""The size of a dump slice, about four hundred entries."""
 CODEC_VARIABLE = "HAFW_CODEC"
-"""``reference`` in the environment forces the reference."""
+"""The environment variable that forces the Python implementation if set to ``reference``."""
 
 
 def load() -> tuple[ModuleType | None, str]:
-    """`sync.native._codec`, or None and why the reference runs."""
+    """Import the native codec. Return the module, or None and the reason why it is not used."""
     if os.environ.get(CODEC_VARIABLE) == "reference":
         return None, f"{CODEC_VARIABLE}=reference"
     try:
@@ -46,7 +46,7 @@ def load() -> tuple[ModuleType | None, str]:
 
 
 def codec_name() -> str:
-    """As the status says it."""
+    """Return the description of the codec in use, as the status shows it."""
     module, why = load()
     if module is None:
         return f"reference ({why})"
@@ -55,7 +55,7 @@ def codec_name() -> str:
 
 
 def seals() -> bool:
-    """Does the native codec seal too?"""
+    """Return True if the native codec is loaded and can encrypt datagrams."""
     module = load()[0]
     return module is not None and not module.crypto_problem()
 
@@ -63,7 +63,7 @@ def seals() -> bool:
 def make_sealer(
     master: bytes, *, key_id: int, cluster_id: int, sender_id: int, session: int
 ) -> Seals:
-    """What seals the datagrams of one session of this process."""
+    """Create the object that encrypts the datagrams of one session, natively if possible."""
     if not seals():
         return wire.Sealer(
             master,
@@ -88,7 +88,10 @@ def make_outbox(
     boot: int,
     first_said: Callable[[], int],
 ) -> Outbox:
-    """The sending end, over the links of `transport`; `new_sealer` is by `make_sealer`."""
+    """Create the outbox that sends over `transport`, natively if possible.
+
+    `new_sealer` must return the result of `make_sealer`.
+    """
     peers = len(transport.peer_ids)
     if not seals():
         return Outbox(
@@ -115,7 +118,7 @@ def make_outbox(
 
 
 def sending_by_itself(outbox: Outbox) -> NativeOutbox | None:
-    """What the pump sends to, if it can."""
+    """Return the outbox if it is native, so that the event pump can send directly; else None."""
     if not seals():
         return None
     from sync.peers.outbox import NativeOutbox
@@ -125,7 +128,7 @@ def sending_by_itself(outbox: Outbox) -> NativeOutbox | None:
 
 
 def make_registry(hashes: FlowHash) -> tuple[FlowRegistry, RandomBits]:
-    """The registry, and where the incarnations of its flows come from."""
+    """Create the flow registry and the random source for incarnations, natively if possible."""
     if load()[0] is None:
         return Registry(hashes), SystemRandom()
     from sync.flows.native_registry import NativeRegistry
@@ -135,7 +138,7 @@ def make_registry(hashes: FlowHash) -> tuple[FlowRegistry, RandomBits]:
 
 
 def make_pump(registry: FlowRegistry, random: RandomBits, applier: Applier) -> EventPump | None:
-    """What publishes plain events into this registry; None for a registry of Python objects."""
+    """Create the native pump that publishes ordinary events, or return None without the codec."""
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry
@@ -158,7 +161,9 @@ def make_pump(registry: FlowRegistry, random: RandomBits, applier: Applier) -> E
 def make_receiver(
     registry: FlowRegistry, groups: dict[int, ReplicaGroup], *, hold_s: int
 ) -> Receiver | None:
-    """What applies plain deltas to this registry; None for a registry of Python objects."""
+    """Create the native receiver that applies ordinary deltas, or return None without the
+    codec.
+    """
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry
@@ -169,8 +174,10 @@ def make_receiver(
 
 
 def make_arrivals(receiver: Receiver | None, *, cluster_id: int) -> Arrivals | None:
-    """What opens the datagrams of peers for this receiver; None without it, or where libcrypto
-    cannot be used."""
+    """Create the native reader that receives and decrypts datagrams for `receiver`.
+
+    Return None without a receiver, or if libcrypto cannot be used.
+    """
     if receiver is None:
         return None
     from sync.native._codec import Arrivals, crypto_problem
@@ -179,7 +186,9 @@ def make_arrivals(receiver: Receiver | None, *, cluster_id: int) -> Arrivals | N
 
 
 def make_strict(registry: FlowRegistry) -> StrictMaker | None:
-    """What makes liberal flows of a dump strict; None for a registry of Python objects."""
+    """Create the native helper that makes liberal flows strict, or return None without the
+    codec.
+    """
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry
@@ -190,19 +199,22 @@ def make_strict(registry: FlowRegistry) -> StrictMaker | None:
 
 
 def gather() -> Gather | None:
-    """What receives a dump in large pieces; None for the reference."""
+    """Return the native function that reads a dump in large chunks, or None without the codec."""
     module = load()[0]
     return None if module is None else module.receive_dump
 
 
 def gather_slices() -> Gather | None:
-    """The same in pieces that the reference can read between two beacons, if it must."""
+    """Return a native dump reader for chunks of `SLICE_BYTES`, or None without the codec.
+
+    Such a chunk is small enough for Python to parse between two beacons if necessary.
+    """
     receive = gather()
     return None if receive is None else lambda fd, _: receive(fd, SLICE_BYTES)
 
 
 def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
-    """What makes the native side of a pass; None for a registry of Python objects."""
+    """Return a factory for the native part of a pass, or None without the codec."""
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry
@@ -218,7 +230,10 @@ def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
 def make_plain(
     registry: FlowRegistry,
 ) -> Callable[[bytes, int, Collection[int]], tuple[bytes, int, list[bytes]]] | None:
-    """What `Serving.plain` is to be; None for a registry of Python objects."""
+    """Return the native function that encodes a dump chunk for a snapshot (`Serving.plain`).
+
+    Return None without the codec.
+    """
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry

@@ -1,6 +1,6 @@
-"""``hafw-syncd``: one process a gateway that keeps every peer's kernel able to take over. Shell.
+"""The entry point of ``hafw-syncd``, which replicates conntrack entries on each gateway. Shell.
 
-What it does is in `sync.loop`; here is how it starts, and how it says that it cannot.
+This module starts the daemon and reports startup errors. The main loop is in `sync.loop`.
 """
 
 from __future__ import annotations
@@ -22,19 +22,21 @@ from hafw.root_helper import start_helper
 from sync.loop import Syncd
 
 _FOR_BPF = (Capability.NET_ADMIN, Capability.BPF, Capability.PERFMON, Capability.SYS_ADMIN)
-"""What the root helper needs to load programs, and to find those of an earlier process."""
+"""The capabilities that the root helper needs to load BPF programs and find existing ones."""
 
 
 def _raise_descriptor_limit() -> None:
-    """Strangers' connections cost a descriptor each until they are closed
-    (`sync.snapshots.server`)."""
+    """Raise the open file limit to its maximum.
+
+    Each unauthenticated connection to the snapshot server uses a descriptor until it is closed.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def _give_up_root(config: ClusterConfig) -> None:
-    """Keep NET_ADMIN for conntrack, and NET_RAW for the packets that ask hosts for windows."""
+    """Drop root privileges, keeping NET_ADMIN for conntrack and NET_RAW for TCP probes."""
     user, sync = user_of("syncd"), config.sync
     keep = [Capability.NET_ADMIN, Capability.NET_RAW]
     is_balanced = any(group.is_balanced for group in config.groups.values())
@@ -43,6 +45,7 @@ def _give_up_root(config: ClusterConfig) -> None:
 
 
 def _run(config: ClusterConfig, name: str, file: Path) -> None:
+    """Check that this node replicates flows, then run the daemon until a signal stops it."""
     if (role := config.nodes[name].role) != "gateway":
         raise StateError(f"{name} is a {role}: only gateways replicate flows")
     if not config.sync.enabled:
@@ -63,8 +66,10 @@ def _run(config: ClusterConfig, name: str, file: Path) -> None:
 
 
 def main() -> None:
-    """``hafw-syncd --node NAME --config FILE``: start it as root, in the node's namespace.
-    SIGHUP: read the sync keys again."""
+    """Run ``hafw-syncd --node NAME --config FILE``, as root in the node's network namespace.
+
+    SIGHUP reloads the sync keys.
+    """
     daemon_main("hafw-syncd", "Replicates conntrack entries. Started by hafwd.", _run)
 
 

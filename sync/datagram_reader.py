@@ -1,11 +1,10 @@
-"""From a peer's datagram to the registry: natively what is next and plain, else the reference.
+"""Reads the peers' datagrams and passes them to the follower, natively where possible.
 
-Each datagram goes to `Inbox`, and what comes out to `Follower`. With the native codec
-`sync.native._codec.Arrivals` reads a socket, opens what is next of an accepted session and walks
-its deltas into the batch; it stops at what it leaves to the reference. That datagram, or the rest
-of its deltas, goes through the Python classes, and the codec goes on after it: so all is applied
-in the order in which it was delivered. `StreamReceiver` stays the owner of where each session
-stands.
+In Python, each datagram goes to `Inbox`, and the result to `Follower`. With the native codec,
+`sync.native._codec.Arrivals` reads a socket, decrypts the next datagram of an accepted session,
+and adds its deltas to the batch. It stops at anything unusual. That datagram, or the rest of its
+deltas, goes through the Python classes, and the codec then continues, so everything is applied in
+delivery order. `StreamReceiver` remains the owner of each session's position.
 """
 
 from __future__ import annotations
@@ -29,13 +28,15 @@ if TYPE_CHECKING:
 
 DATAGRAMS_BY_REFERENCE = 8
 DATAGRAMS_NATIVELY = 16
-"""At a time from one socket: of full ones about a millisecond of work."""
-_WHO = struct.Struct(">12xBB2xQ8xQ")
+"""The number of datagrams read from a socket at once: about a millisecond of work if full."""
+_SENDER_FIELDS = struct.Struct(">12xBB2xQ8xQ")
 """Sender, key id, session and seq of a datagram (`sync.wire.datagram`)."""
 
 
 class Reception:
-    """Of all peers."""
+    """Reads datagrams from the peers' sockets and delivers their deltas to the follower in
+    order.
+    """
 
     def __init__(
         self, transport: Transport, inbox: Inbox, follower: Follower, arrivals: Arrivals | None
@@ -46,18 +47,21 @@ class Reception:
         self._arrivals = arrivals
         self._copies = 0
         self.unusual = 0
-        """How often the follower was told anything."""
+        """The number of items that the Python path has passed to the follower."""
         self.has_more = False
-        """`wait` may have left something to `deliver`."""
+        """True if `wait` may have left something for `deliver`."""
         self.applied_at: float | None = None
-        """When the last deltas went into the kernel, if `wait` put them there."""
+        """When `wait` last wrote deltas to the kernel; None if others were delivered since."""
         self._way: Way | None = None
-        """How that came which `Arrivals` has loaded."""
+        """The path on which the datagrams loaded into `Arrivals` were received."""
         self._waiting: deque[Incoming] = deque()
-        """For the follower."""
+        """The items waiting to be delivered to the follower."""
 
     def read(self, sock: socket.socket, *, now: float) -> bool:
-        """Take some of what waits in a socket; whether more may wait. Then `deliver`."""
+        """Read a batch of datagrams from a socket, and return True if more may be waiting.
+
+        Call `deliver` afterwards.
+        """
         self._way = self._transport.way(sock)
         if self._arrivals is None:
             datagrams = self._transport.receive(sock, DATAGRAMS_BY_REFERENCE)
@@ -72,12 +76,15 @@ class Reception:
         return count == DATAGRAMS_NATIVELY
 
     def tick(self, *, now: float) -> None:
-        """Ask for what is missing, or give it up. Then `deliver`."""
+        """Request missing datagrams, or give up on them. Call `deliver` afterwards."""
         self._waiting += self._inbox.tick(now=now)
 
     def deliver(self, *, now: float) -> Superseded | None:
-        """Hand all that was taken to the follower; then `Follower.flush`. At a newer epoch it
-        stops: flush, tell the roles, and call it again."""
+        """Pass everything that was read to the follower. Call `Follower.flush` afterwards.
+
+        If a delta has a newer epoch, stop and return it. The caller then flushes, updates the
+        roles, and calls again.
+        """
         self.has_more = False
         while True:
             while self._waiting:
@@ -89,33 +96,36 @@ class Reception:
                     return stopped.newer
             if self._arrivals is None or not self._arrivals.pending:
                 return None
-            self._run(self._arrivals, now)
+            self._run_natively(self._arrivals, now)
 
-    def _run(self, arrivals: Arrivals, now: float) -> None:
-        """What is loaded, up to what is for the reference."""
+    def _run_natively(self, arrivals: Arrivals, now: float) -> None:
+        """Process the loaded datagrams natively, up to the first that needs the Python path."""
         follower = self._follower
         follower.intake.apply_asked()
-        self._stand(arrivals)
+        self._load_positions(arrivals)
         why = arrivals.run()
         if self._account(arrivals, now):
             self.applied_at = None
         if why == arrivals.FULL:
             follower.intake.send()
         elif why == arrivals.REST:
-            # Its delay is measured already.
+            # Its delay has already been measured.
             self._waiting.append(Arrived(*arrivals.rest(), delay_from_ns=0))
         elif why != arrivals.EMPTY:
             datagram = arrivals.last()
             self._open(datagram, now)
             if why == arrivals.UNKEYED:
-                self._teach(arrivals, datagram)
+                self._share_key(arrivals, datagram)
 
-    def _stand(self, arrivals: Arrivals) -> None:
+    def _load_positions(self, arrivals: Arrivals) -> None:
+        """Copy each session's stream position to the native reader."""
         for sender_id, session, delivered, plain in self._inbox.stream.standings():
             arrivals.stand(sender_id, session, delivered, plain)
 
     def _account(self, arrivals: Arrivals, now: float) -> bool:
-        """What was done natively, to the owners of the state. Whether anything was."""
+        """Copy the native reader's progress to the Python objects. Return True if a stream
+        advanced.
+        """
         inbox, follower = self._inbox, self._follower
         moved, stamps = arrivals.moved()
         for sender_id, seq in moved:
@@ -131,13 +141,16 @@ class Reception:
     def wait(
         self, peers: dict[int, socket.socket], others: list[int], applier: Applier, until: float
     ) -> bool:
-        """Apply what comes, as it comes, until one of these descriptors is readable, it is
-        `until`, or something is for the reference. Then `deliver`. False if it cannot wait."""
+        """Receive and apply deltas in native code until the main loop has something to do.
+
+        The wait ends when a descriptor in `others` is readable, at `until`, or when a datagram
+        needs Python. Call `deliver` afterwards. Return False if a native wait is not possible.
+        """
         arrivals, ours = self._arrivals, list(peers)
         if arrivals is None or not 0 < len(ours) <= arrivals.DESCRIPTORS_MAX - len(others):
             return False
         self._follower.intake.apply_asked()
-        self._stand(arrivals)
+        self._load_positions(arrivals)
         try:
             last, *done = arrivals.turns(ours, others, applier.fileno(), until, DATAGRAMS_NATIVELY)
         except OSError as error:
@@ -152,16 +165,17 @@ class Reception:
         return True
 
     def forget_keys(self) -> None:
-        """The cluster has other keys now."""
+        """Make the native reader discard its session keys, because the keyring has changed."""
         if self._arrivals is not None:
             self._arrivals.forget_keys()
 
     def _open(self, datagram: bytes, now: float) -> None:
+        """Decrypt and order one datagram in Python, and queue the results for the follower."""
         self._waiting += self._inbox.on_datagram(datagram, now=now, way=self._way)
 
-    def _teach(self, arrivals: Arrivals, datagram: bytes) -> None:
-        """The reference has opened this datagram and delivered it: its key is the session's."""
-        sender_id, key_id, session, seq = _WHO.unpack_from(datagram)
+    def _share_key(self, arrivals: Arrivals, datagram: bytes) -> None:
+        """Give the native reader the session key of a datagram that Python has just accepted."""
+        sender_id, key_id, session, seq = _SENDER_FIELDS.unpack_from(datagram)
         view = self._inbox.stream.view(sender_id)
         if view is None or view.session != session or view.applied_seq < seq:
             return

@@ -1,8 +1,8 @@
-"""Carries what the kernel says of its flows to the holder, the follower and the stream. Shell.
+"""Reads conntrack events and passes them to the holder, the follower and the stream. Shell.
 
-With the native codec the pump takes what is plain from the socket to encoded deltas by itself and
-stops at what is not: that one event goes to the Python classes, and the pump goes on after it. So
-everything is said in the order in which the kernel said it.
+With the native codec, the pump turns ordinary events from the socket into encoded deltas by
+itself. It stops at an unusual event, which goes to the Python classes, and then continues. So
+events are published in the order in which the kernel reported them.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ if TYPE_CHECKING:
 
 EVENTS_PER_TURN = 128
 PLAIN_PER_EVENT = 8
-"""So many events by the pump take less time than one in Python."""
+"""The pump handles this many events in less time than Python needs for one."""
 BURST_PAUSE_S = 100e-6
-"""In a stream of events, what comes within this time is said together."""
+"""During a burst, events that arrive within this time are sent together."""
 
 
 class EventReader:
-    """Reads the event socket in bounded slices."""
+    """Reads the conntrack event socket in bounded slices, and publishes or dispatches the
+    events.
+    """
 
     def __init__(
         self,
@@ -48,7 +50,7 @@ class EventReader:
         sent: NativeOutbox | None = None,
         balanced: Collection[Balance] = (),
     ) -> None:
-        """`sent`: the outbox, if the pump is to send by itself."""
+        """`sent` is the outbox if the native pump is to send directly."""
         self._events = events
         self._holder = holder
         self._upkeep = upkeep
@@ -59,27 +61,34 @@ class EventReader:
         self._balanced = balanced
         self._echoes = 0
         self.unusual = 0
-        """How often the Python classes were told anything."""
+        """The number of times that events or an overrun were passed to the Python classes."""
         if pump is not None and sent is not None:
             pump.connect(sent.sender)
 
     def read(self) -> bool:
-        """One slice; True if more may wait. Raises Overrun, which holder and upkeep know by then,
-        and KernelError."""
-        more = self._passing_on(self._slice if self._pump is None else self._pump_slice)
+        """Read and process one slice of events. Return True if more may be waiting.
+
+        Raises Overrun, after notifying the holder and the reconciler, and KernelError.
+        """
+        more = self._read_and_dispatch(
+            self._read_slice if self._pump is None else self._pump_slice
+        )
         if not more:
             self._holder.on_drained()
         return more
 
     def fit(self, datagram_bytes: int) -> None:
-        """Datagrams to come are no larger."""
+        """Limit the size of future datagrams."""
         self._outbox.fit(datagram_bytes)
         if self._pump is not None:
             self._pump.room = deltas_room(datagram_bytes)
 
-    def _passing_on(self, read: Callable[[list[CtEvent]], bool]) -> bool:
-        """`read` collects the events of flows that are not held here. They are passed on all at
-        once: what becomes of replicas is judged together."""
+    def _read_and_dispatch(self, read: Callable[[list[CtEvent]], bool]) -> bool:
+        """Call `read`, pass the events of groups not held here to the reconciler, and report
+        overruns.
+
+        `read` appends these events to its argument, so that they are handled together.
+        """
         others: list[CtEvent] = []
         try:
             try:
@@ -96,6 +105,9 @@ class EventReader:
             raise
 
     def _deliver(self, events: list[CtEvent | ExpectEvent]) -> list[CtEvent]:
+        """Pass events to the holder and the hand-off. Return the events of groups not held
+        here.
+        """
         now = time.monotonic()
         self.unusual += 1
         others = self._holder.on_events(events, now=now)
@@ -105,7 +117,8 @@ class EventReader:
                     balance.on_event(event, now=now)
         return others
 
-    def _slice(self, others: list[CtEvent]) -> bool:
+    def _read_slice(self, others: list[CtEvent]) -> bool:
+        """Read one slice of events in Python. Return True if more may be waiting."""
         events = self._events.drain_all(EVENTS_PER_TURN)
         if events:
             others += self._deliver(events)
@@ -113,36 +126,42 @@ class EventReader:
 
     @property
     def pending(self) -> bool:
-        """Was more received than was read? The socket does not tell."""
+        """Whether the pump has buffered events, which polling the socket would not show."""
         return self._pump is not None and self._pump.pending > 0
 
     @property
     def waits(self) -> bool:
-        """May `wait` be asked? A pass wants to know of each death, and when the queue is empty."""
+        """Whether `wait` may be used.
+
+        Not during a pass, which must learn of each destroyed flow and of an empty event queue.
+        """
         return self._sent is not None and not self._holder.passing
 
     def wait(self, others: Sequence[int], until: float) -> None:
-        """Say what comes, as it comes, until one of these descriptors is readable or it is
-        `until`; no more than a slice, and `read` goes on with what is left. Raises as `read`."""
+        """Publish events in native code until a descriptor in `others` is readable, or `until`.
+
+        At most one slice is handled; `read` continues with the rest. Raises the same as `read`.
+        """
         pump = self._pump
         assert pump is not None
 
         def turns(passed_on: list[CtEvent]) -> bool:
-            self._hold(pump)
+            self._configure_pump(pump)
             events, limit = self._events.fileno(), EVENTS_PER_TURN * PLAIN_PER_EVENT
-            self._after(pump, pump.turns(events, others, until, BURST_PAUSE_S, limit), passed_on)
+            self._collect(pump, pump.turns(events, others, until, BURST_PAUSE_S, limit), passed_on)
             self._outbox.flush()
             return True
 
-        self._passing_on(turns)
+        self._read_and_dispatch(turns)
 
     def _pump_slice(self, others: list[CtEvent]) -> bool:
+        """Read one slice of events with the native pump. Return True if more may be waiting."""
         pump, left = self._pump, EVENTS_PER_TURN * PLAIN_PER_EVENT
         assert pump is not None
         while left > 0:
-            self._hold(pump)
+            self._configure_pump(pump)
             drained = pump.drain(self._events.fileno(), left)
-            self._after(pump, drained, others)
+            self._collect(pump, drained, others)
             left -= drained.events
             if drained.why == pump.RAW:
                 left -= PLAIN_PER_EVENT - 1
@@ -150,14 +169,17 @@ class EventReader:
                 return False
         return True
 
-    def _hold(self, pump: EventPump) -> None:
+    def _configure_pump(self, pump: EventPump) -> None:
+        """Copy the held groups, their epochs and the publisher's state to the native pump."""
         pump.hold(self._holder.epochs, self._holder.passing)
         pump.look_up_first(self._publisher.labelled)
         if self._sent is not None:
             self._sent.sender.published = self._publisher.counters["first"]
 
-    def _after(self, pump: EventPump, drained: Drained, others: list[CtEvent]) -> None:
-        """Account for what the pump did, and do what it left."""
+    def _collect(self, pump: EventPump, drained: Drained, others: list[CtEvent]) -> None:
+        """Count and queue the pump's output, then handle the event or error at which it
+        stopped.
+        """
         if pump.echoes != self._echoes:
             self._holder.counters["echoes_heard"] += pump.echoes - self._echoes
             self._echoes = pump.echoes

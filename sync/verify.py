@@ -1,4 +1,8 @@
-"""A verification: this kernel against this registry, and the registry against the holder's digest.
+"""Implements `hafwctl sync verify`: compares the kernel, the registry and the holder's digest.
+
+A verification repairs nothing. Each group is dumped at most twice, because the first dump may miss
+an entry that was being replaced. Each entry that seems wrong is looked up again at the end, so
+that a flow that merely changed meanwhile is not counted::
 
 For somebody who asks (`hafwctl sync verify`); it repairs nothing. Two dumps at most for each
 group: what the first did not show may have been replaced just then. Whatever looks wrong is looked
@@ -26,15 +30,15 @@ from sync.groups.roles import RoleState
 
 ASKERS_MAX = 8
 SUSPECTS_MAX = 10_000
-"""Entries to look up again; of more, the first so many."""
+"""The limit on entries that are looked up again. Further ones are ignored."""
 DUMPS_MAX = 2
 LOOKUPS_PER_SLICE = 40
 DIGEST_WAIT_S = 3.0
-"""A digest is said once a second."""
+"""How long to wait for the holder's digest, which is sent once a second."""
 
 
 class _Group(msgspec.Struct):
-    """The group under verification."""
+    """The progress of verifying one group."""
 
     number: int
     active: bool
@@ -46,11 +50,11 @@ class _Group(msgspec.Struct):
     suspects: dict[FlowKey, None] = msgspec.field(default_factory=dict)
     counts: Counter[str] = msgspec.field(default_factory=Counter)
     digest_by: float | None = None
-    """All else is done; how long a digest is waited for."""
+    """The deadline for the holder's digest, set once all other steps are done."""
 
 
 class Verifier:
-    """One verification at a time, group after group."""
+    """Checks on request, group by group, that the kernel and the registry match the holder."""
 
     def __init__(
         self,
@@ -71,14 +75,14 @@ class Verifier:
         self._start_dump = start_dump
         self._answer = answer
         self._waiting: list[str] = []
-        self._askers: list[str] = []
+        self._clients: list[str] = []
         self._todo: list[int] = []
-        self._now: _Group | None = None
+        self._current: _Group | None = None
         self._verdicts: list[SyncVerdict] = []
         self.counters: Counter[str] = Counter()
 
     def ask(self, address: str) -> None:
-        """Whoever asks while one is under way gets the next."""
+        """Queue a verification for the client at `address`. A running one is not joined."""
         if len(self._waiting) < ASKERS_MAX:
             self._waiting.append(address)
         else:
@@ -86,7 +90,8 @@ class Verifier:
 
     @property
     def busy(self) -> bool:
-        group = self._now
+        """Whether work is ready, so that `work` should be called without delay."""
+        group = self._current
         if group is None:
             return bool(self._waiting)
         dump = group.dump
@@ -95,32 +100,34 @@ class Verifier:
         return bool(group.suspects)
 
     def close(self) -> None:
-        if self._now is not None and self._now.dump is not None:
-            self._now.dump.cancel()
+        if self._current is not None and self._current.dump is not None:
+            self._current.dump.cancel()
 
     def work(self, *, now: float) -> None:
-        """One slice."""
-        if self._now is not None:
-            self._step(self._now, now)
+        """Do one bounded step: advance the current group, start the next, or send the reply."""
+        if self._current is not None:
+            self._step(self._current, now)
         elif self._todo:
             self._begin(self._todo.pop(0), now)
-        elif self._askers:
+        elif self._clients:
             reply = VerifyReply(self._node_id, self._verdicts)
-            for address in self._askers:
+            for address in self._clients:
                 self._answer(reply, address)
-            self._askers, self._verdicts = [], []
+            self._clients, self._verdicts = [], []
         elif self._waiting:
             self.counters["verifications"] += 1
-            self._askers, self._waiting = self._waiting, []
+            self._clients, self._waiting = self._waiting, []
             self._todo = sorted(self._roles)
 
     def _begin(self, number: int, now: float) -> None:
+        """Start verifying a group: flag its flows as UNVERIFIED and start a dump."""
         state = self._roles[number]
         self._registry.set_all(number, Flag.UNVERIFIED)
         dump = self._start_dump(number)
-        self._now = _Group(number, state.active, state.epoch, now, dump)
+        self._current = _Group(number, state.active, state.epoch, now, dump)
 
     def _step(self, group: _Group, now: float) -> None:
+        """Advance a group's verification, or end it if the group's holder has changed."""
         state = self._roles[group.number]
         if (state.active, state.epoch) != (group.active, group.epoch):
             self._end(group, now, "another node came to hold the group meanwhile")
@@ -134,6 +141,9 @@ class Verifier:
             self._await_digest(group, group.digest_by, now)
 
     def _read(self, group: _Group, dump: Dumper, now: float) -> None:
+        """Compare one dump chunk with the registry. At the end, dump again if flows were not
+        seen.
+        """
         chunk = dump.take()
         if chunk is not None:
             for entry in chunk:
@@ -149,13 +159,17 @@ class Verifier:
                 group.dump = self._start_dump(group.number)
 
     def _compare(self, group: _Group, entry: FlowEntry) -> None:
+        """Mark an entry as seen, and queue it for a second lookup if it differs from the
+        registry.
+        """
         known = self._registry.clear(entry.key, Flag.UNVERIFIED)
         if self._fault(group, entry) and len(group.suspects) < SUSPECTS_MAX:
             group.suspects[entry.key] = None
         elif not known and not publishable(entry):
-            group.entries -= group.dumps == 1  # Not worth a replica yet: nobody counts it.
+            group.entries -= group.dumps == 1  # Not publishable yet, so it is not counted.
 
     def _fault(self, group: _Group, entry: FlowEntry) -> str:
+        """Return "left_over" or "stale" if the entry differs from the registry, else ""."""
         record = self._registry.get(entry.key)
         if record is None:
             # The holder has flows that it does not publish yet.
@@ -165,6 +179,7 @@ class Verifier:
         return "stale" if other_life or record.flags & Flag.STALE else ""
 
     def _look_up(self, group: _Group) -> None:
+        """Look up a batch of the suspect entries again, and count those that are still wrong."""
         for _ in range(min(LOOKUPS_PER_SLICE, len(group.suspects))):
             key, _ = group.suspects.popitem()
             try:
@@ -175,9 +190,14 @@ class Verifier:
                 group.counts[self._fault(group, entry)] += 1
 
     def _unverified(self, group: _Group) -> int:
+        """Return the number of the group's flows that no dump has shown."""
         return self._registry.count_flag(group.number, Flag.UNVERIFIED)
 
     def _await_digest(self, group: _Group, until: float, now: float) -> None:
+        """End the group's verification once a new digest has been compared, or at `until`.
+
+        The holder itself does not wait for a digest.
+        """
         watch = self._watches[group.number]
         compared = watch.compared_at is not None and watch.compared_at > group.began
         if group.active:
@@ -196,6 +216,7 @@ class Verifier:
         differing: int | None = None,
         seq: int = 0,
     ) -> None:
+        """Record the group's verdict and end its verification."""
         if group.dump is not None:
             group.dump.cancel()
         verdict = SyncVerdict(
@@ -213,4 +234,4 @@ class Verifier:
         )
         self._registry.clear_all(group.number, Flag.UNVERIFIED)
         self._verdicts.append(verdict)
-        self._now = None
+        self._current = None

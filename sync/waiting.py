@@ -1,12 +1,12 @@
-"""What the main loop waits for. Shell.
+"""Waits for input on behalf of the main loop. Shell.
 
-Two waits in one. While nothing but events of plain flows comes, the native event reader waits,
-publishes and sends by itself, turn after turn, and no Python runs. On a node that holds no group
-the reader of datagrams does the same with plain deltas. Everything else that becomes readable
-ends that, and a poll over all sockets tells the loop what it is.
+As long as only events of ordinary flows arrive, the native event reader waits, publishes and sends
+by itself, and no Python runs. On a node that holds no group, the native datagram reader does the
+same for ordinary deltas. Any other input ends the native wait, and a poll over all sockets then
+tells the loop what is readable.
 
-A ZeroMQ socket has messages or not by its own account; its descriptor only tells of news since
-one last asked. So it is asked first, each time, and only then its descriptor is waited for.
+The descriptor of a ZeroMQ socket is edge-triggered: it signals only changes since the socket was
+last queried. So the socket is always queried first, and its descriptor is waited on afterwards.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sync.event_reader import EventReader
 
 
 class Waiting:
-    """The sockets of one syncd."""
+    """Waits until any socket of hafw-syncd is readable, in the native codec where possible."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -30,16 +30,18 @@ class Waiting:
         self._poller = zmq.Poller()
         self._polled: tuple[int, object] | None = None
         self._others: list[int] = []
-        """The descriptors of all but the event socket and `peers`."""
+        """All descriptors except the event socket and `peers`."""
         self.peers: dict[int, socket.socket] = {}
         self.usual: set[object] = set()
-        """These, the event socket and leased's."""
+        """The descriptors of routine input: `peers`, the event socket and the local socket."""
         self._queues: list[tuple[zmq.Socket[bytes], int]] = []
 
     def ready(self, until: float) -> set[object]:
-        """What is readable, once something is or it is `until`: descriptors and ZeroMQ sockets.
-        Raises Overrun and KernelError, as reading events does."""
-        self._watch()
+        """Wait for input or until `until`, and return the readable descriptors and ZeroMQ sockets.
+
+        Raises Overrun and KernelError, as reading events does.
+        """
+        self._update_poller()
         left = until - time.monotonic()
         if left > 0 and not zmq.zmq_poll(self._queues, 0):
             parts = self._parts
@@ -54,7 +56,8 @@ class Waiting:
         # Rounded up: a millisecond late is harmless, a busy loop is not.
         return {one for one, _ in self._poller.poll(max(0, math.ceil(left * 1e3)))}
 
-    def _watch(self) -> None:
+    def _update_poller(self) -> None:
+        """Rebuild the poller if the set of sockets has changed."""
         parts = self._parts
         polled = parts.transport.generation, parts.client.socket
         if polled == self._polled:
@@ -73,7 +76,7 @@ class Waiting:
         self.usual = {*self.peers, parts.events.fileno(), parts.bus.socket.fileno()}
         self._queues = [(one, int(zmq.POLLIN)) for one in wanted if isinstance(one, zmq.Socket)]
         for one in wanted:
-            # What is no ZeroMQ socket is polled by its descriptor.
+            # Anything other than a ZeroMQ socket is polled by its descriptor.
             by_itself = isinstance(one, zmq.Socket)
             number: int = one.FD if by_itself else one.fileno()  # type: ignore[attr-defined]
             self._poller.register(one if by_itself else number, int(zmq.POLLIN))

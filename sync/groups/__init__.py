@@ -1,5 +1,5 @@
-"""What a node does for a group: hold it (say every change) or follow it (apply them).
+"""The two roles of a node in a group: the holder publishes changes, and followers apply them.
 
-`roles` tells which. A holder begins with `holder`, a follower with `follower`; `upkeep` finds
-where a follower differs from the holder and repairs it.
+`roles` decides which role this node has. Start reading at `holder` or `follower`. `repair` finds
+and fixes the differences between a follower's kernel and its registry.
 """

@@ -1,8 +1,9 @@
-"""Asks the two hosts of a TCP connection whether it still is one. Shell.
+"""Probes the two hosts of a TCP connection to learn whether it is still open. Shell.
 
-A host answers a segment that fits none of its windows with an ACK that says where it is, and one
-of a connection that it does not have with a RST (RFC 9293, section 3.10.7). Each is asked in the
-name of the other, so that the answer passes this gateway, whose kernel learns from it.
+A host answers an out-of-window segment with an ACK that has its current sequence numbers, and a
+segment of an unknown connection with a RST (RFC 9293, section 3.10.7). Each probe has the other
+host's address as its source, so the answer passes through this gateway, whose kernel learns from
+it.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ _HOPS = 64
 
 
 def segment(of: Tuple, seq: int, ack: int) -> bytes:
-    """An IP packet with a bare ACK; the kernel fills in length and sum of an IPv4 header."""
+    """Build an IP packet with a bare TCP ACK. The kernel fills in the IPv4 length and checksum."""
     ends = of.src + of.dst
     tcp = struct.pack("!HHIIBBHHH", of.sport, of.dport, seq, ack, 5 << 4, _ACK, 0, 0, 0)
     pseudo = ends + struct.pack("!II", len(tcp), socket.IPPROTO_TCP)
-    # RFC 1071: a sum in one's complement is one modulo 2^16 - 1.
+    # RFC 1071: a one's complement sum is a sum modulo 2^16 - 1.
     total = sum(struct.unpack(f"!{len(pseudo + tcp) // 2}H", pseudo + tcp))
     tcp = tcp[:16] + struct.pack("!H", 0xFFFF - total % 0xFFFF) + tcp[18:]
     if of.family == AF_INET:
@@ -33,28 +34,33 @@ def segment(of: Tuple, seq: int, ack: int) -> bytes:
 
 
 class Asker:
-    """Sends from any address, past conntrack (`hafw.policy.tables.cluster_part`, raw_output)."""
+    """Sends TCP ACK probes to the hosts of a connection, from raw sockets that bypass conntrack.
+
+    The chain raw_output in `hafw.policy.tables.cluster_part` exempts the probes from tracking.
+    """
 
     def __init__(self) -> None:
         self._sockets: dict[int, socket.socket] = {}
         for family in (socket.AF_INET, socket.AF_INET6):
-            with suppress(OSError):  # No IPv6 here, or not the right: nobody is asked.
-                made = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
-                made.setblocking(False)
-                made.setsockopt(socket.SOL_SOCKET, _SO_MARK, ASKING_MARK)
-                self._sockets[int(family)] = made
+            with suppress(OSError):  # Without IPv6 or permission, no probes are sent.
+                sock = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
+                sock.setblocking(False)
+                sock.setsockopt(socket.SOL_SOCKET, _SO_MARK, ASKING_MARK)
+                self._sockets[int(family)] = sock
 
     def close(self) -> None:
         for sock in self._sockets.values():
             sock.close()
 
     def ask(self, entry: FlowEntry) -> None:
-        """Both hosts, by what each has of the connection: the tuples behind any translation."""
+        """Send a probe to both hosts of a connection, each with the tuple it sees behind any
+        NAT.
+        """
         for one in (entry.key.orig, entry.reply):
-            # What comes from `one.src` is answered to `one.dst`.
-            to_it = Tuple(one.family, one.proto, one.dst, one.src, one.dport, one.sport)
+            # The host that sends `one` expects packets with the inverse tuple.
+            inbound = Tuple(one.family, one.proto, one.dst, one.src, one.dport, one.sport)
             sock = self._sockets.get(one.family)
             if sock is not None:
-                packet = segment(to_it, secrets.randbits(32), secrets.randbits(32))
+                packet = segment(inbound, secrets.randbits(32), secrets.randbits(32))
                 with suppress(OSError):
-                    sock.sendto(packet, (socket.inet_ntop(one.family, to_it.dst), 0))
+                    sock.sendto(packet, (socket.inet_ntop(one.family, inbound.dst), 0))

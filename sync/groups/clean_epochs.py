@@ -1,9 +1,10 @@
-"""Under which epoch this kernel's entries of a group were last known to be clean. Shell.
+"""Records the epoch under which this kernel's entries of a group were last not stale. Shell.
 
-A syncd that starts on the ACTIVE node cannot tell from a RoleChange whether another node has held
-the group since this kernel's windows were learnt. If its predecessor noted the very epoch that is
-in force now, nobody has: then the entries need not be replaced under the feet of live flows. The
-note is in the run folder, so it goes with the kernel's table when the machine restarts.
+A hafw-syncd that starts on the ACTIVE node cannot tell from a RoleChange whether another node has
+held the group since this kernel learned its TCP windows. If the previous process recorded the
+epoch that is still in force, no other node has, and the entries of live flows need not be
+replaced. The file is in the run directory, so a reboot removes it together with the conntrack
+table.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from hafw.root_helper import AsRoot
 
 
 class CleanEpochs:
-    """Group -> epoch. A note that cannot be read or written only costs a replacement."""
+    """A file that stores, for each group, the last epoch in which no local entry was stale.
+
+    If the file cannot be read or written, entries are merely replaced without need.
+    """
 
     def __init__(self, paths: NodePaths) -> None:
         self._file: Path = paths.run / "syncd.clean"
@@ -31,10 +35,11 @@ class CleanEpochs:
         self._store = AsRoot(self._write)
 
     def was_clean(self, group: int, epoch: int) -> bool:
-        """Did the process before this one note this epoch?"""
+        """Return True if the previous hafw-syncd recorded this epoch for the group."""
         return self._before.get(group) == epoch
 
     def note(self, group: int, epoch: int) -> None:
+        """Record that the group has no stale entries under this epoch."""
         if self._now.get(group) == epoch:
             return
         self._now[group] = epoch

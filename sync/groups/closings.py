@@ -1,22 +1,22 @@
-"""Ends that the kernel could not judge: it does not know the flow's windows yet. Shell.
+"""Verifies RST and FIN on adopted flows whose TCP windows are unknown. Shell.
 
-After a takeover the kernel knows the sequence numbers of no flow until both sides have spoken
-here, which may take hours. Until then it believes whatever RST or FIN comes: a RST is checked
-against what the other side has acknowledged, if anything (`nf_conntrack_tcp_packet`). Whoever
-knows addresses and ports could end every silent session with a packet each; the hosts themselves
-ignore such a packet (RFC 5961).
+After a takeover, the kernel does not know a flow's sequence numbers until both sides have sent a
+packet, which may take hours. Until then it accepts any RST or FIN: a RST is checked only against
+what the other side has acknowledged, if anything (`nf_conntrack_tcp_packet`). An attacker who
+knows the addresses and ports could end every idle session with one packet each, although the hosts
+themselves would ignore that packet (RFC 5961).
 
-So the peers are not told of such an end at once. A second later the entry shows whether both sides
-have spoken, and what they said fits together: then it was an ordinary end. If not, the flow is
-opened again, and both hosts are asked (`sync.groups.ask_hosts`)::
+So such a close is not published at once. A second later, the entry shows whether both sides have
+sent consistent packets; if so, the close was genuine. Otherwise the flow is reopened and both
+hosts are probed (`sync.groups.host_probe`)::
 
-    RST, FIN --1 s--> both have spoken: it is said
-                  --> else: open again, both asked --1 s--> open: its packets keep it
-                                                        --> closed, and nobody has acknowledged
-                                                            anything: it is said
-                                                        --> closed all the same: open again, ...
+    RST, FIN --1 s--> both sides seen: publish
+                  --> else: reopen, probe both --1 s--> open: its packets keep it alive
+                                                    --> closed, and nothing was
+                                                        acknowledged: publish
+                                                    --> closed otherwise: reopen, ...
 
-Where nobody answers at all the flow has `UNANSWERED_S` left, unless it speaks.
+If neither host answers, the flow expires after `UNANSWERED_S`, unless it sends a packet.
 """
 
 from __future__ import annotations
@@ -46,30 +46,33 @@ from sync.groups.own_pass import is_liberal, normal_timeout_s
 from sync.groups.publisher import PublishEffect, Publisher
 
 LOOK_AFTER_S = 1.0
-"""Answers have come by then, and no closing state has ended."""
+"""The delay of a check: long enough for answers, and shorter than any closing state's timeout."""
 UNANSWERED_S = 300
-"""What the kernel gives a flow with octets that nobody acknowledges."""
+"""The timeout that the kernel gives a flow with unacknowledged data."""
 WAITING_MAX = 4096
-"""More are believed at once."""
+"""The limit on closes that await a check. Further ones are published at once."""
 LOOKUPS_PER_SLICE = 40
 _OPEN, _LAST = TCP_STATES.index("ESTABLISHED"), TCP_STATES.index("CLOSE")
 
 
 def is_doubtful(entry: FlowEntry) -> bool:
+    """Return True if a TCP entry is closing although the kernel has not learned its windows."""
     tcp = entry.tcp
     closing = tcp is not None and _OPEN < tcp.state <= _LAST
     return closing and is_liberal(entry) and not tcp_is_learnt(entry)
 
 
 class Look(msgspec.Struct, frozen=True):
-    """At an entry, at that time. `asked`: its hosts were."""
+    """A scheduled check of a closing flow. `asked` is True if its hosts have been probed."""
 
     due: float
     asked: bool
 
 
 class Closings:
-    """Of all held groups."""
+    """Delays unverified TCP closes of held flows, and reopens flows that a forged packet
+    closed.
+    """
 
     def __init__(
         self,
@@ -82,21 +85,25 @@ class Closings:
         self._applier = applier
         self._publisher = publisher
         self._timeouts_s = timeouts_s
-        self._say = say
-        self._ask = ask
+        self._publish = say
+        self._probe_hosts = ask
         self._waiting: dict[FlowKey, Look] = {}
-        """Oldest first."""
+        """The pending checks, oldest first."""
         self.counters: Counter[str] = Counter()
 
     @property
     def busy(self) -> bool:
+        """Always False: the checks run only at the times that `times` returns."""
         return False
 
     def times(self) -> list[float]:
-        return [look.due for look in islice(self._waiting.values(), 1)]
+        """Return the time of the next check, or an empty list."""
+        return [check.due for check in islice(self._waiting.values(), 1)]
 
     def holds_back(self, event: CtEvent, *, now: float) -> bool:
-        """The event is not said yet."""
+        """Return True if the event must not be published until the flow's close has been
+        verified.
+        """
         key = event.entry.key
         if event.kind is not EventKind.UPDATE:
             self._waiting.pop(key, None)
@@ -109,9 +116,11 @@ class Closings:
         return True
 
     def work(self, held: Mapping[int, Held], *, now: float) -> None:
-        """One slice."""
-        for key, look in list(islice(self._waiting.items(), LOOKUPS_PER_SLICE)):
-            if look.due > now:
+        """Check a batch of the flows that are due: reopen those with a forged close, and
+        publish.
+        """
+        for key, check in list(islice(self._waiting.items(), LOOKUPS_PER_SLICE)):
+            if check.due > now:
                 return
             del self._waiting[key]
             try:
@@ -120,26 +129,29 @@ class Closings:
                 continue
             one = None if entry is None else held.get(mark_group(entry.mark))
             if entry is None or one is None:
-                continue  # Its end is said by its DESTROY, or by who holds the group now.
-            if self._is_strangers(entry, asked=look.asked):
-                entry = self._open_again(entry)
+                continue  # Its DESTROY event or the group's new holder publishes the end.
+            if self._may_be_forged(entry, asked=check.asked):
+                entry = self._reopen(entry)
                 one.liberal.add(key)
                 self._waiting[key] = Look(now + LOOK_AFTER_S, asked=True)
-            elif look.asked and tcp_is_learnt(entry):
-                # A RST that came after the answers may have left it some seconds.
+            elif check.asked and tcp_is_learnt(entry):
+                # A RST that arrived after the answers may have cut the timeout to seconds.
                 timeout_s = normal_timeout_s(entry, self._timeouts_s)
                 self._applier.apply([SetTimeout(key, timeout_s)])
-            self._say(self._publisher.publish(entry, one.epoch, looked_up=True))
+            self._publish(self._publisher.publish(entry, one.epoch, looked_up=True))
 
-    def _is_strangers(self, entry: FlowEntry, *, asked: bool) -> bool:
-        """Was it closed by neither of its hosts?"""
+    def _may_be_forged(self, entry: FlowEntry, *, asked: bool) -> bool:
+        """Return True if the flow may have been closed by a packet from neither of its hosts."""
         if not asked:
             return is_doubtful(entry)
         # A host without the connection answers with a RST, and that acknowledges nothing.
         return entry.tcp is not None and entry.tcp.state == _LAST and tcp_is_learnt(entry)
 
-    def _open_again(self, entry: FlowEntry) -> FlowEntry:
-        """With nothing that this kernel has learnt of it: that was the stranger's."""
+    def _reopen(self, entry: FlowEntry) -> FlowEntry:
+        """Recreate a closed entry as ESTABLISHED, and probe its hosts.
+
+        The windows are discarded, because the kernel learned them from the suspect packet.
+        """
         tcp = entry.tcp
         assert tcp is not None
         keep = ~TCP_FLAG_CLOSE_INIT
@@ -148,6 +160,6 @@ class Closings:
         timeout_s = min(normal_timeout_s(opened, self._timeouts_s), UNANSWERED_S)
         opened = replace(opened, timeout_s=timeout_s)
         self._applier.apply([Pristine(opened)])
-        self._ask(opened)
+        self._probe_hosts(opened)
         self.counters["closings_undone"] += 1
         return opened

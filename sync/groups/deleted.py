@@ -1,17 +1,20 @@
-"""Flows of ours that somebody deleted: an order is obeyed, a flush of the table is undone. Shell.
+"""Restores held flows after a flush of the conntrack table, and publishes other deletions. Shell.
 
-``conntrack -D`` is how people end flows, one or thousands by a filter: the peers are told. But
-``conntrack -F`` is typed by habit, for elsewhere connections survive it; here TCP is strict, and
-each would hang. The events are the same for both (`nf_ct_delete`: the port of who asked). What
-tells them apart is a *sentinel*, an entry of each family that no packet has and no filter means.
-If it is still there once no more deletions come, they were orders. If it is gone, all is gone, and
-what was deleted is put back from the DESTROY events; the peers hear nothing of it. On a busy
-machine a flush may pause before it reaches the sentinel: so that is looked for once more a second
-later, and what was taken for orders until then comes back too.
+Operators end flows with ``conntrack -D``, singly or by a filter, and the peers must be told. But
+they also run ``conntrack -F`` by habit, because on other firewalls connections survive it. Here
+TCP tracking is strict, so every connection would hang. Both commands cause the same events
+(`nf_ct_delete` reports only the netlink port of the caller).
 
-A DESTROY says tuples, status, mark, timeout and TCP state. What few flows have the registry knows.
-The window scales nobody here does: the greatest ones are given, by which windows are judged too
-large and never too small.
+A *sentinel* tells them apart: one entry per address family that matches no packet and no sensible
+filter. If the sentinel is still there when the deletions stop, they were deliberate. If it is
+gone, the table was flushed: the flows are restored from their DESTROY events, and the peers are
+not told. On a busy machine a flush may pause before it reaches the sentinel. So the sentinel is
+checked again a second later, and flows that were treated as deliberate deletions are then restored
+too.
+
+A DESTROY event has the tuples, status, mark, timeout and TCP state. The registry has the rare
+attributes. The window scales are lost, so the largest are used: the kernel then overestimates
+windows, and never underestimates them.
 """
 
 from __future__ import annotations
@@ -41,13 +44,13 @@ from sync.groups.held import Held
 from sync.groups.publisher import PublishEffect, Publisher, with_known
 
 QUIET_S = 0.03
-"""After the last deletion: who deletes many does not pause."""
+"""The silence after which a series of deletions is complete. A bulk delete does not pause."""
 DOUBT_S = 1.0
-"""How long an order may turn out to be part of a flush."""
+"""How long a deletion that seemed deliberate may still turn out to be part of a flush."""
 WAIT_S_MAX = 2.0
-"""A flush of a million entries takes 1.2 s."""
+"""The longest wait for deletions to stop. A flush of a million entries takes 1.2 s."""
 SENTINEL_S = 86_400
-"""Renewed with every pass."""
+"""The sentinels' timeout. Every pass renews it."""
 ALARM_S = 60.0
 FLOWS_PER_SLICE = 100
 _UNKNOWN_SCALES = 0x03, 14
@@ -55,7 +58,7 @@ _UNKNOWN_SCALES = 0x03, 14
 
 
 class DeletedFlows:
-    """Of all held groups."""
+    """Holds back deletions of held flows, then undoes a table flush or publishes the deletions."""
 
     def __init__(
         self,
@@ -67,30 +70,30 @@ class DeletedFlows:
         self._registry = registry
         self._applier = applier
         self._publisher = publisher
-        self._say = say
+        self._publish = say
         self._armed: set[int] = set()
         self._missed_at: dict[int, float] = {}
         self._waiting: list[FlowEntry] = []
         self._first_at = self._last_at = 0.0
-        self._obeyed: list[FlowEntry] = []
-        self._look_at = float("inf")
-        """For the sentinels, once more."""
-        self._judged: deque[tuple[FlowEntry, bool]] = deque()
-        """What was deleted, and whether by a flush."""
-        self._put_back_count = 0
-        """By the last flush."""
-        self._untold = False
+        self._published: list[FlowEntry] = []
+        self._recheck_at = float("inf")
+        """When the sentinels are checked a second time."""
+        self._classified: deque[tuple[FlowEntry, bool]] = deque()
+        """Deleted entries to process, each with True if a flush deleted it."""
+        self._restored_count = 0
+        """The number of flows restored after the last flush."""
+        self._unlogged = False
         self._flushed_at = float("-inf")
         self.counters: Counter[str] = Counter()
 
     # -- the sentinels
 
     def arm(self, *, now: float) -> None:
-        """This node holds a group: from now on a flush is told from an order."""
+        """Create or renew the sentinel entries, by which a flush is told from other deletions."""
         for family, key in SENTINELS.items():
             status = (
                 IPS_ASSURED | IPS_SEEN_REPLY | IPS_CONFIRMED
-            )  # No table that is full drops it.
+            )  # A full table does not evict it.
             entry = FlowEntry(key, inverse(key.orig), status, SENTINEL_S)
             renewal = build_update(key, timeout_s=SENTINEL_S)
             made, renewed = self._applier.ask([build_create(entry), renewal])
@@ -100,11 +103,12 @@ class DeletedFlows:
                 self._armed.add(family)
 
     def _disarm(self) -> None:
+        """Delete the sentinel entries."""
         self._applier.ask([build_delete(SENTINELS[family]) for family in sorted(self._armed)])
         self._armed.clear()
 
-    def _flushed(self, now: float) -> set[int]:
-        """Families of which all is gone."""
+    def _flushed_families(self, now: float) -> set[int]:
+        """Return the address families whose sentinel has disappeared, which means a flush."""
         missed, self._missed_at = self._missed_at, {}
         gone = {family for family, at in missed.items() if now - at <= WAIT_S_MAX}
         with suppress(KernelError):
@@ -114,7 +118,10 @@ class DeletedFlows:
     # -- events
 
     def holds_back(self, event: CtEvent, *, now: float) -> bool:
-        """Somebody deleted a flow that the peers know: it is not said yet."""
+        """Return True if the event is a user's deletion of a replicated flow, and queue it.
+
+        Such an event is not published until it is known whether the table was flushed.
+        """
         if event.kind is not EventKind.DESTROY or not event.pid:
             return False
         record = self._registry.get(event.entry.key)
@@ -131,83 +138,91 @@ class DeletedFlows:
 
     @property
     def busy(self) -> bool:
-        return bool(self._judged)
+        """Whether classified deletions are waiting to be restored or published."""
+        return bool(self._classified)
 
     @property
     def undecided(self) -> bool:
-        """A dump would miss flows that may be put back."""
-        return bool(self._waiting or self._judged)
+        """Whether some deleted flows may yet be restored, so that a dump would miss them."""
+        return bool(self._waiting or self._classified)
 
     def times(self) -> list[float]:
-        return [self._due(), self._look_at] if self._waiting else [self._look_at]
+        """Return the times at which `work` must be called."""
+        return [self._due(), self._recheck_at] if self._waiting else [self._recheck_at]
 
     def _due(self) -> float:
+        """Return when the queued deletions are classified."""
         return min(self._last_at + QUIET_S, self._first_at + WAIT_S_MAX)
 
     def work(self, held: Mapping[int, Held], *, now: float) -> None:
-        """One slice."""
+        """Classify the queued deletions if they are due, then restore or publish a batch of
+        them.
+        """
         if not held and self._armed:
             self._disarm()
         if self._waiting and now >= self._due():
             found, self._waiting = self._waiting, []
-            self._judge(found, now)
-        elif now >= self._look_at:
-            self._look_at = float("inf")
-            self._judge([], now)
-            self._obeyed = []
-        for _ in range(min(FLOWS_PER_SLICE, len(self._judged))):
-            entry, by_flush = self._judged.popleft()
+            self._classify(found, now)
+        elif now >= self._recheck_at:
+            self._recheck_at = float("inf")
+            self._classify([], now)
+            self._published = []
+        for _ in range(min(FLOWS_PER_SLICE, len(self._classified))):
+            entry, by_flush = self._classified.popleft()
             one = held.get(mark_group(entry.mark))
             if one is None:
-                continue  # Who holds the group now says what becomes of its flows.
+                continue  # The group's new holder decides about its flows.
             if by_flush:
-                self._put_back(entry, one)
+                self._restore(entry, one)
             else:
-                self._obey(entry, one)
+                self._publish_deletion(entry, one)
 
-    def _judge(self, found: list[FlowEntry], now: float) -> None:
-        flushed = self._flushed(now)
+    def _classify(self, found: list[FlowEntry], now: float) -> None:
+        """Check the sentinels, and mark each deleted entry as flushed or deliberately deleted."""
+        flushed = self._flushed_families(now)
         if flushed:
-            found += [entry for entry in self._obeyed if entry.key.orig.family in flushed]
-            self._obeyed = []
+            found += [entry for entry in self._published if entry.key.orig.family in flushed]
+            self._published = []
             self.arm(now=now)
             self._missed_at.clear()
             if now - self._flushed_at > WAIT_S_MAX:
-                self._put_back_count = 0
+                self._restored_count = 0
                 self.counters["table_flushes"] += 1
-            self._flushed_at, self._untold = now, True
+            self._flushed_at, self._unlogged = now, True
         if flushed or found:
-            self._look_at = now + DOUBT_S
-        self._judged += [(entry, entry.key.orig.family in flushed) for entry in found]
+            self._recheck_at = now + DOUBT_S
+        self._classified += [(entry, entry.key.orig.family in flushed) for entry in found]
 
-    def _obey(self, entry: FlowEntry, held: Held) -> None:
+    def _publish_deletion(self, entry: FlowEntry, held: Held) -> None:
+        """Publish a deliberate deletion, or the new flow if packets have recreated the entry."""
         now = self._applier.look_up(entry.key)
-        if now is not None:  # Its packets have begun it anew.
-            self._say(self._publisher.publish(now, held.epoch, looked_up=True))
+        if now is not None:  # Its packets have created a new entry.
+            self._publish(self._publisher.publish(now, held.epoch, looked_up=True))
             return
-        self._obeyed.append(entry)
+        self._published.append(entry)
         held.liberal.on_destroyed(entry.key)
-        self._say(self._publisher.destroyed(entry.key, held.epoch))
+        self._publish(self._publisher.destroyed(entry.key, held.epoch))
 
-    def _put_back(self, entry: FlowEntry, held: Held) -> None:
+    def _restore(self, entry: FlowEntry, held: Held) -> None:
+        """Recreate a flushed entry in the kernel, as a liberal entry if it is TCP."""
         if entry.tcp is not None:
             flags, scale = _UNKNOWN_SCALES
             entry = replace(entry, tcp=TcpState(entry.tcp.state, flags, flags, scale, scale))
         self._applier.apply([Pristine(entry)])
-        # Another may have had its tuple for a moment, and have been said.
-        self._say(self._publisher.publish(entry, held.epoch, looked_up=True))
+        # Another flow may have had the tuple for a moment, and been published.
+        self._publish(self._publisher.publish(entry, held.epoch, looked_up=True))
         if entry.tcp is not None:
             held.liberal.add(entry.key)
-        self._put_back_count += 1
+        self._restored_count += 1
         self.counters["flushed_flows_put_back"] += 1
 
     def lately(self, *, now: float) -> int:
-        """How many flows were put back, for the status."""
-        return self._put_back_count if now - self._flushed_at <= ALARM_S else 0
+        """Return the number of flows restored after a flush within `ALARM_S`, for the status."""
+        return self._restored_count if now - self._flushed_at <= ALARM_S else 0
 
     def take_news(self) -> int:
-        """The same, once, when all are back."""
-        if not self._untold or self._judged:
+        """Return the number of restored flows once per flush, when all are back; otherwise 0."""
+        if not self._unlogged or self._classified:
             return 0
-        self._untold = False
-        return self._put_back_count
+        self._unlogged = False
+        return self._restored_count

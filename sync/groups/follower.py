@@ -1,22 +1,22 @@
-"""The follower's side of syncd: deltas and snapshots into the kernel.
+"""The follower's side of hafw-syncd: applies deltas and snapshots to the kernel.
 
-A snapshot of a group is wanted whenever what this kernel holds of it is not known to be what its
-holder has: the holder (or the run of its syncd) is another than that of the last finished
-snapshot, datagrams were lost for good, entries are stale or unknown, or replicas were deleted by
-somebody else. One is fetched at a time::
+A group needs a snapshot whenever this kernel's entries are not known to match the holder's: the
+holder or its session has changed since the last complete snapshot, datagrams were lost beyond
+repair, entries are stale or unknown, or another program deleted replicas. One snapshot is fetched
+at a time::
 
     idle --ask--> asked --head--> receiving --end--> sweeping --dump done--> idle (done)
       ^                                                                        |
-      +---- refused, no progress for 3 s, stream broken, role changed ---------+ (again, later,
-                                                                     over the next link)
+      +---- refused, no progress for 3 s, stream broken, role changed ---------+ (retry later,
+                                                                            over the next link)
 
-A follower that had all of the last holder needs none of the next, if it has missed nothing of that
-one's stream since: the new holder says each flow once, and its first digest shows what differs.
-The first snapshot into a table that was empty needs no sweep.
+A follower that was in sync with the previous holder needs no snapshot from the next one, provided
+that it has missed nothing of that node's stream since. The new holder publishes each flow once,
+and its first digest shows what differs. The first snapshot into an empty table needs no sweep.
 
-After a failure the next request waits, longer each time, and goes over the next link; a refusal by
-the server is asked again soon. While this kernel's table is full, and after it refused replicas,
-fewer requests do.
+After a failure, requests back off exponentially and use the next link. A request that the server
+refused is repeated soon. Requests are rarer while the local conntrack table is full, and after the
+kernel has refused replicas.
 """
 
 from __future__ import annotations
@@ -55,7 +55,9 @@ if TYPE_CHECKING:
 
 
 class Source(msgspec.Struct, frozen=True):
-    """Where a finished snapshot came from, and the stream position at which it began."""
+    """The holder and session that a complete snapshot came from, and its starting stream
+    position.
+    """
 
     holder_id: int
     session: int
@@ -63,7 +65,7 @@ class Source(msgspec.Struct, frozen=True):
 
 
 class Phase(Enum):
-    """Of the snapshot under way."""
+    """The stage that a snapshot transfer has reached."""
 
     IDLE = "idle"
     ASKED = "asked"
@@ -72,11 +74,13 @@ class Phase(Enum):
 
 
 RESUMES_MAX = 8
-"""In a row without a chunk; one each `NO_PROGRESS_S`, so that the server still has the job."""
+"""The limit on resumptions without a chunk. One per `NO_PROGRESS_S` keeps the server's job
+alive.
+"""
 
 
 class Fetch(msgspec.Struct):
-    """The snapshot under way."""
+    """The follower's state of the snapshot that is being transferred."""
 
     group: int
     holder_id: int
@@ -88,23 +92,26 @@ class Fetch(msgspec.Struct):
     chunks: int = 0
     entries: int = 0
     resumed: int = 0
-    """How often it was asked to go on, since the last chunk came."""
+    """The number of attempts to resume since the last chunk arrived."""
     sweep: Dumper | None = None
     buckets: frozenset[int] | None = None
-    """It is a repair of these alone."""
+    """The buckets being repaired, or None for a full snapshot."""
     end_seq: int = 0
-    """The holder's position when it had sent all."""
+    """The holder's stream position when it had sent the last chunk."""
     incomplete: bool = False
-    """A replica went missing meanwhile: another snapshot is needed."""
+    """True if a replica went missing during the transfer, so that another snapshot is needed."""
 
     def left_s(self, *, now: float) -> float:
-        """Until the last entry of a whole snapshot, at its pace so far; 0 if that is not known."""
+        """Estimate the seconds until a full snapshot is complete. Return 0 if that is unknown."""
         if self.head is None or self.buckets is not None or not self.entries:
             return 0.0
         return max(self.head.flows / self.entries - 1, 0.0) * (now - self.began_at)
 
     def may_resume(self) -> bool:
-        """Something of it has come; counts."""
+        """Count an attempt to resume the transfer, and return True if it is allowed.
+
+        A transfer can be resumed only after a chunk has arrived.
+        """
         self.resumed += 1
         return self.phase is Phase.RECEIVING and self.chunks > 0 and self.resumed <= RESUMES_MAX
 
@@ -113,68 +120,80 @@ RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 TABLE_FULL_RETRY_S = 5.0
 TABLE_FULL_ERRNOS = frozenset({errno.ENOMEM, errno.ENFILE, errno.ENOSPC, errno.ENOBUFS})
-"""ctnetlink says ENOMEM when nf_conntrack_alloc finds the table full."""
+"""ctnetlink returns ENOMEM when nf_conntrack_alloc finds the table full."""
 DROPPED_RETRY_S = 5.0
-"""Between two snapshots wanted because this kernel refused replicas: it may go on refusing."""
+"""The pause between snapshots that are needed because the kernel refused replicas."""
 
 
 class SnapshotRetries:
-    """Of one follower."""
+    """The back-off state that decides when, and over which link, a snapshot is requested again."""
 
     def __init__(self) -> None:
         self.table_full_until: dict[int, float] = {}
         self.unanswered: Counter[int] = Counter()
-        """Holder -> requests in a row to which it said nothing at all."""
+        """For each holder, the number of consecutive requests that got no reply."""
         self.links: Counter[int] = Counter()
-        """Holder -> the link to ask it over: one that works is kept, one that does not is left."""
+        """For each holder, the index of the link to use. It advances when a link fails."""
         self._attempts: Counter[int] = Counter()
         self._retry_at: dict[int, float] = {}
         self._dropped: set[int] = set()
-        """Groups of which replicas were refused since the last request."""
+        """The groups of which the kernel has refused replicas since the last request."""
         self._dropped_retry_at: dict[int, float] = {}
 
     def may_ask(self, group: int, *, now: float) -> bool:
+        """Return True if no back-off forbids requesting a snapshot of the group now."""
         until = max(self._retry_at.get(group, 0.0), self.table_full_until.get(group, 0.0))
         if group in self._dropped:
             until = max(until, self._dropped_retry_at.get(group, 0.0))
         return now >= until
 
     def asked(self, group: int, *, now: float) -> None:
+        """Record that a snapshot of the group was requested."""
         if group in self._dropped:
             self._dropped.discard(group)
             self._dropped_retry_at[group] = now + DROPPED_RETRY_S
         self.table_full_until.pop(group, None)
 
     def answered(self, holder_id: int) -> None:
+        """Record that the holder has replied, which resets its count of unanswered requests."""
         self.unanswered[holder_id] = 0
 
     def done(self, group: int) -> None:
+        """Reset the group's back-off after a complete snapshot."""
         self._attempts[group] = 0
 
     def refused_by_server(self, group: int, *, now: float) -> None:
+        """Schedule an early retry after the server refused a request."""
         self._retry_at[group] = now + RETRY_S
 
     def failed(self, group: int, *, now: float) -> None:
+        """Schedule a retry after a failed transfer, with exponential back-off."""
         self._attempts[group] += 1
         wait = RETRY_S * (1 << min(self._attempts[group], 5))
         self._retry_at[group] = now + min(wait, RETRY_S_MAX)
 
     def no_progress(self, holder_id: int, *, unanswered: bool) -> None:
+        """Switch to the next link after a transfer stalled, and count the request if
+        unanswered.
+        """
         self.links[holder_id] += 1
         self.unanswered[holder_id] += unanswered
 
     def table_full(self, group: int, *, now: float) -> None:
+        """Suspend the group's requests for a while, because the conntrack table is full."""
         self.table_full_until[group] = now + TABLE_FULL_RETRY_S
 
     def replicas_refused(self, group: int) -> None:
+        """Record that the kernel refused replicas of the group, which slows its requests."""
         self._dropped.add(group)
 
     def other_holder(self, group: int) -> None:
-        """What was learnt of the one before does not hold for it."""
+        """Clear the group's back-off, because the group has a new holder."""
         self._retry_at.pop(group, None)
         self._dropped.discard(group)
 
     def held(self, group: int) -> None:
+        """Clear the group's table-full pause, because this node now holds the group."""
         self.table_full_until.pop(group, None)
 
 
@@ -182,7 +201,7 @@ NO_PROGRESS_S = 3.0
 
 
 class Follower:
-    """Everything syncd does for the groups that others hold."""
+    """Keeps replicas of the groups that other nodes hold, from their deltas and snapshots."""
 
     def __init__(
         self,
@@ -197,7 +216,7 @@ class Follower:
         clock_ns: Callable[[], int],
         receiver: Receiver | None = None,
     ) -> None:
-        """`start_sweep`: chunks of its dumps are as `Intake.sweep` takes them."""
+        """`start_sweep` starts a dump whose chunks suit `DeltaProcessor.sweep`."""
         self._registry = registry
         self._groups = groups
         self._roles = roles
@@ -214,12 +233,16 @@ class Follower:
             is_whole=lambda group: group in self.sources,
         )  # fmt: skip
         self.sources: dict[int, Source] = {}
-        """Group -> its last finished snapshot, as long as nothing spoilt it."""
+        """For each group, the source of its last complete snapshot, while that is still valid."""
         self._unbroken: dict[int, set[int]] = {}
-        """Group -> senders of whom nothing was missed since its last digest."""
+        """For each group, the senders of which nothing was missed since the group's last
+        digest.
+        """
         self.delays = Delays()
         self.refusals: dict[int, str] = {}
-        """Group -> errno name, since its last whole snapshot, if it is not a full table's."""
+        """For each group, the errno name with which the kernel has refused replicas since the last
+        full snapshot. A full table is not listed here.
+        """
         self._fetch: Fetch | None = None
         self.retries = SnapshotRetries()
         self.counters: Counter[str] = Counter()
@@ -227,8 +250,10 @@ class Follower:
     # -- the stream
 
     def on_incoming(self, item: Incoming, *, now: float) -> Stopped | None:
-        """Collects kernel operations; `flush` carries them out. Stops at a delta of an epoch that
-        `ReplicaGroup.epoch` does not know yet."""
+        """Process one item of a peer's stream, collecting kernel operations for `flush`.
+
+        Return where processing stopped if a delta has an epoch newer than `ReplicaGroup.epoch`.
+        """
         match item:
             case Arrived():
                 stopped = self.intake.live(item, lambda delta: self._on_delta(delta, item, now))
@@ -244,11 +269,16 @@ class Follower:
         return None
 
     def count_deltas(self) -> None:
-        """Some of the stream were handled, here or natively."""
+        """Add the stream deltas handled since the last call, in Python or natively, to the
+        counter.
+        """
         self.counters["deltas_received"] += self.intake.take_count()
 
     def flush(self, *, now: float) -> None:
-        """Apply what was collected; then the stream's position is the applied position."""
+        """Write the collected operations to the kernel, and handle the replicas it refuses.
+
+        Afterwards, everything that the stream has delivered is applied.
+        """
         if self.intake.flush():
             for key, code in self._applier.take_refused().items():
                 self.upkeep.blank.clear()
@@ -256,7 +286,7 @@ class Follower:
                 if record is not None and not self._groups[record.group].active:
                     self.counters["replicas_refused"] += 1
                     if code == errno.EEXIST and record.group in self.sources:
-                        # Another flow has one of its tuples, for now: the next digest asks again.
+                        # Another flow has one of its tuples for now. The next digest retries.
                         self.upkeep.watches[record.group].note_missing()
                     elif code in TABLE_FULL_ERRNOS:
                         self.retries.table_full(record.group, now=now)
@@ -268,6 +298,7 @@ class Follower:
         self.delays.applied(self._clock_ns(), now=now)
 
     def _on_delta(self, delta: Delta, item: Arrived, now: float) -> Superseded | None:
+        """Handle one stream delta in Python. Return `Superseded` if it has a newer epoch."""
         for effect in self.table.on_delta(delta, item.sender_id):
             match effect:
                 case Superseded():
@@ -278,14 +309,16 @@ class Follower:
                     if source is not None and item.seq > source.seq:
                         del self.sources[group]
                 case Compared(group):
-                    self._go_over(group, item, now)
+                    self._switch_holder(group, item, now)
                     self._on_compared(effect, item.seq, now)
                 case _:
                     self.intake.ask(effect)
         return None
 
-    def _go_over(self, group: int, digest: Arrived, now: float) -> None:
-        """To a new holder, without a snapshot."""
+    def _switch_holder(self, group: int, digest: Arrived, now: float) -> None:
+        """On a new holder's digest, accept it as the group's source without a snapshot, if
+        safe.
+        """
         source, holder_id = self.sources.get(group), digest.sender_id
         sessions = {sender_id: session for sender_id, session, *_ in self._stream.standings()}
         if source is not None and source.holder_id != holder_id:
@@ -302,19 +335,21 @@ class Follower:
         self._unbroken[group] = set(sessions)
 
     def _is_stale(self, group: int) -> bool:
+        """Return True if this kernel has, or may have, stale entries of the group."""
         return self._groups[group].suspect or self._registry.count_flag(group, Flag.STALE) > 0
 
     def _on_compared(self, result: Compared, seq: int, now: float) -> None:
+        """Record a digest comparison, and require a full snapshot if repairs keep failing."""
         if result.group not in self.sources:
             return
         watch = self.upkeep.watches[result.group]
         hopeless = watch.hopeless
         watch.compared(result.first, result.count, set(result.wrong), seq=seq, now=now)
         if watch.hopeless and not hopeless:
-            del self.sources[result.group]  # Counted by the watch.
+            del self.sources[result.group]  # The DigestWatch has counted this.
 
     def _forget_snapshots_from(self, sender_id: int, now: float) -> None:
-        """What we have of this sender is not whole any more."""
+        """Invalidate the snapshots from a sender whose stream has restarted or broken."""
         for senders in self._unbroken.values():
             senders.discard(sender_id)
         for group in [g for g, source in self.sources.items() if source.holder_id == sender_id]:
@@ -323,16 +358,16 @@ class Follower:
             self._abort("stream_changed", now)
 
     def _replica_refused(self, group: int) -> None:
-        """Another snapshot is wanted, but not at once again and again."""
+        """Require another snapshot, with back-off, because the kernel refused a replica."""
         self.sources.pop(group, None)
         self.retries.replicas_refused(group)
         if self._fetch is not None and self._fetch.group == group:
-            self._fetch.incomplete = True  # It may have gone after the snapshot brought it.
+            self._fetch.incomplete = True  # The snapshot may have passed that flow already.
 
     # -- roles
 
     def on_held(self, group: int, *, now: float) -> None:
-        """This node holds the group now: nobody else's snapshot counts."""
+        """Stop following a group, because this node now holds it."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("held_here", now)
         self.upkeep.stop(group)
@@ -342,7 +377,7 @@ class Follower:
         self.refusals.pop(group, None)
 
     def on_stale(self, group: int, *, now: float) -> int:
-        """The count of the group's flows, all stale now."""
+        """Mark all flows of a group as stale, and return their number."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("became_stale", now)
         self.upkeep.stop(group)
@@ -352,13 +387,16 @@ class Follower:
         return count
 
     def on_follow(self, group: int, holder_id: int, *, now: float) -> None:
+        """Follow a group's new holder: abort a snapshot from another node, and reset the
+        back-off.
+        """
         fetch = self._fetch
         if fetch is not None and fetch.group == group and fetch.holder_id != holder_id:
             self._abort("other_holder", now)
         self.retries.other_holder(group)
 
     def fetch_anew(self, group: int, *, now: float) -> None:
-        """Somebody wants a full snapshot of a group that another node holds."""
+        """Force a full snapshot of a group that another node holds, at the operator's request."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("by_hand", now, next_link=False)
         self.sources.pop(group, None)
@@ -367,15 +405,18 @@ class Follower:
 
     @property
     def busy(self) -> bool:
+        """Whether a sweep has results waiting, so that `work` should be called without delay."""
         sweep = None if self._fetch is None else self._fetch.sweep
         return self.upkeep.busy or (sweep is not None and (sweep.ready or sweep.done))
 
     def left_s(self, group: int, *, now: float) -> float:
+        """Estimate the seconds until the group's snapshot is complete, or return 0."""
         fetch = self._fetch
         receiving = fetch is not None and (fetch.group, fetch.phase) == (group, Phase.RECEIVING)
         return fetch.left_s(now=now) if fetch and receiving else 0.0
 
     def wants_snapshot(self, group: int) -> bool:
+        """Return True if the group needs a full snapshot and has a holder that can be asked."""
         state = self._roles[group]
         holder_id = state.holder_id
         session = self._stream.accepted_session(holder_id) if holder_id else None
@@ -389,11 +430,13 @@ class Follower:
         )
 
     def work(self, *, now: float) -> None:
-        """One slice: a message of the server, a chunk of the sweep, or the next request."""
+        """Do one bounded step: handle a snapshot reply, sweep a chunk, or send the next
+        request.
+        """
         self.upkeep.work(now=now)
         fetch = self._fetch
         if fetch is None:
-            self._ask_next(now)
+            self._request_next(now)
             return
         if fetch.phase is Phase.SWEEPING:
             self._sweep(fetch, now)
@@ -402,10 +445,10 @@ class Follower:
             if message is not None:
                 self._on_reply(fetch, message, now)
         if self._fetch is fetch and now - fetch.progress_at > NO_PROGRESS_S:
-            self._no_progress(fetch, now)
+            self._on_stall(fetch, now)
 
-    def _no_progress(self, fetch: Fetch, now: float) -> None:
-        """The connection is broken: go on over the next link, or begin anew later."""
+    def _on_stall(self, fetch: Fetch, now: float) -> None:
+        """Handle a stalled transfer: resume it over the next link, or abort it and retry later."""
         holder_id, group = fetch.holder_id, fetch.group
         if fetch.may_resume():
             self.retries.links[holder_id] += 1
@@ -420,7 +463,8 @@ class Follower:
             self._fetch.sweep.cancel()
         self._client.close()
 
-    def _ask_next(self, now: float) -> None:
+    def _request_next(self, now: float) -> None:
+        """Request a full snapshot or a bucket repair for the first group that needs one."""
         for group in sorted(self._groups):
             whole = self.wants_snapshot(group)
             watch = self.upkeep.watches[group]
@@ -432,7 +476,7 @@ class Follower:
             assert session is not None
             self.retries.asked(group, now=now)
             if buckets is None:
-                if self.upkeep.owes_a_sweep(group):  # The snapshot does it instead.
+                if self.upkeep.owes_a_sweep(group):  # The snapshot's own sweep replaces it.
                     self._unbroken.pop(group, None)
                 self.upkeep.stop(group)
             else:
@@ -447,13 +491,14 @@ class Follower:
             return
 
     def _to_repair(self, group: int) -> frozenset[int]:
-        """Buckets that differ from what the holder of this snapshot has."""
+        """Return the buckets of a group that differ from its holder's and should be fetched."""
         source, state = self.sources.get(group), self._roles[group]
         if source is None or state.active or source.holder_id != state.holder_id:
             return frozenset()
         return self.upkeep.watches[group].to_repair
 
     def _on_reply(self, fetch: Fetch, message: SnapshotReply, now: float) -> None:
+        """Advance the snapshot transfer by one message from the server."""
         fetch.progress_at = now
         self.retries.answered(fetch.holder_id)
         match message:
@@ -482,11 +527,12 @@ class Follower:
                 unseen = self._registry.count_flag(fetch.group, Flag.UNSEEN)
                 if fetch.group in self.upkeep.blank and not unseen:
                     self.counters["sweeps_spared"] += 1
-                    self._done(fetch, fetch.head)
+                    self._complete(fetch, fetch.head)
                 else:
                     fetch.phase, fetch.sweep = Phase.SWEEPING, self._start_sweep(fetch.group)
 
     def _on_chunk(self, fetch: Fetch, chunk: SnapshotChunk, now: float) -> None:
+        """Apply one chunk of a snapshot, and grant the server credit for more."""
         if fetch.head is None or chunk.index != fetch.chunks:
             self._abort("chunk_out_of_turn", now)
             return
@@ -506,7 +552,9 @@ class Follower:
         self._client.credit(fetch.chunks)
 
     def _sweep(self, fetch: Fetch, now: float) -> None:
-        """Delete what the kernel has of the group and nobody knows."""
+        """Delete the group's kernel entries that the holder does not have, one dump chunk per
+        call.
+        """
         assert fetch.sweep is not None
         assert fetch.head is not None
         chunk = fetch.sweep.take_any()
@@ -521,9 +569,10 @@ class Follower:
             found = fetch.sweep.expectations
             self.flush(now=now)
             self._applier.apply(self.table.expected_orphans(found, fetch.group))
-            self._done(fetch, fetch.head)
+            self._complete(fetch, fetch.head)
 
-    def _done(self, fetch: Fetch, head: SnapshotHead) -> None:
+    def _complete(self, fetch: Fetch, head: SnapshotHead) -> None:
+        """Finish a snapshot or repair, and record its source if it is complete."""
         if self._groups[fetch.group].dead_unknown:
             self.counters["snapshot_too_many_deaths"] += 1
             fetch.incomplete = True
@@ -543,6 +592,7 @@ class Follower:
         self._fetch = None
 
     def _abort(self, reason: str, now: float, *, next_link: bool = True) -> None:
+        """Abandon the current snapshot transfer and schedule a retry."""
         fetch = self._fetch
         assert fetch is not None
         if fetch.sweep is not None:

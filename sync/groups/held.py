@@ -1,8 +1,7 @@
-"""What the holder of a group remembers of the work it has begun. Plain records.
+"""The holder's state for each group, and the progress of its passes. Plain records.
 
-How far a pass is, people see in `hafwctl status`. Its total is what the registry knew of the group
-when the pass began. The kernel may show more (flows that are not published yet), so that it grows
-with what is done.
+`hafwctl status` shows the progress of a pass. The total starts as the registry's count of the
+group's flows. The kernel may also have flows that are not published yet, so the total can grow.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class PassProgress(msgspec.Struct):
-    """One pass, running or over."""
+    """The progress counters of one pass over a group's conntrack entries, running or finished."""
 
     kind: str
     """`take`, `repair` or `refresh`."""
@@ -34,17 +33,18 @@ class PassProgress(msgspec.Struct):
     ended_at: float | None = None
 
     def note(self, entries: int, adopted: int) -> None:
-        """Another chunk of the dump has been dealt with."""
+        """Count another processed chunk of the dump."""
         self.done += entries
         self.adopted += adopted
         self.total = max(self.total, self.done)
 
     def end(self, *, now: float) -> None:
-        """It is through: flows that have ended since it began are not waited for."""
+        """Mark the pass as finished. Flows that ended meanwhile are dropped from the total."""
         self.ended_at = now
         self.total = self.done
 
     def facts(self, *, now: float) -> SyncPassStatus:
+        """Return the progress in the form that the status reports."""
         took_s = (now if self.ended_at is None else self.ended_at) - self.began_at
         return SyncPassStatus(
             kind=self.kind,
@@ -57,26 +57,30 @@ class PassProgress(msgspec.Struct):
 
 
 class HolderPorts(msgspec.Struct, frozen=True):
-    """What the holder needs of the process around it."""
+    """The callbacks that hafw-syncd provides to the holder, mostly for starting conntrack
+    dumps.
+    """
 
     start_dump: Callable[[int], Dumper]
     start_everywhere: Callable[[], Dumper]
-    """Of all groups and none."""
+    """Starts a dump of the whole table, whatever the entries' marks."""
     start_gathered: Callable[[int], Dumper]
-    """As `LiberalFlows` reads it."""
+    """Starts a dump of a group in the form that `LiberalFlows` reads."""
     start_raw: Callable[[int], Dumper]
-    """As an `adopter` reads it."""
+    """Starts a dump of a group in the form that an `adopter` reads."""
     send_to_leased: Callable[[NewEpochRequest], None]
     note_clean: Callable[[int, int], None]
-    """Group, epoch: no entry of the group is stale here, and this node holds it."""
+    """Records that this node holds a group under an epoch and has no stale entries of it."""
     ask: Callable[[FlowEntry], None]
-    """Both hosts of a TCP connection, whether it still is one."""
+    """Probes both hosts of a TCP connection, to learn whether it is still open."""
     strict: StrictMaker | None = None
     adopter: Callable[..., Adopter] | None = None
 
 
 class Held(msgspec.Struct):
-    """One held group."""
+    """The holder's state for one group: its epoch, its running and pending passes, and its
+    timers.
+    """
 
     epoch: int
     liberal: LiberalFlows
@@ -84,47 +88,53 @@ class Held(msgspec.Struct):
     want_repair: bool = False
     want_refresh: bool = False
     says_all: bool = False
-    """The pass under way says every flow, also what the peers know."""
+    """True if the running pass publishes every flow, including those that the peers know."""
     recovering: bool = False
     overrun: bool = False
     ready: bool = False
-    """All flows have been said under this epoch: snapshots may be served."""
+    """True once all flows are published under this epoch, so that snapshots may be served."""
     scan: Dumper | None = None
-    """Recovering: is there anything to recover?"""
+    """After a restart, the dump that checks whether there are flows to recover."""
     epoch_asked_at: float | None = None
     epoch_wait_until: float | None = None
     own_pass: OwnPass | None = None
     dump: Dumper | None = None
     adopter: Adopter | None = None
     progress: PassProgress | None = None
-    """Of the pass that runs, or else of the last one."""
+    """The progress of the running pass, or else of the last one."""
     unheard: int = 0
-    """Flows that the last refresh did not find, although no event was lost."""
+    """The number of flows that the last refresh did not find, although no event was lost."""
     everywhere: bool = False
-    """The pass looks through the whole table for what its group's dump did not show."""
+    """True while the pass searches the whole table for flows that the group's dump did not
+    show.
+    """
     strays: int = 0
-    """Flows that had lost their mark when the group was taken over, since the last refresh."""
+    """The number of flows found without their mark at a takeover since the last refresh."""
     drains_wanted: int = 0
-    """The pass's dump is through: it ends when the event queue was empty this many times."""
+    """The count of event queue drains at which the pass ends, once its dump is complete."""
     next_chunk_at: float = 0.0
     retry_at: float = 0.0
     digest_at: float = 0.0
-    """When the group's digest is said next."""
+    """When the group's next digest is sent."""
     refresh_at: float = 0.0
     adopted_until: float = 0.0
-    """Events are compared with the ADOPTED flag until then; 0: no flow has it."""
+    """Until when events are checked against the ADOPTED flag; 0 if no flow has the flag."""
 
     def resume(self, before: Held) -> None:
-        """Held again under the same epoch: nobody else has held the group meanwhile, and what the
-        peers were told holds. Only what happened meanwhile is to be said."""
+        """Continue from the earlier state of a group that is held again under the same epoch.
+
+        No other node has held the group meanwhile, so only the changes since need publishing.
+        """
         self.ready = self.overrun = self.want_repair = True
         self.refresh_at, self.unheard, self.strays = (
             before.refresh_at, before.unheard, before.strays,
         )  # fmt: skip
 
     def times(self, retry_s: float) -> list[float]:
-        """When there is something to do again, if nothing wakes the loop. `retry_s`: between two
-        requests for a new epoch."""
+        """Return the times at which this group has work due.
+
+        `retry_s` is the interval between requests for a new epoch.
+        """
         times = [self.refresh_at]
         if self.ready:
             times.append(self.digest_at)
@@ -137,7 +147,7 @@ class Held(msgspec.Struct):
         return times
 
     def busy(self, *, now: float) -> bool:
-        """Is there work that should not wait for an event?"""
+        """Return True if work is ready, so that the main loop should not wait."""
         scanned = self.scan is not None and (self.scan.ready or self.scan.done)
         ready = self.dump is not None and (self.dump.ready or self.dump.done)
         return (
@@ -147,7 +157,7 @@ class Held(msgspec.Struct):
         )
 
     def pass_again(self) -> None:
-        """The pass under way is void."""
+        """Abandon the running pass and request a new takeover pass."""
         if self.dump is not None:
             self.dump.cancel()
         self.own_pass = self.dump = None
@@ -155,6 +165,7 @@ class Held(msgspec.Struct):
         self.want_take = True
 
     def cancel(self) -> None:
+        """Cancel all running dumps of the group."""
         for dumper in (self.scan, self.dump):
             if dumper is not None:
                 dumper.cancel()

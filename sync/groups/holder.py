@@ -1,16 +1,17 @@
-"""The holder's side of syncd: events out, passes over the own table, liberal flows made strict.
+"""The holder's side of hafw-syncd: publishes events, runs passes, makes liberal flows strict.
 
-Work comes in slices (`work`), one chunk of a dump or a few look-ups each, so that the beacon and
-the receive side go on between them. What a pass does is in `sync.groups.own_pass`; when one is
-wanted:
+`work` does one bounded slice at a time, such as a chunk of a dump or a few lookups, so that
+beacons and reception continue in between. `sync.groups.table_pass` describes what a pass does. A
+pass runs for these reasons:
 
 ========== ==========================================================================
-take       the group was taken over: adopt, say all, find lost, also what has lost its mark
-repair     events were lost (ENOBUFS), or not read because leased was silent for a while
-refresh    every `sync.refresh_s`, for the hold timeouts of the replicas
-recover    this process began on the ACTIVE node: look whether there is anything to
-           recover, ask leased for a new epoch (the peers know the flows by other
-           incarnations), then take
+take       The group was taken over. Adopt and publish all flows, and find those that
+           have vanished or lost their mark.
+repair     Events were lost (ENOBUFS), or not read while hafw-leased was silent.
+refresh    Every `sync.refresh_s`, to renew the hold timeouts of the replicas.
+recover    This process started on the ACTIVE node. If there are flows to recover, ask
+           hafw-leased for a new epoch, because the peers know the flows by other
+           incarnations. Then continue as for take.
 ========== ==========================================================================
 """
 
@@ -44,14 +45,14 @@ from sync.peers.outbox import Outbox
 
 TAKE_ENTRIES_PER_S = 20_000
 PLAIN_PER_ENTRY = 8
-"""So many that are adopted natively count as one: about what a follower can apply."""
+"""For pacing, this many natively adopted entries count as one. A follower can about keep up."""
 REFRESH_ENTRIES_PER_S = 5_000
 CHUNKS_PER_SLICE = 2
-"""A chunk is about a hundred entries, and they take about 2 ms."""
+"""A chunk has about a hundred entries, which take about 2 ms."""
 PACE_DEBT_S = 0.05
 NEW_EPOCH_RETRY_S = 0.3
 NEW_EPOCH_WAIT_S = 2.0
-"""Without a new epoch after this long the flows are said again under the old one."""
+"""If no new epoch arrives within this time, the flows are republished under the old one."""
 DUMP_RETRY_S = 0.5
 ADOPTED_WATCH_S = 5.0
 DIGEST_S = 1.0
@@ -59,7 +60,7 @@ PASS_FLAGS = Flag.UNPASSED | Flag.PASSED_BY | Flag.ADOPTED
 
 
 class Holder:
-    """Everything syncd does for the groups this node holds."""
+    """Replicates the groups that this node holds: publishes their events, passes and digests."""
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class Holder:
         self._timeouts_s = timeouts_s
         self._ports = ports
         self.held: dict[int, Held] = {}
-        self._before: dict[int, Held] = {}  # What was held, until it is held again.
+        self._previous: dict[int, Held] = {}  # The last state of groups no longer held.
         self._drained, self._drains = True, 0
         self._labels = LabelWatch(applier.probe_labels)
         self.expectations = HolderExpectations(registry, applier, publisher, self._publish)
@@ -97,7 +98,8 @@ class Holder:
     # -- roles
 
     def start(self, effect: StartHolding, *, now: float) -> None:
-        old, before = self.held.pop(effect.group, None), self._before.pop(effect.group, None)
+        """Begin holding a group under an epoch, and schedule its takeover, repair or recovery."""
+        old, before = self.held.pop(effect.group, None), self._previous.pop(effect.group, None)
         liberal = LiberalFlows(self._registry, effect.group, self._ports.strict)
         if old is not None:
             old.cancel()
@@ -108,7 +110,7 @@ class Holder:
             held.recovering = True
             held.scan = self._ports.start_dump(effect.group)
             if effect.contiguous:
-                # Nobody else has forwarded since: what the kernel holds is not stale.
+                # No other node has forwarded since, so the kernel's entries are not stale.
                 self._groups[effect.group].suspect = False
         elif effect.contiguous and before and before.ready and before.epoch == effect.epoch:
             self.counters["roles_resumed"] += 1
@@ -117,54 +119,60 @@ class Holder:
             held.recovering = old is not None and old.recovering
             held.want_take = True
             if self.facts(effect.group) == HoldFacts():
-                # The successor first: who has the same flows is synced now, not after adoption.
-                self._say_digest(effect.group, held, now)
+                # Send the digest first, so that a follower with the same flows is synced now and
+                # not only after adoption.
+                self._send_digest(effect.group, held, now)
 
-    def _say_digest(self, group: int, held: Held, now: float) -> None:
+    def _send_digest(self, group: int, held: Held, now: float) -> None:
+        """Send the group's digest to the peers, and schedule the next one."""
         held.digest_at = now + DIGEST_S
-        for said in say_digest(self._registry, group, held.epoch):
-            self._outbox.put(said)
+        for digest in say_digest(self._registry, group, held.epoch):
+            self._outbox.put(digest)
 
     def stop(self, group: int) -> None:
+        """Stop holding a group, and keep its state in case the same epoch resumes."""
         held = self.held.pop(group, None)
         if held is not None:
             held.cancel()
             self._registry.clear_all(group, PASS_FLAGS | Flag.LIBERAL)
-            self._before[group] = held
+            self._previous[group] = held
 
     def close(self) -> None:
         for group in list(self.held):
             self.stop(group)
 
     def ready_epoch(self, group: int) -> int | None:
-        """The epoch under which a snapshot may be served, or None."""
+        """Return the group's epoch if this node can serve a snapshot of it, else None."""
         held = self.held.get(group)
         return held.epoch if held is not None and held.ready else None
 
     @property
     def epochs(self) -> dict[int, int]:
-        """Of the held groups."""
+        """The epoch of each held group."""
         return {group: held.epoch for group, held in self.held.items()}
 
     @property
     def passing(self) -> list[int]:
-        """The groups of which a pass is under way: it must know of each death."""
+        """The held groups with a running pass, which must be told of every destroyed flow."""
         return [group for group, held in self.held.items() if held.own_pass is not None]
 
     def check_again(self, group: int) -> None:
-        """A peer's repair did not help: is our own registry as our kernel?"""
+        """Schedule a pass that compares the registry with the kernel, after a peer's repair
+        failed.
+        """
         held = self.held.get(group)
         if held is not None and held.own_pass is None:
             self.counters["passes_in_doubt"] += 1
             held.want_repair = True
 
     def progress(self, group: int, *, now: float) -> SyncPassStatus | None:
+        """Return the progress of the group's running or last pass, if there is one."""
         held = self.held.get(group)
         progress = None if held is None else held.progress
         return None if progress is None else progress.facts(now=now)
 
     def facts(self, group: int) -> HoldFacts:
-        """What tells whether this node is synced for a group that it holds."""
+        """Return the facts that decide whether this node is synced for a group that it holds."""
         held = self.held.get(group)
         if held is None:
             return HoldFacts()
@@ -176,7 +184,7 @@ class Holder:
     # -- events
 
     def on_events(self, events: list[CtEvent | ExpectEvent], *, now: float) -> list[CtEvent]:
-        """Publish what is ours; the events of groups that are not held come back."""
+        """Publish the events of held groups, and return the events of other groups."""
         epochs = self.epochs
         others: list[CtEvent] = []
         for event in events:
@@ -184,7 +192,7 @@ class Holder:
                 self.expectations.on_event(event, epochs, now=now)
                 continue
             if event.pid == self._applier.port_id:
-                self.counters["echoes_heard"] += 1  # `sync.conntrack.event_filter` is not there.
+                self.counters["echoes_heard"] += 1  # The socket filter is not attached.
                 continue
             key = event.entry.key
             held = self.held.get(mark_group(event.entry.mark))
@@ -204,25 +212,31 @@ class Holder:
         return others
 
     def on_deaths(self, deaths: list[tuple[int, int]]) -> None:
-        """Group and hash of flows whose end was said natively: the passes under way must not take
-        them for living."""
+        """Tell the running passes of flows whose destruction the native codec has published.
+
+        Each item is a group and a flow hash.
+        """
         for group, flow in deaths:
             held = self.held[group]
             if held.own_pass is not None and not held.own_pass.note_death(flow):
                 self._too_many_deaths(held)
 
     def _too_many_deaths(self, held: Held) -> None:
+        """Restart a pass because more flows have ended than it can remember."""
         self.counters["passes_too_many_deaths"] += 1
         held.pass_again()
 
     def on_drained(self) -> None:
-        """The event socket was empty: what is dumped from now on is not older than any event."""
-        self._drained = not self.deleted.undecided  # It would miss what may be put back.
+        """Record that the event socket is empty, so that a later dump is newer than all events."""
+        self._drained = not self.deleted.undecided  # A dump would miss flows to be restored.
         self._drains += self._drained
 
     def on_overrun(self) -> None:
-        """Events were lost. The kernel goes on dropping until the queue is empty, and what still
-        waits in it is older than the loss, so the repairing dump must not begin before."""
+        """Schedule a repair pass for every held group, because conntrack events were lost.
+
+        The pass must wait until the event queue is empty: the kernel keeps dropping events until
+        then, and the queued events are older than the loss.
+        """
         self.counters["event_overruns"] += 1
         self._drained = False
         for held in self.held.values():
@@ -233,36 +247,36 @@ class Holder:
     # -- time and work
 
     def next_at(self) -> float | None:
-        """When `work` has something to do again, if nothing wakes the loop."""
+        """Return when `work` is next due, or None if nothing is scheduled."""
         times = [time for held in self.held.values() for time in held.times(NEW_EPOCH_RETRY_S)]
         times += [time for part in (self.expectations, *self.end_checks) for time in part.times()]
         return min(times, default=None)
 
     def busy(self, *, now: float) -> bool:
-        """Is there work that should not wait for an event?"""
+        """Return True if work is ready, so that the main loop should not wait."""
         parts = self.expectations.busy or self.deleted.busy
         return bool(self.held) and (
             parts or any(held.busy(now=now) for held in self.held.values())
         )
 
     def work(self, *, now: float) -> None:
-        """One slice for each held group."""
+        """Do one bounded slice of each held group's passes, digests and checks."""
         if self.held:
             self._publisher.labelled = self._labels.node_sets_any(now=now)
         for group, held in list(self.held.items()):
             if held.scan is not None:
                 if now >= held.retry_at:
-                    self._scan(group, held, now)
+                    self._scan_for_recovery(group, held, now)
             elif held.epoch_wait_until is not None:
                 self._await_epoch(group, held, now)
             elif held.own_pass is not None:
-                self._step(group, held, now)
+                self._advance_pass(group, held, now)
             else:
                 if now >= held.refresh_at:
                     held.want_refresh = True
                 wanted = held.want_take or held.want_repair or held.want_refresh
                 if wanted and self._drained and now >= held.retry_at:
-                    self._begin(group, held, now)
+                    self._begin_pass(group, held, now)
             if held.own_pass is not None and not held.ready:
                 held.liberal.wait_for_adoption(now=now)
             held.liberal.work(self._applier, self._ports.start_gathered, now=now)
@@ -270,12 +284,15 @@ class Holder:
                 held.adopted_until = 0.0
                 self._registry.clear_all(group, Flag.ADOPTED)
             if held.ready and now >= held.digest_at:
-                self._say_digest(group, held, now)
+                self._send_digest(group, held, now)
         self.expectations.work(self.epochs, now=now)
         for check in self.end_checks:
             check.work(self.held, now=now)
 
-    def _scan(self, group: int, held: Held, now: float) -> None:
+    def _scan_for_recovery(self, group: int, held: Held, now: float) -> None:
+        """After a restart, read the group's dump to find out whether there are flows to
+        recover.
+        """
         assert held.scan is not None
         chunk = held.scan.take()
         found = chunk is not None and any(publishable(entry) for entry in chunk)
@@ -296,7 +313,10 @@ class Holder:
             held.want_take = True
 
     def _await_epoch(self, group: int, held: Held, now: float) -> None:
-        """`start` replaces this state when leased has a new epoch."""
+        """Ask hafw-leased for a new epoch, repeatedly, and give up after `NEW_EPOCH_WAIT_S`.
+
+        When the new epoch arrives, `start` replaces this state.
+        """
         assert held.epoch_wait_until is not None
         if now >= held.epoch_wait_until:
             self.counters["recoveries_without_new_epoch"] += 1
@@ -307,9 +327,10 @@ class Holder:
             reason = "syncd restarted on the ACTIVE node and has no registry"
             self._ports.send_to_leased(NewEpochRequest(group, held.epoch, reason))
 
-    def _begin(self, group: int, held: Held, now: float) -> None:
-        # A take-over says all, also under an epoch in which all was said: the pause before it may
-        # have swallowed a refresh.
+    def _begin_pass(self, group: int, held: Held, now: float) -> None:
+        """Start a takeover, repair or refresh pass over the group's conntrack entries."""
+        # A takeover publishes everything, even under an epoch in which that was already done: a
+        # refresh may have been missed during the pause before it.
         held.says_all = held.want_refresh or held.want_take
         kind = "take" if held.want_take else "repair" if held.want_repair else "refresh"
         held.progress = PassProgress(kind, self._registry.count(group), now)
@@ -325,7 +346,7 @@ class Holder:
             refresh=held.says_all,
         )
         self.deleted.arm(now=now)
-        # Of few flows the reference learns which are liberal, and that spares dumps.
+        # With few flows, the Python path records which are liberal, which saves later dumps.
         if self._ports.adopter is not None and held.progress.total > BY_GET_MAX:
             held.adopter = held.own_pass.natively(self._ports.adopter)
             held.dump = self._ports.start_raw(group)
@@ -334,14 +355,14 @@ class Holder:
         held.want_take = held.want_repair = held.want_refresh = False
         self.counters["passes_refresh" if kind == "refresh" else "passes_take"] += 1
 
-    def _step(self, group: int, held: Held, now: float) -> None:
-        """A few chunks, at the pass's pace."""
+    def _advance_pass(self, group: int, held: Held, now: float) -> None:
+        """Process a few chunks of the running pass's dump, within the pass's rate limit."""
         assert held.own_pass is not None
         if held.dump is None:
-            self._end(group, held, now)
+            self._end_pass(group, held, now)
             return
-        leisurely = held.ready and not held.overrun
-        rate = float(REFRESH_ENTRIES_PER_S if leisurely else TAKE_ENTRIES_PER_S)
+        is_refresh = held.ready and not held.overrun
+        rate = float(REFRESH_ENTRIES_PER_S if is_refresh else TAKE_ENTRIES_PER_S)
         if held.progress is not None:  # Replicas of a large table must not expire meanwhile.
             rate = max(rate, 3 * held.progress.total / self._hold_s)
         for _ in range(CHUNKS_PER_SLICE):
@@ -352,8 +373,8 @@ class Holder:
                 break
             work = 0.0
             if sliced := isinstance(chunk, bytes):
-                plain, chunk = self._plain(held, chunk)
-                work = plain / (1 if leisurely else PLAIN_PER_ENTRY)
+                plain, chunk = self._adopt_natively(held, chunk)
+                work = plain / (1 if is_refresh else PLAIN_PER_ENTRY)
             if held.everywhere:
                 chunk = [entry for entry in chunk if self._is_stray(entry, group)]
                 held.strays += len(chunk)
@@ -363,7 +384,7 @@ class Holder:
             if output.again:
                 current = [e for key in output.again if (e := self._applier.look_up(key))]
                 self._carry_out(held.own_pass.on_entries(current, current=True))
-            # A turn that came late may catch up a little.
+            # A turn that ran late may catch up a little.
             held.next_chunk_at = (
                 max(held.next_chunk_at, now - PACE_DEBT_S) + (work + len(chunk)) / rate
             )
@@ -383,8 +404,11 @@ class Holder:
         held.dump = None
         held.drains_wanted = self._drains + 1
 
-    def _plain(self, held: Held, chunk: bytes) -> tuple[int, list[FlowEntry]]:
-        """How many entries of a raw chunk are dealt with natively, and the others."""
+    def _adopt_natively(self, held: Held, chunk: bytes) -> tuple[int, list[FlowEntry]]:
+        """Adopt and publish the ordinary entries of a raw chunk natively.
+
+        Return their number, and the remaining entries for the Python path.
+        """
         assert held.adopter is not None
         assert held.progress is not None
         done, adopted, runs, rest = held.adopter.walk(
@@ -396,35 +420,42 @@ class Holder:
         held.progress.note(done, adopted)
         return done, parse_dump(rest).entries
 
-    def _end(self, group: int, held: Held, now: float) -> None:
-        """The dump is through: when no event waits, what nothing has shown has vanished."""
+    def _end_pass(self, group: int, held: Held, now: float) -> None:
+        """End a pass whose dump is complete, once the event queue has been drained.
+
+        Flows that neither the dump nor an event has shown are dropped from the registry.
+        """
         assert held.own_pass is not None
         if self._drains < held.drains_wanted:
             return
         taken = held.progress is not None and held.progress.kind == "take"
         if taken and not held.everywhere and self._registry.count_flag(group, Flag.UNPASSED):
-            # Gone, or without the mark by which the dump chose.
+            # These flows are gone, or have lost the mark that the dump filtered on.
             held.everywhere, held.dump = True, self._ports.start_everywhere()
             return
         held.own_pass.finish()
         held.own_pass, held.everywhere = None, False
-        # Their keys are not known: the next digest tells the peers.
+        # Their keys are unknown, so the peers learn of them from the next digest.
         vanished = self._registry.drop_flagged(group, Flag.UNPASSED)
         self.counters["vanished"] += vanished
         if held.progress is not None and held.progress.kind == "refresh":
             held.unheard, held.strays = vanished, 0
-        self._finish(group, held, now)
+        self._mark_ready(group, held, now)
 
     def _is_stray(self, entry: FlowEntry, group: int) -> bool:
-        """A flow of the group by the registry, but not by its mark."""
+        """Return True if the registry has this flow in the group but its ct mark does not."""
         known = None if mark_group(entry.mark) == group else self._registry.get(entry.key)
         return known is not None and known.group == group and bool(known.flags & Flag.UNPASSED)
 
     def _carry_out(self, output: PassOutput) -> None:
+        """Apply a pass's kernel operations, then publish its deltas."""
         self._applier.apply(output.ops)
         self._publish(output.publications)
 
-    def _finish(self, group: int, held: Held, now: float) -> None:
+    def _mark_ready(self, group: int, held: Held, now: float) -> None:
+        """Mark the group as fully published after a pass, and schedule its digest and next
+        refresh.
+        """
         held.ready = True
         held.recovering = False
         if held.progress is not None:
@@ -440,11 +471,14 @@ class Holder:
     # -- publications
 
     def say_again(self, entry: FlowEntry) -> None:
-        """This process has changed it, so no event tells."""
+        """Publish an entry that hafw-syncd itself has changed, for which no event is received."""
         if (held := self.held.get(mark_group(entry.mark))) is not None:
             self._publish(self._publisher.publish(entry, held.epoch, refresh=True, looked_up=True))
 
     def _publish(self, effects: list[PublishEffect]) -> None:
+        """Queue deltas for the peers, first looking up the entries that an event left
+        incomplete.
+        """
         for effect in effects:
             if not isinstance(effect, LookUp):
                 self.expectations.watch(effect)

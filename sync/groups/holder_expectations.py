@@ -1,17 +1,20 @@
-"""The holder's side of expectations: events, look-ups that no event asks for, checks of a pass.
+"""Publishes the conntrack expectations of held groups, and polls what no event reports.
 
-*An expectation is made*: its master is looked up and published (with its sequence adjustment: the
-kernel sends the event before the payload is changed, and none when it is), then the expectation.
-`AGAIN_S` later the master is looked up once more. A first packet that makes a helper expect (TFTP,
-SIP) speaks before its own flow is in the table; then the expectation waits for the flow's NEW.
-SIP over TCP is rewritten with every message, also where nothing is expected: looked up once a
-second.
-One that is not active yet (SIP, between REGISTER and its answer) is looked up until it is: no
-event tells.
+When an expectation is created, its master is looked up and published, and then the expectation.
+The master is looked up again after `AGAIN_S`, for its sequence adjustment: the kernel sends the
+event before it changes the payload, and none afterwards. Three cases are special:
 
-*One is gone*: passed on if it was said, its master is held here, and the kernel really has it no
-more. The last matters: deleting a master raises this event with pid 0, also when we replace the
-master by a pristine one and make its expectations again.
+- If a flow's first packet creates the expectation (TFTP, SIP), the event arrives before the flow
+  is in the table. The expectation then waits for the flow's NEW event.
+- SIP over TCP is rewritten with every message, even if nothing is expected, so such a flow is
+  looked up once a second.
+- An inactive expectation (SIP, between REGISTER and its answer) is polled until it is active,
+  because no event reports that.
+
+The removal of an expectation is published if the expectation was published, its master is held
+here, and the kernel really no longer has it. The last check matters because deleting a master
+raises this event with pid 0, even when hafw-syncd replaces the master and recreates its
+expectations.
 """
 
 from __future__ import annotations
@@ -37,40 +40,47 @@ from sync.groups.publisher import PublishEffect, Publisher
 from sync.wire.delta import Delta, Upsert
 
 AGAIN_S = (0.002, 0.02)
-"""When the master is looked up again: usually the first finds the new adjustment."""
+"""The delays after which the master is looked up again. Usually the first finds the adjustment."""
 WAIT_S = (0.002, 0.005, 0.01, 0.03, 0.1)
-"""When to look whether the master of an early expectation has come."""
+"""The delays between checks whether the master of an early expectation has appeared."""
 INACTIVE_S = 0.005
 INACTIVE_SHARE = 0.3
 INACTIVE_S_MAX = 32.0
-"""An inactive one is looked up again after this share of its age, and at least that long; until
-it is as old as a SIP client waits for the answer (RFC 3261, timer F)."""
+"""An inactive expectation is polled again after `INACTIVE_SHARE` of its age, but at least
+`INACTIVE_S`. Polling ends when a SIP client would stop waiting (RFC 3261, timer F).
+"""
 WATCH_S = 1.0
 WATCHED_MAX = 1024
-"""Flows of SIP over TCP beyond this are looked up only when they expect something."""
+"""The limit on polled SIP-over-TCP flows. Others are looked up only when they expect something."""
 WAITING_MAX = 4096
 CHECKS_PER_SLICE = 40
 
 
-class _Again(msgspec.Struct, frozen=True):
+class _MasterLookup(msgspec.Struct, frozen=True):
+    """A scheduled second lookup of a master flow, to pick up its sequence adjustment."""
+
     due: float
     master: FlowKey
 
 
-class _Early(msgspec.Struct, frozen=True):
+class _EarlyExpectation(msgspec.Struct, frozen=True):
+    """An expectation that was reported before its master flow, and is waiting for it."""
+
     due: float
     expectation: Expectation
     attempt: int
 
 
-class _Inactive(msgspec.Struct, frozen=True):
+class _InactiveExpectation(msgspec.Struct, frozen=True):
+    """An inactive expectation that is polled until it becomes active."""
+
     due: float
     key: FlowKey
     made_at: float
 
 
 class _Check(msgspec.Struct, frozen=True):
-    """Of a pass: an expectation that the dump showed, or one that it did not show."""
+    """An expectation to verify after a pass. `shown` is None if the dump did not contain it."""
 
     group: int
     key: FlowKey
@@ -78,7 +88,7 @@ class _Check(msgspec.Struct, frozen=True):
 
 
 class HolderExpectations:
-    """Of all held groups."""
+    """Publishes the creation and removal of expectations whose master flows are held here."""
 
     def __init__(
         self,
@@ -90,27 +100,29 @@ class HolderExpectations:
         self._registry = registry
         self._applier = applier
         self._publisher = publisher
-        self._say = say
-        self._again: deque[_Again] = deque()
-        self._early: list[_Early] = []
-        self._inactive: list[_Inactive] = []
+        self._publish = say
+        self._master_lookups: deque[_MasterLookup] = deque()
+        self._early: list[_EarlyExpectation] = []
+        self._inactive: list[_InactiveExpectation] = []
         self._checks: deque[_Check] = deque()
         self._watched: dict[FlowKey, None] = {}
         self._watch_at = 0.0
-        self._looks: deque[FlowKey] = deque()
+        self._lookups: deque[FlowKey] = deque()
         self.counters: Counter[str] = Counter()
 
     @property
     def busy(self) -> bool:
-        return bool(self._checks or self._looks)
+        """Whether lookups are queued, so that `work` should be called without delay."""
+        return bool(self._checks or self._lookups)
 
     def times(self) -> list[float]:
-        """When there is work to do."""
-        due = [item.due for item in self._again] + [item.due for item in self._early]
+        """Return the times at which `work` must be called."""
+        due = [item.due for item in self._master_lookups] + [item.due for item in self._early]
         due += [item.due for item in self._inactive]
         return [*due, self._watch_at] if self._watched else due
 
     def on_event(self, event: ExpectEvent, held: Mapping[int, int], *, now: float) -> None:
+        """Publish a created or removed expectation, or queue it until its master is known."""
         if event.pid == self._applier.port_id:
             return
         expectation = event.expectation
@@ -118,20 +130,23 @@ class HolderExpectations:
             self._early = [e for e in self._early if e.expectation.key != expectation.key]
             self._on_gone(expectation.key, held)
         elif expectation.master in self._registry:
-            self._on_made(expectation, held, now)
+            self._on_created(expectation, held, now)
         else:
-            self._wait(_Early(now + WAIT_S[0], expectation, 0))
+            self._await_master(_EarlyExpectation(now + WAIT_S[0], expectation, 0))
 
-    def watch(self, said: Delta) -> None:
-        """This is about to be said."""
-        if not isinstance(said, Upsert) or said.entry.helper != "sip":
+    def watch(self, delta: Delta) -> None:
+        """Start polling the flow of an outgoing delta, if the flow is SIP over TCP."""
+        if not isinstance(delta, Upsert) or delta.entry.helper != "sip":
             return
-        key = said.entry.key
+        key = delta.entry.key
         if key.orig.proto == IPPROTO_TCP and len(self._watched) < WATCHED_MAX:
             self._watched[key] = None
 
     def on_pass(self, group: int, found: list[Expectation]) -> None:
-        """A pass over the group is through, and its dump showed these of all groups."""
+        """Queue checks that reconcile a group's known expectations with those of a pass's dump.
+
+        `found` has the expectations of all groups.
+        """
         shown = {one.key: one for one in found if self._group_of(one.master) == group}
         known = self._registry.expectations.all()
         keys = {one.key: None for one in known if self._group_of(one.master) == group}
@@ -139,81 +154,93 @@ class HolderExpectations:
         self._checks.extend(_Check(group, key, None) for key in keys if key not in shown)
 
     def work(self, held: Mapping[int, int], *, now: float) -> None:
-        """One slice."""
-        while self._again and self._again[0].due <= now:
-            self._look(self._again.popleft().master, held)
+        """Do a bounded batch of the lookups and checks that are due."""
+        while self._master_lookups and self._master_lookups[0].due <= now:
+            self._publish_master(self._master_lookups.popleft().master, held)
         early, self._early = self._early, []
         for item in early:
             if item.expectation.master in self._registry:
                 if self._exists(item.expectation.key):
-                    self._on_made(item.expectation, held, now)
+                    self._on_created(item.expectation, held, now)
             elif item.due > now:
                 self._early.append(item)
             else:
                 attempt = item.attempt + 1
                 if attempt < len(WAIT_S):
-                    self._wait(_Early(now + WAIT_S[attempt], item.expectation, attempt))
+                    self._await_master(
+                        _EarlyExpectation(now + WAIT_S[attempt], item.expectation, attempt)
+                    )
                 else:
-                    # Not ours, not worth a replica, or gone. A pass would find it.
+                    # The master is not held here, not replicated, or gone. A pass would find it.
                     self.counters["expectations_without_master"] += 1
         inactive, self._inactive = self._inactive, []
         for late in inactive:
             if late.due > now:
                 self._inactive.append(late)
             else:
-                self._look_active(late, held, now)
+                self._poll_inactive(late, held, now)
         if self._watched and now >= self._watch_at:
             self._watch_at = now + WATCH_S
-            self._looks = deque(self._watched)
-        for _ in range(min(CHECKS_PER_SLICE, len(self._looks))):
-            if self._look(key := self._looks.popleft(), held) is None:
+            self._lookups = deque(self._watched)
+        for _ in range(min(CHECKS_PER_SLICE, len(self._lookups))):
+            if self._publish_master(key := self._lookups.popleft(), held) is None:
                 self._watched.pop(key, None)
         for _ in range(min(CHECKS_PER_SLICE, len(self._checks))):
             self._check(self._checks.popleft(), held)
 
-    def _wait(self, item: _Early) -> None:
+    def _await_master(self, item: _EarlyExpectation) -> None:
+        """Queue an expectation until its master appears, unless the queue is full."""
         if len(self._early) < WAITING_MAX:
             self._early.append(item)
         else:
             self.counters["expectations_not_awaited"] += 1
 
-    def _on_made(self, expectation: Expectation, held: Mapping[int, int], now: float) -> None:
-        epoch = self._look(expectation.master, held)
+    def _on_created(self, expectation: Expectation, held: Mapping[int, int], now: float) -> None:
+        """Publish a new expectation after its master, and schedule the follow-up lookups."""
+        epoch = self._publish_master(expectation.master, held)
         if epoch is None:
             return
-        self._say(self._publisher.expected(expectation, epoch))
+        self._publish(self._publisher.expected(expectation, epoch))
         for delay in AGAIN_S:
-            if len(self._again) < WAITING_MAX:
-                self._again.append(_Again(now + delay, expectation.master))
-        self._again = deque(sorted(self._again, key=lambda item: item.due))
+            if len(self._master_lookups) < WAITING_MAX:
+                self._master_lookups.append(_MasterLookup(now + delay, expectation.master))
+        self._master_lookups = deque(sorted(self._master_lookups, key=lambda item: item.due))
         if expectation.flags & EXPECT_INACTIVE:
             self._await_active(expectation.key, now, now)
 
     def _await_active(self, key: FlowKey, made_at: float, now: float) -> None:
+        """Schedule the next poll of an inactive expectation, unless it is too old."""
         age_s = now - made_at
         if age_s < INACTIVE_S_MAX and len(self._inactive) < WAITING_MAX:
             due = now + max(INACTIVE_S, INACTIVE_SHARE * age_s)
-            self._inactive.append(_Inactive(due, key, made_at))
+            self._inactive.append(_InactiveExpectation(due, key, made_at))
         else:
             self.counters["expectations_never_active"] += 1  # The next pass finds it.
 
-    def _look_active(self, item: _Inactive, held: Mapping[int, int], now: float) -> None:
+    def _poll_inactive(
+        self, item: _InactiveExpectation, held: Mapping[int, int], now: float
+    ) -> None:
+        """Poll an inactive expectation: publish it if it has become active, else poll again
+        later.
+        """
         try:
             expectation = self._applier.get_expectation(item.key)
         except KernelError:
             self.counters["expectation_lookups_failed"] += 1
             return
         if expectation is None:
-            return  # An event tells that it is gone.
+            return  # An event reports its removal.
         if expectation.flags & EXPECT_INACTIVE:
             self._await_active(item.key, item.made_at, now)
             return
         epoch = held.get(self._group_of(expectation.master))
         if epoch is not None:
-            self._say(self._publisher.expected(expectation, epoch))
+            self._publish(self._publisher.expected(expectation, epoch))
 
-    def _look(self, master: FlowKey, held: Mapping[int, int]) -> int | None:
-        """Publish the master as it is now; the epoch of its group if that is held."""
+    def _publish_master(self, master: FlowKey, held: Mapping[int, int]) -> int | None:
+        """Look up and publish a master flow. Return its group's epoch, or None if gone or not
+        held.
+        """
         entry: FlowEntry | None = None
         try:
             entry = self._applier.get(master)
@@ -222,10 +249,11 @@ class HolderExpectations:
         epoch = None if entry is None else held.get(mark_group(entry.mark))
         if entry is None or epoch is None:
             return None
-        self._say(self._publisher.publish(entry, epoch, looked_up=True))
+        self._publish(self._publisher.publish(entry, epoch, looked_up=True))
         return epoch
 
     def _on_gone(self, key: FlowKey, held: Mapping[int, int]) -> None:
+        """Publish the removal of a known expectation, unless the kernel has it again."""
         known = self._registry.expectations.get(key)
         epoch = None if known is None else held.get(self._group_of(known.master))
         if epoch is None:
@@ -233,20 +261,22 @@ class HolderExpectations:
         if self._exists(key):
             self.counters["expectations_made_again"] += 1
         else:
-            self._say(self._publisher.unexpected(key, epoch))
+            self._publish(self._publisher.unexpected(key, epoch))
 
     def _check(self, check: _Check, held: Mapping[int, int]) -> None:
+        """Republish an expectation that a pass found, or publish the removal of one it missed."""
         epoch = held.get(check.group)
         if epoch is None:
             return
         if check.shown is None:
             if not self._exists(check.key):
-                self._say(self._publisher.unexpected(check.key, epoch))
+                self._publish(self._publisher.unexpected(check.key, epoch))
         elif check.key in self._registry.expectations or self._exists(check.key):
-            # Known ones are watched by events; another may have gone since the dump.
-            self._say(self._publisher.expected(check.shown, epoch, refresh=True))
+            # Events cover known expectations. An unknown one may have gone since the dump.
+            self._publish(self._publisher.expected(check.shown, epoch, refresh=True))
 
     def _exists(self, key: FlowKey) -> bool:
+        """Return True if the kernel has the expectation, or if the lookup fails."""
         try:
             return self._applier.get_expectation(key) is not None
         except KernelError:
@@ -254,5 +284,6 @@ class HolderExpectations:
             return True
 
     def _group_of(self, master: FlowKey) -> int:
+        """Return the group of a master flow, or 0 if the registry does not have it."""
         record = self._registry.get(master)
         return 0 if record is None else record.group

@@ -1,10 +1,10 @@
-"""Apply received changes in order: ordinary flows in native batches, the rest one by one.
+"""Applies received deltas in order: ordinary flows in native batches, the rest one by one.
 
-Without the native codec each delta goes to `ReplicaTable`, and what it asks for waits for `flush`.
-With it a payload is walked by `sync.native._codec.Receiver`, which fills a batch of requests and
-stops at what it leaves to the reference. Then the batch goes to the kernel, the reference handles
-that one delta, and what it asks for goes before the next batch: the order is that of the deltas,
-always.
+Without the native codec, each delta goes to `ReplicaTable`, and the resulting kernel operations
+wait for `flush`. With it, `sync.native._codec.Receiver` reads a payload into a batch of requests
+and stops at a delta that needs Python. The batch then goes to the kernel, Python handles that one
+delta, and its operations are applied before the next batch. So the kernel always sees the deltas
+in their order.
 """
 
 from __future__ import annotations
@@ -29,21 +29,26 @@ if TYPE_CHECKING:
 
 
 WATCHED_MAX = 4096
-"""Flows of which something was expected, before those of now are counted afresh."""
+"""The number of watched master flows at which the set is rebuilt from the current expectations."""
 
 Slow = Callable[[Delta], Superseded | None]
-"""The reference handles a delta; or it names a newer epoch, which the roles must learn first."""
+"""Handles one delta in Python. Returns `Superseded` if the roles must first learn a newer
+epoch.
+"""
 
 
 class Stopped(msgspec.Struct, frozen=True):
-    """Tell the roles what is `newer`, then hand in the `rest` of the datagram."""
+    """The result of a datagram that was interrupted by a delta with a newer epoch.
+
+    The caller passes `newer` to the roles, and then submits `rest` again.
+    """
 
     newer: Superseded
     rest: Arrived
 
 
 class Intake:
-    """Of all groups that others hold."""
+    """Turns received deltas into kernel writes, in order, using the native codec where it can."""
 
     def __init__(self, table: ReplicaTable, applier: Applier, receiver: Receiver | None) -> None:
         self._table = table
@@ -52,35 +57,37 @@ class Intake:
         self.read = reader(receiver)
         self._ops: list[KernelOp] = []
         self._sent = False
-        self._by_reference = 0
+        self._handled_in_python = 0
         self._counted = 0
 
     def ask(self, op: KernelOp) -> None:
-        """The reference wants this done; `flush` does it."""
+        """Queue a kernel operation from the Python path until `flush`."""
         self._ops.append(op)
 
     def live(self, item: Arrived, slow: Slow) -> Stopped | None:
-        """The deltas of a datagram, in order, up to one that `slow` does not handle yet."""
-        at, newer = self._take(item.deltas, item.epoch, slow, sender_id=item.sender_id)
+        """Process a datagram's deltas in order. Return the rest if one has an unknown newer
+        epoch.
+        """
+        at, newer = self._process(item.deltas, item.epoch, slow, sender_id=item.sender_id)
         return None if newer is None else Stopped(newer, replace(item, deltas=item.deltas[at:]))
 
     def snapshot(self, deltas: Deltas, epoch: int, group: int) -> None:
-        """All deltas of a chunk of a snapshot of `group`."""
+        """Process all deltas of one chunk of a snapshot of `group`."""
 
         def slow(delta: Delta) -> None:
             self._ops += self._table.on_snapshot_delta(delta, group)
 
-        self._take(deltas, epoch, slow, group=group)
+        self._process(deltas, epoch, slow, group=group)
 
     def apply_asked(self) -> None:
-        """What the reference has asked for is done before anything is taken natively."""
+        """Apply the queued Python operations, which must precede any further native batch."""
         if self._ops:
             self.flush()
             self._sent = True
 
     def take_count(self) -> int:
-        """How many deltas were handled since the last call."""
-        handled, receiver = self._by_reference, self._receiver
+        """Return the number of deltas handled since the last call."""
+        handled, receiver = self._handled_in_python, self._receiver
         if receiver is not None:
             handled += receiver.taken
             if (counted := receiver.take_counters()) is not None:
@@ -89,7 +96,9 @@ class Intake:
         return count
 
     def sweep(self, chunk: list[FlowEntry] | bytes, group: int) -> int:
-        """Delete what a chunk of a dump shows and has no place in the group: how many."""
+        """Delete the group's entries in a dump chunk that the holder does not have; return how
+        many.
+        """
         if isinstance(chunk, list):
             orphans: list[KernelOp] = [
                 Remove(entry.key)
@@ -101,8 +110,11 @@ class Intake:
         return self.sweep_raw(chunk, group)
 
     def sweep_raw(self, chunk: bytes, group: int, *, passing: bool = False) -> int:
-        """As `sweep`; or, `passing`, what the chunk shows of the group has passed
-        (`Flag.UNPASSED`), and what of it nobody knows is deleted."""
+        """Sweep a raw dump chunk natively, and return the number of entries deleted.
+
+        Normally this does the same as `sweep`. With `passing`, it clears `Flag.UNPASSED` on the
+        flows that the registry knows, and deletes only the others.
+        """
         receiver = self._receiver
         assert receiver is not None
         self.send()
@@ -115,7 +127,9 @@ class Intake:
         return found
 
     def flush(self) -> bool:
-        """Everything collected goes to the kernel; whether anything did since the last time."""
+        """Write everything collected to the kernel. Return True if anything was written since the
+        last call.
+        """
         self.send()
         if self._ops:
             ops, self._ops = self._ops, []
@@ -124,11 +138,13 @@ class Intake:
         sent, self._sent = self._sent, False
         return sent
 
-    def _take(
+    def _process(
         self, deltas: Deltas, epoch: int, slow: Slow, *, sender_id: int = 0, group: int = 0
     ) -> tuple[int, Superseded | None]:
-        """Those of a sender's stream, or of a snapshot of `group`: where it stopped, and why, if
-        that is not the end."""
+        """Process deltas from a sender's stream, or from a snapshot of `group`.
+
+        Return the position reached and, if that is not the end, the newer epoch that stopped it.
+        """
         if isinstance(deltas, list):
             self.send()
             for at, delta in enumerate(deltas):
@@ -155,20 +171,21 @@ class Intake:
         return at, None
 
     def _handle(self, delta: Delta, slow: Slow) -> Superseded | None:
+        """Pass one delta to the Python handler, and count it unless it has a newer epoch."""
         newer = slow(delta)
         if newer is None:
-            self._by_reference += 1
+            self._handled_in_python += 1
             self._watch(delta)
         return newer
 
     def send(self) -> None:
-        """What was collected natively goes to the kernel."""
+        """Write the native batch of requests to the kernel."""
         if self._receiver is not None and self._receiver.batch.messages:
             self._applier.apply_native(self._receiver.batch)
             self._sent = True
 
     def _watch(self, delta: Delta) -> None:
-        """From now on the reference handles the flow of which something is expected."""
+        """Make the native codec leave a flow to Python if this delta is about its expectations."""
         receiver = self._receiver
         if receiver is None:
             return

@@ -1,13 +1,13 @@
-"""Adopted TCP flows that are still liberal: found out, one by one or by a dump, and made strict.
+"""Finds adopted TCP flows whose windows the kernel has learned, and makes them strict.
 
-No event tells when the kernel has learnt a flow's windows (0x20 on both sides), so the owner asks
-again and again. Clearing 0x08 is not published: it is true of this node alone (see
-docs/internals/kernel-facts.md).
+No event reports that the kernel has learned a flow's windows (MAXACK_SET on both sides), so the
+holder polls. Clearing BE_LIBERAL is not published, because it applies to this node only
+(docs/internals/kernel-facts.md).
 
-The registry's LIBERAL flag says which flows they are. While they are few their keys are known here
-too, and each is asked for once a second. If there are more, the whole group is dumped, and judged
-natively where there is a native codec, so that a second is enough for some hundred thousand
-entries; the keys of what is left after a dump are known again if it is few.
+The registry's LIBERAL flag marks the flows. While they are few, their keys are also kept here, and
+each is looked up once a second. Otherwise the whole group is dumped; the native codec can check
+several hundred thousand entries a second. If few flows remain after a dump, their keys are kept
+again.
 """
 
 from __future__ import annotations
@@ -31,22 +31,25 @@ if TYPE_CHECKING:
 
 POLL_S = 1.0
 IDLE_POLL_S = 2.5
-"""After a dump that showed no flow whose windows are learnt. With the time of the dump itself it
-is what a flow with packets both ways stays liberal for at most."""
+"""The interval after a dump that made no flow strict. Together with the duration of the dump, it
+bounds how long a flow with packets in both directions stays liberal.
+"""
 AFTER_ADOPTION_S = 0.2
 BY_GET_MAX = 512
-"""Up to this many flows are asked for one by one; more by a dump."""
+"""Up to this many flows are looked up one by one. More are found by a dump."""
 LOOKUPS_PER_SLICE = 40
 RAW_CHUNKS_PER_SLICE = 4
 
 
 class LiberalFlows:
-    """Of one held group."""
+    """Polls one held group's liberal TCP flows, and makes them strict once their windows are
+    known.
+    """
 
     def __init__(
         self, registry: FlowRegistry, group: int, strict: StrictMaker | None = None
     ) -> None:
-        """With `strict` the dumps that `work` is given are gathered."""
+        """If `strict` is given, the dumps that `work` starts deliver raw chunks for it."""
         self._registry = registry
         self._group = group
         self._strict = strict
@@ -55,44 +58,53 @@ class LiberalFlows:
         self._todo: list[FlowKey] = []
         self._dump: Dumper | None = None
         self._learnt = 0
-        """Flows that the dump under way, or the last one, made strict."""
+        """The number of flows that the running or last dump has made strict."""
 
     def __len__(self) -> int:
         return self._registry.count_flag(self._group, Flag.LIBERAL)
 
     @property
     def busy(self) -> bool:
+        """Whether lookups or dump chunks are waiting, so that `work` should be called without
+        delay.
+        """
         dump = self._dump
         return bool(self._todo) or (dump is not None and (dump.ready or dump.done))
 
     def add(self, key: FlowKey) -> None:
-        """A flow in the registry is liberal."""
-        if self._is_of_handoff(key):
+        """Start polling a liberal flow, unless the hand-off is responsible for it."""
+        if self._is_handed_off(key):
             return
         if self._registry.set(key, Flag.LIBERAL) and len(self._keys) < BY_GET_MAX:
             self._keys.add(key)
 
     def on_destroyed(self, key: FlowKey) -> None:
-        """The flow is not in the registry any more."""
+        """Forget a flow that has left the registry."""
         self._keys.discard(key)
 
     def wait_for_adoption(self, *, now: float) -> None:
-        """Postpone the next poll while the group is being adopted: a dump would also show replicas
-        whose windows adoption has yet to put in doubt (`sync.groups.own_pass`)."""
+        """Postpone the next poll while the group is being adopted.
+
+        A dump would also show replicas whose windows adoption has yet to reset
+        (`sync.groups.table_pass`).
+        """
         self.poll_at = max(self.poll_at, now + AFTER_ADOPTION_S)
 
     def cancel(self) -> None:
+        """Cancel the running dump and the queued lookups."""
         if self._dump is not None:
             self._dump.cancel()
             self._dump = None
         self._todo.clear()
 
     def work(self, applier: Applier, start_dump: Callable[[int], Dumper], *, now: float) -> None:
-        """One slice."""
+        """Do one bounded step: process dump chunks or lookups, or start the next poll if it is
+        due.
+        """
         if self._dump is not None:
             self._step(applier, self._dump, now)
         elif self._todo:
-            self._judge(applier, self._look_up(applier))
+            self._make_strict(applier, self._look_up(applier))
         elif now >= self.poll_at and len(self):
             self.poll_at = now + POLL_S
             if len(self) > len(self._keys):
@@ -102,19 +114,21 @@ class LiberalFlows:
                 self._todo = list(self._keys)
 
     def _step(self, applier: Applier, dump: Dumper, now: float) -> None:
+        """Process a few chunks of the dump, and schedule the next poll when it is complete."""
         for _ in range(1 if self._strict is None else RAW_CHUNKS_PER_SLICE):
             chunk = dump.take_any()
             if isinstance(chunk, bytes):
-                self._judge_raw(applier, chunk)
+                self._make_strict_natively(applier, chunk)
             elif chunk is not None:
-                self._learnt += self._judge(applier, chunk)
+                self._learnt += self._make_strict(applier, chunk)
             else:
                 break
         if dump.done:
             self._dump = None
             self.poll_at = now + (POLL_S if self._learnt else IDLE_POLL_S)
 
-    def _judge_raw(self, applier: Applier, chunk: bytes) -> None:
+    def _make_strict_natively(self, applier: Applier, chunk: bytes) -> None:
+        """Make the flows of a raw dump chunk strict natively, if their windows are known."""
         strict = self._strict
         assert strict is not None
         at = 0
@@ -128,6 +142,7 @@ class LiberalFlows:
         strict.batch.clear()
 
     def _look_up(self, applier: Applier) -> list[FlowEntry]:
+        """Look up a batch of the queued flows, and forget those that are gone."""
         entries: list[FlowEntry] = []
         for _ in range(min(LOOKUPS_PER_SLICE, len(self._todo))):
             key = self._todo.pop()
@@ -141,13 +156,13 @@ class LiberalFlows:
                 entries.append(entry)
         return entries
 
-    def _judge(self, applier: Applier, entries: list[FlowEntry]) -> int:
-        """How many were made strict."""
+    def _make_strict(self, applier: Applier, entries: list[FlowEntry]) -> int:
+        """Make the entries strict whose windows are known, and return their number."""
         learnt: list[FlowKey] = []
         for entry in entries:
             if entry.tcp is None:
                 continue
-            if not is_liberal(entry) or self._is_of_handoff(entry.key):
+            if not is_liberal(entry) or self._is_handed_off(entry.key):
                 self._forget(entry.key)
             elif tcp_is_learnt(entry):
                 learnt.append(entry.key)
@@ -159,10 +174,12 @@ class LiberalFlows:
         applier.counters["made_strict"] += len(learnt)
         return len(learnt)
 
-    def _is_of_handoff(self, key: FlowKey) -> bool:
+    def _is_handed_off(self, key: FlowKey) -> bool:
+        """Return True if the hand-off manages this flow's TCP windows."""
         record = self._registry.get(key)
         return record is not None and bool(record.flags & OF_HANDOFF)
 
     def _forget(self, key: FlowKey) -> None:
+        """Stop polling a flow and clear its LIBERAL flag."""
         self._keys.discard(key)
         self._registry.clear(key, Flag.LIBERAL)

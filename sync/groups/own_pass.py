@@ -1,19 +1,19 @@
-"""Walk over the holder's own kernel entries and make the peers know them. Pure.
+"""A pass over the holder's conntrack entries that brings the peers up to date. Pure.
 
-One kind of pass serves four ends, since each means "make what the peers know equal to what the
-kernel has": taking a group over (adoption), repairing an overrun, refreshing the peers' hold
-timeouts, and recovering from a restart. For each entry of the dump:
+The same pass adopts a group after a takeover, repairs an event overrun, refreshes the peers' hold
+timeouts, and recovers from a restart. For each entry of the dump:
 
-* *stale TCP* is replaced by a pristine entry of its own state (docs/internals/kernel-facts.md);
-* a replica becomes ours: owner and chosen bits of the mark, and the normal timeout in place of
-  the hold, unless an event of the flow came meanwhile, for then a packet has set it already;
-* a liberal TCP replica that has seen packets must prove its windows again (`_may_be_outdated`);
-* it is published if the peers do not know it so, under the group's epoch.
+* A stale TCP entry is replaced by a pristine one in the same state
+  (docs/internals/kernel-facts.md).
+* A replica is adopted: its mark gets this node's owner and chosen bits, and the normal timeout
+  replaces the hold. If the flow has had an event meanwhile, a packet has already set the timeout.
+* A liberal TCP replica that has seen packets must prove its windows again (`_may_be_outdated`).
+* The entry is published under the group's epoch, unless the peers already have it that way.
 
-A dump lags behind the events: a flow that an event named since the pass began (PASSED_BY, or dead
-by its DESTROY) is left to its events. What the registry knew when the pass began and neither the
-dump nor an event has shown (UNPASSED) has vanished, once the event queue is empty too: its DESTROY
-was lost.
+A dump lags behind the events, so a flow that has had an event since the pass began (PASSED_BY, or
+destroyed) is left to its events. A flow that the registry had at the start, and that neither the
+dump nor an event has shown (UNPASSED) by the time the event queue is empty, has vanished: its
+DESTROY was lost.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from sync.native._codec import Adopter
 
 DEAD_MAX = 1 << 20
-"""Deaths during one pass that are remembered; after more it must begin again."""
+"""The number of destroyed flows that a pass remembers. With more, the pass must start again."""
 
 TIMEOUT_SYSCTLS = {
     **{
@@ -76,9 +76,9 @@ TIMEOUT_SYSCTLS = {
     },
     "generic": "nf_conntrack_generic_timeout",
 }
-"""Kind of timeout -> file in /proc/sys/net/netfilter."""
+"""The file in /proc/sys/net/netfilter for each kind of timeout."""
 SIP_TIMEOUT = "/sys/module/nf_conntrack_sip/parameters/sip_timeout"
-"""The kind ``sip``: what its helper gives a UDP flow with each of its packets."""
+"""The file for the kind ``sip``: the timeout that the SIP helper sets on each UDP packet."""
 _FALLBACK_S = 600
 _SCTP_ESTABLISHED = SCTP_STATES.index("ESTABLISHED")
 
@@ -86,8 +86,10 @@ _SCTP_ESTABLISHED = SCTP_STATES.index("ESTABLISHED")
 def normal_timeout_s(
     entry: FlowEntry, timeouts_s: Mapping[str, int], *, tcp_state: int = -1
 ) -> int:
-    """What the kernel gives a flow in this state when a packet refreshes it; `tcp_state` is the
-    last one known, for an entry that does not say it."""
+    """Return the timeout that the kernel gives a flow in this state when a packet refreshes it.
+
+    `tcp_state` is the last known state, for an entry that does not include one.
+    """
     match entry.key.orig.proto:
         case proto if proto == IPPROTO_TCP:
             state = tcp_state if entry.tcp is None else entry.tcp.state
@@ -109,10 +111,12 @@ def normal_timeout_s(
 
 
 def _timeout_s(kind: str, timeouts_s: Mapping[str, int]) -> int:
+    """Return the timeout of this kind, falling back to the generic timeout."""
     return timeouts_s.get(kind, timeouts_s.get("generic", _FALLBACK_S))
 
 
 def is_liberal(entry: FlowEntry) -> bool:
+    """Return True if the entry is TCP and accepts any sequence number in either direction."""
     tcp = entry.tcp
     return tcp is not None and bool((tcp.flags_orig | tcp.flags_reply) & TCP_FLAG_BE_LIBERAL)
 
@@ -130,17 +134,18 @@ def _may_be_outdated(entry: FlowEntry) -> bool:
 
 
 class PassOutput(msgspec.Struct, frozen=True):
-    """What one chunk of the dump asks for: kernel writes first, then publications."""
+    """The actions for one chunk of a dump: kernel writes first, then publications."""
 
     ops: list[KernelOp]
     publications: list[PublishEffect]
     again: list[FlowKey]
-    """Stale flows of which an event came since: the dump may be older than a FIN, and replacing
-    by it would take the FIN back. To be looked up, and given to `on_entries` as `current`."""
+    """Stale flows that have had an event since the dump began. The dump may predate a FIN, which a
+    replacement would undo. The caller looks them up and passes them to `on_entries` as `current`.
+    """
 
 
 class OwnPass:
-    """One pass over the entries of one held group."""
+    """One walk over a held group's conntrack entries that adopts and publishes them."""
 
     def __init__(
         self,
@@ -173,7 +178,9 @@ class OwnPass:
         self.adopted = 0
 
     def natively(self, make: Callable[..., Adopter]) -> Adopter:
-        """What deals with its plain entries. The others are for `on_entries`."""
+        """Create the native adopter for this pass's ordinary entries. Others go to
+        `on_entries`.
+        """
         return make(
             group=self.number,
             epoch=self.epoch,
@@ -184,24 +191,33 @@ class OwnPass:
         )
 
     def on_event(self, event: CtEvent) -> bool:
-        """A packet's event named this flow, and has been published. False if the pass cannot
-        remember it: begin another."""
+        """Record that an event of a flow was published during the pass, which supersedes the dump.
+
+        Return False if the pass cannot remember more destroyed flows and must be restarted.
+        """
         key = event.entry.key
         if self._registry.set(key, Flag.PASSED_BY):
             self._registry.clear(key, Flag.UNPASSED)
         if event.kind is EventKind.DESTROY and publishable(event.entry):
-            # What was never worth a replica is not said anyway.
+            # A flow that was never publishable is not published by the pass either.
             return self.note_death(self._registry.hashes.flow(key))
         return True
 
     def note_death(self, flow: int) -> bool:
-        """The flow of this hash is gone; the dump may still show it. False as `touch`."""
+        """Remember the hash of a destroyed flow, which the dump may still show.
+
+        Return False if the limit is reached and the pass must be restarted.
+        """
         if len(self._dead) >= DEAD_MAX:
             return False
         self._dead.add(flow)
         return True
 
     def on_entries(self, entries: list[FlowEntry], *, current: bool = False) -> PassOutput:
+        """Return the kernel writes and deltas that adopt and publish these entries.
+
+        `current` means that the entries were just looked up, and so are newer than any event.
+        """
         ops: list[KernelOp] = []
         publications: list[PublishEffect] = []
         again: list[FlowKey] = []
@@ -212,12 +228,12 @@ class OwnPass:
             if record is None and self._dead and self._registry.hashes.flow(key) in self._dead:
                 continue
             touched = record is not None and bool(record.flags & Flag.PASSED_BY)
-            replaces = self._to_replace(entry, record)
+            replaces = self._must_replace(entry, record)
             if touched and replaces and not current:
                 again.append(key)
                 continue
             dispatched = self._is_dispatched(record)
-            adopt = None if replaces or dispatched else self._own(entry, record, touched=touched)
+            adopt = None if replaces or dispatched else self._adopt(entry, record, touched=touched)
             if replaces:
                 ops.append(self._pristine(entry))
             elif adopt is not None:
@@ -231,7 +247,7 @@ class OwnPass:
                 )
                 self._registry.clear(key, Flag.UNPASSED)
             if adopt is not None and adopt.timeout_s is not None:
-                # By its state in the dump, which may be older than a FIN.
+                # The timeout follows the state in the dump, which may predate a FIN.
                 self._registry.set(key, Flag.ADOPTED)
                 self.adopted += 1
             if replaces or is_liberal(entry):
@@ -239,37 +255,43 @@ class OwnPass:
         return PassOutput(ops, publications, again)
 
     def finish(self) -> None:
-        """The dump is through, and all it asked for is done. What is UNPASSED once the event
-        queue is empty has vanished."""
+        """Clear the pass's flags and the group's staleness, once the whole dump has been applied.
+
+        The caller drops the flows that are still UNPASSED.
+        """
         if self.replacing:
             self._group.suspect = False
             self._registry.clear_all(self.number, Flag.STALE)
         self._registry.clear_all(self.number, Flag.PASSED_BY)
 
     def _pristine(self, entry: FlowEntry) -> Pristine:
+        """Return the operation that replaces a stale entry with a fresh one owned by this node."""
         self._registry.clear(entry.key, Flag.STALE)
         timeout_s = normal_timeout_s(entry, self._timeouts_s)
         return Pristine(replace(entry, mark=self._own_mark(entry.mark), timeout_s=timeout_s))
 
-    def _own(self, entry: FlowEntry, record: Record | None, *, touched: bool) -> Adopt | None:
+    def _adopt(self, entry: FlowEntry, record: Record | None, *, touched: bool) -> Adopt | None:
+        """Return the operation that makes a replica this node's own, or None if it already is."""
         is_replica = record is not None and epoch_node(record.version.epoch) != self._node_id
         if mark_owner(entry.mark) == self._node_id and not is_replica:
             return None
-        fixed = entry.key.orig.proto == IPPROTO_GRE  # EPERM; `sync.conntrack.requests` says why.
+        fixed = entry.key.orig.proto == IPPROTO_GRE  # The kernel returns EPERM; see `requests`.
         timeout_s = None if touched or fixed else normal_timeout_s(entry, self._timeouts_s)
         return Adopt(entry.key, self._own_mark(entry.mark) & MARK_MASK, timeout_s)
 
-    def _to_replace(self, entry: FlowEntry, record: Record | None) -> bool:
+    def _must_replace(self, entry: FlowEntry, record: Record | None) -> bool:
+        """Return True if the entry is a stale TCP flow, which must be recreated."""
         stale = self._group.suspect if record is None else bool(record.flags & Flag.STALE)
         return stale and entry.key.orig.proto == IPPROTO_TCP and publishable(entry)
 
     def _is_dispatched(self, record: Record | None) -> bool:
-        """By this node, to the owner that its mark names."""
+        """Return True if this node has handed the flow off to the owner that its mark names."""
         if record is None or not record.flags & Flag.HANDED:
             return False
         return epoch_node(record.version.epoch) == self._node_id
 
     def _own_mark(self, mark: int) -> int:
+        """Return the ct mark with this group, and this node as owner. The user's bits are kept."""
         if mark_group(mark) == self.number:
             return with_owner(mark, self._node_id)
         return self._mark & MARK_MASK | mark & USER_MARK_MASK

@@ -1,18 +1,18 @@
-"""What the owner says of its flows: conntrack events and dumps in, deltas out. Pure.
+"""Turns conntrack events and dumps into the deltas that the holder publishes. Pure.
 
-An event is published if its entry belongs to a group that this node holds, whatever the owner bits
-of its mark say (after a takeover they still name the node before, until adoption rewrites them),
-and was not made by ourselves. TCP and SCTP are published from ASSURED on: a replica in SYN_SENT
-would drop the client's packets for ever, and a SYN flood replicates nothing. Other protocols are
-published at once. A DESTROY goes out only for what was published.
+An event is published if its entry belongs to a group that this node holds, and hafw-syncd did not
+cause it. The owner bits of the mark are ignored: after a takeover they name the previous node
+until adoption rewrites them. TCP and SCTP are published only once ASSURED, because a replica in
+SYN_SENT would drop the client's packets forever, and so that a SYN flood is not replicated. Other
+protocols are published at once. A DESTROY is sent only for a flow that was published.
 
-Identity: the first publication draws the flow's incarnation. Its version is (epoch, 0), `epoch`
-being the group's when the event was read; a flow that was published under an older epoch moves up
-with its next delta, which is what adoption is to the peers.
+A flow gets a random incarnation when it is first published. Its version is (epoch, 0), with the
+group's epoch at the time the event was read. A flow that was published under an older epoch moves
+to the new one with its next delta; this is how the peers see adoption.
 
-What an event leaves out (the state of TCP or SCTP, the master of an expected flow, sequence
-adjustment, labels on a node that sets any) and the peers need is looked up first. Expectations are
-said under their master's identity.
+If an event lacks something that the peers need, the entry is looked up first. That can be the TCP
+or SCTP state, the master of an expected flow, the sequence adjustment, or the labels on a node
+that sets any. Expectations are published with their master's incarnation and version.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ from sync.wire.delta import Delta, Destroy, ExpectDestroy, ExpectUpsert, Upsert,
 
 
 class RandomBits(Protocol):
-    """Where incarnations come from; `random.SystemRandom` in the daemon."""
+    """A source of random incarnations, such as `random.SystemRandom`."""
 
     def getrandbits(self, bits: int, /) -> int: ...
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """The event lacks what its first delta needs: GET the entry and `publish` it."""
+    """Effect: an event lacks data that its delta needs, so look the entry up and `publish` it."""
 
     key: FlowKey
     epoch: int
@@ -62,11 +62,12 @@ _OPEN = TCP_STATES.index("ESTABLISHED")
 
 
 def publishable(entry: FlowEntry) -> bool:
-    """Is this flow worth a replica yet?"""
+    """Return True if the flow should be replicated yet. TCP and SCTP must first be ASSURED."""
     return bool(entry.status & IPS_ASSURED) or entry.key.orig.proto not in _FROM_ASSURED_ON
 
 
-def _stateless(entry: FlowEntry) -> bool:
+def _lacks_state(entry: FlowEntry) -> bool:
+    """Return True if a TCP or SCTP entry lacks its protocol state."""
     proto = entry.key.orig.proto
     return (proto == IPPROTO_TCP and entry.tcp is None) or (
         proto == IPPROTO_SCTP and entry.sctp is None
@@ -74,7 +75,11 @@ def _stateless(entry: FlowEntry) -> bool:
 
 
 def with_known(entry: FlowEntry, known: Rich) -> FlowEntry:
-    """An event carries these only when they changed, master and sequence adjustment never."""
+    """Return the entry with its missing attributes (helper, labels, ...) filled in from `known`.
+
+    An event carries these attributes only when they change, and never the master or the sequence
+    adjustment.
+    """
     return replace(
         entry,
         helper=entry.helper if entry.helper is not None else known.helper,
@@ -87,11 +92,12 @@ def with_known(entry: FlowEntry, known: Rich) -> FlowEntry:
 
 
 def _lacks_seqadj(entry: FlowEntry) -> bool:
+    """Return True if the flow has a sequence adjustment that this entry does not include."""
     return bool(entry.status & IPS_SEQ_ADJUST) and entry.seqadj is None
 
 
-def _is_as_said(entry: FlowEntry, record: Record) -> bool:
-    """Nothing that is replicated and may change has changed."""
+def _is_unchanged(entry: FlowEntry, record: Record) -> bool:
+    """Return True if no replicated attribute has changed since the flow was last published."""
     return (
         entry.status & PUBLISHED_STATUS == record.status
         and (entry.tcp is None or entry.tcp.state == record.tcp_state)
@@ -101,11 +107,13 @@ def _is_as_said(entry: FlowEntry, record: Record) -> bool:
 
 
 def is_reborn(entry: FlowEntry, record: Record) -> bool:
-    """Another life of the same tuples and translation, and as such in the digest. A TCP flow that
-    was over and is open: a SYN makes another flow, whose NEW is not heard
-    (`sync.conntrack.event_filter`), and the DESTROY of the old one may have been lost; or it opens
-    the old entry again. An SCTP association with other tags (`hafw.policy.tables.event_masks` for
-    both)."""
+    """Return True if the entry is a new connection with the same tuples and NAT as the record.
+
+    This is a TCP flow that had closed and is open again. Either a SYN created a new entry, whose
+    NEW event is filtered out (`sync.conntrack.event_filter`), and the old one's DESTROY was lost;
+    or the SYN reopened the old entry. It is also an SCTP association with other verification tags.
+    See `hafw.policy.tables.event_masks` for both.
+    """
     if entry.tcp is not None:
         return entry.tcp.state <= _OPEN and record.tcp_state in TCP_OVER
     old, new = record.rich.sctp, entry.sctp
@@ -117,19 +125,25 @@ def is_reborn(entry: FlowEntry, record: Record) -> bool:
 
 
 class Publisher:
-    """The owner's side of the registry."""
+    """Decides which deltas to send for the holder's events and entries, and updates the
+    registry.
+    """
 
     def __init__(self, registry: FlowRegistry, rng: RandomBits) -> None:
         self._registry = registry
         self._rng = rng
         self.labelled = False
-        """This node sets labels. No event but that of the change carries them, so that each flow
-        is looked up before its first word."""
+        """True if this node sets conntrack labels. Only the event of a change carries them, so
+        each flow is then looked up before it is first published.
+        """
         self.counters: Counter[str] = Counter()
 
     def on_event(self, event: CtEvent, held: Mapping[int, int]) -> list[PublishEffect]:
-        """`held` is group -> epoch of the groups this node holds *now*, when it reads the event.
-        Events of our own making must have been taken out by their port id."""
+        """Return the deltas or lookups for one conntrack event.
+
+        `held` has the epoch of each group that this node holds when it reads the event. The caller
+        must already have removed the events that hafw-syncd caused, by their port id.
+        """
         entry = event.entry
         epoch = held.get(mark_group(entry.mark))
         if epoch is None:
@@ -138,8 +152,8 @@ class Publisher:
             case EventKind.DESTROY:
                 return self.destroyed(entry.key, epoch)
             case EventKind.NEW:
-                # The kernel makes an entry anew: whatever had this tuple before is gone, even
-                # if its DESTROY was lost.
+                # The kernel has created a new entry, so any earlier flow with this tuple is gone,
+                # even if its DESTROY was lost.
                 return [*self.destroyed(entry.key, epoch), *self.publish(entry, epoch)]
             case EventKind.UPDATE:
                 return self.publish(entry, epoch)
@@ -152,33 +166,36 @@ class Publisher:
         refresh: bool = False,
         looked_up: bool = False,
     ) -> list[PublishEffect]:
-        """The delta, if any, that brings the peers' view of `entry` up to date. `refresh`: say it
-        even if nothing changed. `looked_up`: the entry is whole, as a GET or a dump shows it."""
+        """Return the delta, if any, that brings the peers' view of `entry` up to date.
+
+        With `refresh`, a delta is returned even if nothing has changed. `looked_up` means that the
+        entry is complete, as a GET or a dump returns it.
+        """
         if entry.labels is not None and not any(entry.labels):
-            entry = replace(entry, labels=None)  # As the kernel says it, but in events.
+            entry = replace(entry, labels=None)  # Only events report all-zero labels.
         record = self._registry.get(entry.key)
         if record is None:
-            return self._first(entry, epoch, looked_up=looked_up)
+            return self._publish_new(entry, epoch, looked_up=looked_up)
         if entry.key.orig.proto == IPPROTO_SCTP and entry.sctp is None and not looked_up:
             self.counters["lookups"] += 1
             return [
                 LookUp(entry.key, epoch)
-            ]  # Said for its tags (`hafw.policy.tables.event_masks`).
-        said = entry
+            ]  # The tags are needed (`hafw.policy.tables.event_masks`).
+        reported = entry
         if record.is_rich:
             entry = with_known(entry, record.rich)
         stored = self._registry.hashes.contribution(entry, record.incarnation)
         if stored != record.contribution or is_reborn(entry, record):
-            # The tuple was re-used while we were not listening (overrun): a new life.
+            # The tuple was reused while events were lost, so this is a new incarnation.
             self.counters["reused_unheard"] += 1
-            entry = replace(said, helper=entry.helper)
+            entry = replace(reported, helper=entry.helper)
             gone = self.destroyed(entry.key, epoch)
-            return [*gone, *self._first(entry, epoch, looked_up=looked_up)]
+            return [*gone, *self._publish_new(entry, epoch, looked_up=looked_up)]
         current = record.version.epoch == epoch
         lacking = _lacks_seqadj(entry)
-        if current and not refresh and not lacking and _is_as_said(entry, record):
+        if current and not refresh and not lacking and _is_unchanged(entry, record):
             return []
-        if not looked_up and (lacking or _stateless(entry)):
+        if not looked_up and (lacking or _lacks_state(entry)):
             self.counters["lookups"] += 1
             return [LookUp(entry.key, epoch)]
         version = record.version if current else Version(epoch, 0)
@@ -187,17 +204,23 @@ class Publisher:
         return [Upsert(entry, record.incarnation, version, refresh and current)]
 
     def destroyed(self, key: FlowKey, epoch: int) -> list[PublishEffect]:
-        """The flow is gone from this kernel."""
+        """Remove a destroyed flow from the registry, and return its Destroy delta if it was
+        published.
+        """
         record = self._registry.remove(key)
         if record is None:
             return []
         self.counters["destroys"] += 1
-        return [Destroy(key, record.incarnation, self._at(record, epoch), record.contribution)]
+        return [
+            Destroy(
+                key, record.incarnation, self._version_under(record, epoch), record.contribution
+            )
+        ]
 
     def expected(
         self, expectation: Expectation, epoch: int, *, refresh: bool = False
     ) -> list[PublishEffect]:
-        """The delta, if any, for an expectation whose master is published already."""
+        """Return the delta, if any, for a new or changed expectation whose master is published."""
         record = self._registry.get(expectation.master)
         if record is None or expectation.master.orig.family != expectation.expected.family:
             self.counters["expectations_unsayable"] += 1
@@ -207,23 +230,30 @@ class Publisher:
         if not (news or refresh) or not self._registry.expectations.put(expectation):
             return []
         self.counters["expectations"] += 1
-        version = self._at(record, epoch)
+        version = self._version_under(record, epoch)
         return [ExpectUpsert(expectation, record.incarnation, version, refresh and not news)]
 
     def unexpected(self, key: FlowKey, epoch: int) -> list[PublishEffect]:
-        """The expectation is gone from this kernel, its master is not."""
+        """Return the delta, if any, for an expectation that was removed while its master
+        remains.
+        """
         gone = self._registry.expectations.remove(key)
         record = None if gone is None else self._registry.get(gone.master)
         if gone is None or record is None:
             return []
         self.counters["expectations_gone"] += 1
-        version = self._at(record, epoch)
+        version = self._version_under(record, epoch)
         return [ExpectDestroy(gone.master, gone.expected, record.incarnation, version)]
 
-    def _first(self, entry: FlowEntry, epoch: int, *, looked_up: bool) -> list[PublishEffect]:
+    def _publish_new(
+        self, entry: FlowEntry, epoch: int, *, looked_up: bool
+    ) -> list[PublishEffect]:
+        """Register a new flow and return its first delta, or a lookup if the entry is
+        incomplete.
+        """
         if not publishable(entry):
             return []
-        stateless = _stateless(entry)
+        stateless = _lacks_state(entry)
         orphan = bool(entry.status & IPS_EXPECTED) and entry.master is None
         if not looked_up and (stateless or orphan or self.labelled or _lacks_seqadj(entry)):
             self.counters["lookups"] += 1
@@ -237,5 +267,6 @@ class Publisher:
         return [Upsert(entry, incarnation, version, False)]
 
     @staticmethod
-    def _at(record: Record, epoch: int) -> Version:
+    def _version_under(record: Record, epoch: int) -> Version:
+        """Return the version for a flow's next delta under `epoch`."""
         return record.version if record.version.epoch == epoch else Version(epoch, 0)

@@ -1,18 +1,18 @@
-"""Repair a follower: find where kernel, registry and holder differ, and mend it.
+"""Finds and fixes differences between a follower's kernel, its registry and the holder.
 
-* *Digests* (`sync.flows.digests`) are compared as they come; what differs is asked for by
-  `sync.groups.follower`.
-* *A replica that goes* without our doing (it expired, somebody deleted it) is forgotten: the next
-  digest differs by it. If somebody put another flow in its place, that one is deleted.
-  Where very many go at once (`conntrack -F`) they are not looked up one by one: all are forgotten,
-  and a sweep deletes what others have put in their place.
-* *A replica whose mark somebody changed* gets it again: by its mark it is found when the group is
-  taken over.
-* *A left-over* is an entry of the group that something else made here. It is looked at again after
-  `LEFT_OVER_S`, for a node that has just taken over hears of its first flows before it hears of
-  its role; then it is deleted.
-* *A sweep* compares the kernel with the registry by a dump, after events were lost: what only the
-  kernel has is deleted, what only the registry has is forgotten.
+* Digests (`sync.flows.digests`) are compared as they arrive. `sync.groups.follower` fetches the
+  buckets that differ.
+* A replica that expires, or that another program deletes, is dropped from the registry, so the
+  next digest shows it as missing. If another flow has taken its place, that flow is deleted. If
+  very many go at once (`conntrack -F`), all are dropped without lookups, and a sweep deletes the
+  flows that have taken their places.
+* A replica whose mark another program changed gets its mark back, because a takeover finds
+  replicas by their mark.
+* A *leftover* is an entry of the group that something else created on this node. It is deleted if
+  it is still unknown after `LEFT_OVER_S`. The delay is needed because a node that has just taken
+  over sees its first flows before it learns of its role.
+* A *sweep* compares the kernel with the registry by a dump, after events were lost. It deletes
+  what only the kernel has, and forgets what only the registry has.
 """
 
 from __future__ import annotations
@@ -35,37 +35,44 @@ from sync.groups.roles import RoleState
 
 LEFT_OVER_S = 1.0
 LEFT_OVERS_MAX = 1024
-"""More are left to a sweep."""
+"""The limit on leftovers that are tracked one by one. More are left to a sweep."""
 SWEEP_AFTER_S = 0.2
-"""After the last loss of events: the kernel goes on dropping until the queue is empty."""
+"""The delay after the last event overrun. The kernel drops events until its queue is empty."""
 LOOKUPS_PER_SLICE = 40
 GONE_LOOKUPS_PER_S = 200
 MARKS_ALARM_S = 60.0
 
 
 class MarksRestored:
-    """Of replicas, for the status."""
+    """Counts, by group, the replicas whose ct mark had to be restored, for a status alarm."""
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
         self._at: dict[int, float] = {}
 
     def note(self, group: int, *, now: float) -> None:
+        """Count one restored mark in a group."""
         self._counts[group] += 1
         self._at[group] = now
 
     def lately(self, *, now: float) -> dict[int, int]:
-        """Group -> how many ever, if one was within `MARKS_ALARM_S`."""
+        """Return the total count for each group in which a mark was restored within
+        `MARKS_ALARM_S`.
+        """
         return {g: self._counts[g] for g, at in self._at.items() if now - at <= MARKS_ALARM_S}
 
 
 class _Sweep(msgspec.Struct):
+    """A running dump that compares one group's kernel entries with the registry."""
+
     group: int
     dump: Dumper
 
 
 class Upkeep:
-    """Of the groups that others hold."""
+    """Keeps a follower's kernel and registry consistent when replicas expire or others change
+    them.
+    """
 
     def __init__(
         self,
@@ -77,8 +84,9 @@ class Upkeep:
         delete_unknown_raw: Callable[[bytes, int], int],
         is_whole: Callable[[int], bool],
     ) -> None:
-        """`delete_unknown_raw`: `delete_unknown`, for what `start_dump` has raw. `is_whole`: the
-        last snapshot of the group was finished, and still holds."""
+        """`delete_unknown_raw` does the work of `delete_unknown` for raw chunks. `is_whole`
+        returns True if the group's last snapshot was complete and is still valid.
+        """
         self._registry = registry
         self._roles = roles
         self._applier = applier
@@ -87,43 +95,49 @@ class Upkeep:
         self._is_whole = is_whole
         self.watches = {group: DigestWatch() for group in roles}
         self._left_overs: dict[FlowKey, float] = {}
-        """Key -> when to look again; oldest first."""
+        """When each leftover is checked again, oldest first."""
         self._sweep_at: dict[int, float] = {}
         self._sweep: _Sweep | None = None
         self._lookups_left, self._lookups_at = GONE_LOOKUPS_PER_S, 0.0
         self.marks = MarksRestored()
         self.blank: set[int] = set()
-        """Groups of which this kernel had nothing at the start, and nothing but replicas since."""
+        """The groups that had no entries in this kernel at the start, and only replicas since."""
         self.counters: Counter[str] = Counter()
 
     # -- events of groups that are not held
 
     def on_events(self, events: list[CtEvent], *, now: float) -> None:
+        """Handle events of groups that other nodes hold: lost replicas, changed marks,
+        leftovers.
+        """
         for event in events:
             self.blank.discard(mark_group(event.entry.mark))
             record = self._registry.get(event.entry.key)
             if record is None:
                 self._on_unknown(event, now)
             elif self._roles[record.group].dirty:
-                pass  # What was ours until another holds, our own next pass would find.
+                pass  # These flows were this node's. Its next pass would find the change.
             elif event.kind is EventKind.DESTROY:
                 self._on_gone(event, record, now)
             elif mark_group(event.entry.mark) != record.group:
                 self._restore_mark(event.entry.key, record, now)
 
     def _restore_mark(self, key: FlowKey, record: Record, now: float) -> None:
+        """Write group and owner back into a replica's ct mark."""
         owner = epoch_node(record.version.epoch)
         self.counters["replica_marks_restored"] += 1
         self.marks.note(record.group, now=now)
         self._applier.apply([Adopt(key, hafw_mark(record.group, owner, owner), None)])
 
     def _may_look_up(self, now: float) -> bool:
+        """Consume one lookup of this second's budget. Return False if the budget is used up."""
         if now - self._lookups_at >= 1.0:
             self._lookups_at, self._lookups_left = now, GONE_LOOKUPS_PER_S
         self._lookups_left -= 1
         return self._lookups_left >= 0
 
     def _on_gone(self, event: CtEvent, record: Record, now: float) -> None:
+        """Handle a replica's DESTROY event: forget it, unless it has been recreated since."""
         key, group = event.entry.key, record.group
         if not self._may_look_up(now):
             self._sweep_at[group] = now + LEFT_OVER_S
@@ -137,18 +151,24 @@ class Upkeep:
         if entry is not None:
             life = self._registry.hashes.contribution(entry, record.incarnation)
             if life == record.contribution:
-                return  # It was made again since.
-            # By somebody else, as another flow: what its owner says of it would change this one.
+                return  # The replica has been recreated since.
+            # Another flow has taken its place, which the holder's deltas would then modify.
             self.counters["replicas_replaced_by_others"] += 1
             self._applier.apply([Remove(key)])
         self._forget(event, group)
 
     def _forget(self, event: CtEvent, group: int) -> None:
+        """Drop a vanished replica from the registry, and record that the group is missing a
+        flow.
+        """
         self._registry.remove(event.entry.key)
         self.counters["replicas_deleted_by_others" if event.pid else "replicas_expired"] += 1
         self.watches[group].note_missing()
 
     def _on_unknown(self, event: CtEvent, now: float) -> None:
+        """Schedule the check of a leftover, for an event of a flow that the registry does not
+        know.
+        """
         key, group = event.entry.key, mark_group(event.entry.mark)
         if event.kind is EventKind.DESTROY:
             self._left_overs.pop(key, None)
@@ -160,13 +180,15 @@ class Upkeep:
             self._sweep_at[group] = now + LEFT_OVER_S
 
     def on_overrun(self, *, now: float) -> None:
-        """Events were lost, and perhaps those of replicas that went."""
+        """Schedule a sweep of every group, because events about lost replicas may have been
+        dropped.
+        """
         self.blank.clear()
         for group in self._roles:
             self._sweep_at[group] = now + SWEEP_AFTER_S
 
     def _may_delete(self, group: int) -> bool:
-        """What the registry does not know has no place in this kernel."""
+        """Return True if entries of this group that the registry does not know may be deleted."""
         state = self._roles.get(group)
         return (
             state is not None
@@ -179,10 +201,15 @@ class Upkeep:
     # -- roles
 
     def owes_a_sweep(self, group: int) -> bool:
+        """Return True if a sweep of the group is scheduled or running."""
         return group in self._sweep_at or (self._sweep is not None and self._sweep.group == group)
 
     def stop(self, group: int) -> None:
-        """The group is ours now, or stale, or fetched as a whole: nothing here goes on."""
+        """Cancel the group's scheduled or running sweep.
+
+        Called when this node takes the group over, the group becomes stale, or a full snapshot
+        begins.
+        """
         self._sweep_at.pop(group, None)
         if self._sweep is not None and self._sweep.group == group:
             self._sweep.dump.cancel()
@@ -197,15 +224,16 @@ class Upkeep:
 
     @property
     def busy(self) -> bool:
+        """Whether the running sweep has results waiting."""
         return self._sweep is not None and (self._sweep.dump.ready or self._sweep.dump.done)
 
     def work(self, *, now: float) -> None:
-        """One slice."""
+        """Do one bounded step: check the leftovers that are due, and start or advance a sweep."""
         for key, due in list(self._left_overs.items())[:LOOKUPS_PER_SLICE]:
             if due > now:
                 break
             del self._left_overs[key]
-            self._look_again(key)
+            self._check_leftover(key)
         if self._sweep is not None:
             self._step(self._sweep, now)
             return
@@ -218,7 +246,8 @@ class Upkeep:
                     self._sweep = _Sweep(group, self._start_dump(group))
                 return
 
-    def _look_again(self, key: FlowKey) -> None:
+    def _check_leftover(self, key: FlowKey) -> None:
+        """Delete a leftover entry if it still exists and the registry still does not know it."""
         try:
             entry = self._applier.get(key)
         except KernelError:
@@ -229,6 +258,9 @@ class Upkeep:
         self._applier.apply([Remove(key)])
 
     def _step(self, sweep: _Sweep, now: float) -> None:
+        """Process one chunk of a sweep. At its end, forget the flows that the kernel does not
+        have.
+        """
         chunk = sweep.dump.take_any()
         if chunk is not None:
             self.counters["left_overs_deleted"] += self.delete_unknown(chunk, sweep.group)
@@ -243,7 +275,10 @@ class Upkeep:
                 self.watches[sweep.group].note_missing(gone)
 
     def delete_unknown(self, chunk: list[FlowEntry] | bytes, group: int) -> int:
-        """What the registry has of a chunk has passed; the rest is deleted: how many."""
+        """Delete a dump chunk's entries that the registry does not know, and return their number.
+
+        The flows that it does know have their UNPASSED flag cleared.
+        """
         if isinstance(chunk, bytes):
             return self._delete_unknown_raw(chunk, group)
         unknown: list[KernelOp] = [

@@ -1,18 +1,17 @@
-"""What a receiver does with a delta: whose word counts, and which kernel operation follows. Pure.
+"""Decides whether a received delta is authoritative, and which kernel operation follows. Pure.
 
-Whose word counts. An epoch names its holder (`hafw.human.epoch_node`), so a delta is its owner's
-word iff its sender is the node of its version's epoch, and that epoch is not older than the newest
-known of the group, nor the version older than the flow's. While this node itself holds the group,
-nobody else's word at or below its own epoch counts; a delta of a newer epoch proves that the lease
-is gone (`Superseded`).
+An epoch names its holder (`hafw.human.epoch_node`). A delta is authoritative if its sender is the
+node of its version's epoch, that epoch is not older than the group's newest known epoch, and the
+version is not older than the flow's. While this node holds the group, it accepts no delta at or
+below its own epoch. A delta with a newer epoch proves that the lease is gone (`Superseded`).
 
-What follows. A flow not known is created; the same incarnation is updated in place and its TCP
-state never goes backwards within one version (a snapshot can run ahead of the stream); another
-incarnation, and any flow that is *stale* here, is replaced: deleted and inserted as a pristine
-replica in one write (docs/internals/kernel-facts.md). In a *suspect* group the kernel may hold
-stale entries that the registry does not know, so that creations are replacements there too. A
-DESTROY must match key, incarnation and contribution. Expectations stand under their master's word:
-`sync.groups.replica_expectations`.
+An unknown flow is created. A flow of the same incarnation is updated in place, and its TCP state
+never goes backwards within one version, because a snapshot can run ahead of the stream. A flow of
+another incarnation, or one that is *stale* here, is replaced: deleted and inserted as a pristine
+replica in one write (docs/internals/kernel-facts.md). In a *suspect* group the kernel may have
+stale entries that the registry does not know, so creations are replacements too. A DESTROY must
+match the key, incarnation and contribution. Expectations are authorized by their master
+(`sync.groups.replica_expectations`).
 """
 
 from __future__ import annotations
@@ -40,12 +39,15 @@ from sync.wire.delta import (
 from sync.wire.flow_hash import bucket_of
 
 TOMBSTONES_MAX = 1 << 20
-"""Deaths during one snapshot that are remembered; a snapshot with more is not whole."""
+"""The number of destroyed flows remembered during a snapshot. With more, it is incomplete."""
 
 
 class Superseded(msgspec.Struct, frozen=True):
-    """A peer speaks for the group under a newer epoch than any known here. Nothing was done: learn
-    the epoch (this node's own entries may be stale by it), then hand the delta in again."""
+    """Effect: a peer sent a delta under a newer epoch than this node knows, and nothing was done.
+
+    The caller must first learn the epoch, which may make this node's own entries stale, and then
+    submit the delta again.
+    """
 
     group: int
     epoch: int
@@ -53,15 +55,20 @@ class Superseded(msgspec.Struct, frozen=True):
 
 
 class Hole(msgspec.Struct, frozen=True):
-    """The holder's own word of an older epoch of its came after we had learnt the newer one, and
-    does not count any more: what we have of the group is not whole, unless a snapshot that began
-    later made it so."""
+    """Effect: a delta from the holder was rejected for its older epoch, so the replicas have a
+    gap.
+
+    Only a snapshot that began after that delta closes the gap.
+    """
 
     group: int
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """The holder's digest against ours: of `count` buckets from `first` on, these differ."""
+    """Effect: the result of comparing the holder's digest with the local one.
+
+    Of the `count` buckets starting at `first`, those in `wrong` differ.
+    """
 
     group: int
     first: int
@@ -73,28 +80,33 @@ ReplicaEffect = KernelOp | Superseded | Hole | Compared
 
 
 class ReplicaGroup(msgspec.Struct):
-    """One group as its receiver knows it; what it knows of its flows are flags in the registry."""
+    """A follower's state for one group: its epoch and its running snapshot.
+
+    The state of single flows is kept as flags in the registry.
+    """
 
     epoch: int = 0
     """The newest epoch known."""
     active: bool = False
-    """This node holds the group at `epoch`."""
+    """True if this node holds the group under `epoch`."""
     suspect: bool = True
-    """This kernel may hold stale entries that the registry does not know."""
+    """True if this kernel may have stale entries that the registry does not know."""
     snapshot: bool = False
-    """One is under way, from the request on."""
+    """True from the request for a snapshot until its end."""
     buckets: frozenset[int] | None = None
-    """It is of these buckets alone: a repair."""
+    """The buckets being repaired, or None for a full snapshot."""
     repaired: int = 0
-    """Flows that it made, replaced or deleted."""
+    """The number of flows that the snapshot has created, replaced or deleted."""
     dead: set[int] = msgspec.field(default_factory=set)
-    """During a snapshot: hashes of what the stream destroyed, `TOMBSTONES_MAX` at most."""
+    """Hashes of the flows that the stream destroyed during the snapshot, up to
+    `TOMBSTONES_MAX`.
+    """
     dead_unknown: bool = False
-    """There were more."""
+    """True if more flows were destroyed than `dead` can hold."""
 
 
 class ReplicaTable:
-    """The receiver's side of the registry."""
+    """Applies received deltas and snapshots to the registry, and returns the kernel operations."""
 
     def __init__(self, registry: FlowRegistry, groups: dict[int, ReplicaGroup]) -> None:
         self._registry = registry
@@ -103,7 +115,7 @@ class ReplicaTable:
         self._expected = ReplicaExpectations(registry, self.counters)
 
     def on_delta(self, delta: Delta, sender_id: int) -> list[ReplicaEffect]:
-        """A live delta, delivered in order by the stream."""
+        """Return the effects of one delta from a peer's stream, which delivers them in order."""
         match delta:
             case Upsert():
                 return self._on_upsert(delta, sender_id)
@@ -117,6 +129,7 @@ class ReplicaTable:
                 assert_never(delta)
 
     def _on_upsert(self, delta: Upsert, sender_id: int) -> list[ReplicaEffect]:
+        """Authorize a new or changed flow, and return the operations that write its replica."""
         entry, key = delta.entry, delta.entry.key
         number = mark_group(entry.mark)
         group = self._groups.get(number)
@@ -129,26 +142,28 @@ class ReplicaTable:
         return [*self._apply(group, record, delta, Flag.TOUCHED if group.snapshot else 0)]
 
     def _on_digest(self, delta: GroupDigest, sender_id: int) -> list[ReplicaEffect]:
+        """Compare the holder's digest with the local one, and return the buckets that differ."""
         group = self._groups.get(delta.group)
         if group is None:
             return self._refuse("delta_unknown_group")
         verdict = self._authorize(delta.group, group, None, delta.version, sender_id)
         if verdict is not None:
-            # An older digest that does not count any more is no hole: it changes nothing.
+            # An outdated digest changes nothing, so rejecting it leaves no gap.
             return [one for one in verdict if not isinstance(one, Hole)]
         ours = self._registry.digest(delta.group)[delta.first : delta.first + len(delta.sums)]
         wrong = frozenset(
             bucket
-            for bucket, (said, (total, _)) in enumerate(
+            for bucket, (theirs, (total, _)) in enumerate(
                 zip(delta.sums, ours, strict=True), delta.first
             )
-            if said != total
+            if theirs != total
         )
         return [Compared(delta.group, delta.first, len(delta.sums), wrong)]
 
     def _on_expectation(
         self, delta: ExpectUpsert | ExpectDestroy, sender_id: int
     ) -> list[ReplicaEffect]:
+        """Authorize and apply an expectation delta, or park it if its master is not known yet."""
         master = delta.expectation.master if isinstance(delta, ExpectUpsert) else delta.master
         record = self._registry.get(master)
         if record is None:
@@ -162,11 +177,12 @@ class ReplicaTable:
         return [*self._expected.on_delta(record, delta)]
 
     def _on_destroy(self, delta: Destroy, sender_id: int) -> list[ReplicaEffect]:
+        """Authorize a flow's destruction, and return the operation that deletes its replica."""
         record = self._registry.get(delta.key)
         if record is None:
             self.counters["destroy_unknown"] += 1
             for group in self._groups.values():
-                # A tombstone: a snapshot under way may still name the flow.
+                # Keep a tombstone, because the running snapshot may still contain the flow.
                 if group.snapshot and epoch_node(delta.version.epoch) == sender_id:
                     self._note_death(group, delta.key)
             return []
@@ -175,7 +191,7 @@ class ReplicaTable:
         if verdict is not None:
             return verdict
         if group.snapshot:
-            # Also of another life than the one known here: the snapshot may still name it.
+            # Even for another incarnation than the known one: the snapshot may contain it.
             self._note_death(group, delta.key)
         if (record.incarnation, record.contribution) != (delta.incarnation, delta.contribution):
             return self._refuse("destroy_mismatch")
@@ -183,33 +199,38 @@ class ReplicaTable:
         return [Remove(delta.key)]
 
     def _note_death(self, group: ReplicaGroup, key: FlowKey) -> None:
+        """Keep a tombstone for a destroyed flow, so that the running snapshot cannot recreate
+        it.
+        """
         if len(group.dead) < TOMBSTONES_MAX:
             group.dead.add(self._registry.hashes.flow(key))
         else:
             group.dead_unknown = True
 
     def masters(self) -> list[FlowKey]:
-        """The flows of which something is expected, here or as soon as they come."""
+        """Return the master flows of all installed and parked expectations."""
         return [*self._registry.expectations.masters(), *self._expected.parked_masters()]
 
     # -- snapshots
 
     def await_snapshot(self, number: int, buckets: frozenset[int] | None = None) -> None:
-        """One is being asked for, of all of the group or of some buckets: from now on, what the
-        stream names is not the snapshot's."""
+        """Prepare for a requested snapshot of the group, or of some of its buckets.
+
+        From now on, a flow that the stream changes takes precedence over the snapshot.
+        """
         self._clear_snapshot(number)
         group = self._groups[number]
         group.snapshot, group.buckets, group.repaired = True, buckets, 0
         self._expected.await_snapshot()
 
     def begin_snapshot(self, number: int) -> None:
-        """The holder has begun to send it."""
+        """Flag the group's flows as UNSEEN when the holder starts sending the snapshot."""
         buckets = self._groups[number].buckets
         self._registry.set_all(number, Flag.UNSEEN, unless=Flag.TOUCHED, buckets=buckets)
-        self._expected.begin_snapshot(self._of_group(number))
+        self._expected.begin_snapshot(self._expectations_in_scope(number))
 
     def on_snapshot_delta(self, delta: Delta, number: int) -> list[KernelOp]:
-        """What the holder's snapshot says of a flow, or of what it expects."""
+        """Return the kernel operations for one flow or expectation of a snapshot."""
         match delta:
             case Upsert():
                 return self.on_snapshot_entry(delta, number)
@@ -219,8 +240,10 @@ class ReplicaTable:
                 return []
 
     def on_snapshot_entry(self, delta: Upsert, number: int) -> list[KernelOp]:
-        """One flow of the holder's snapshot. The holder has answered for its session; versions
-        only tell which is newer."""
+        """Return the kernel operations for one flow of a snapshot, unless newer data is known.
+
+        The caller has checked the holder's session, so versions only decide which data is newer.
+        """
         group = self._groups[number]
         assert group.snapshot, "no snapshot is under way"
         key = delta.entry.key
@@ -230,7 +253,7 @@ class ReplicaTable:
         record = self._registry.get(key)
         touched = record is not None and record.flags & Flag.TOUCHED
         if touched or self._registry.hashes.flow(key) in group.dead:
-            return []  # The stream knows better.
+            return []  # The stream has newer data.
         if record is not None and record.group != number:
             self._refuse("snapshot_other_group")
             return []
@@ -242,7 +265,9 @@ class ReplicaTable:
         return ops
 
     def on_snapshot_expectation(self, delta: ExpectUpsert, number: int) -> list[KernelOp]:
-        """An expectation of the holder's snapshot; its master came before."""
+        """Return the kernel operations for an expectation of a snapshot, which follows its
+        master.
+        """
         record = self._registry.get(delta.expectation.master)
         if record is None or record.group != number:
             self.counters["expectation_without_master"] += 1
@@ -250,29 +275,34 @@ class ReplicaTable:
         return self._expected.on_snapshot(record, delta)
 
     def end_snapshot(self, number: int) -> list[KernelOp]:
-        """It is all here. The caller now sweeps this kernel by a dump: what `is_orphan` goes. Then
-        `snapshot_swept`."""
+        """Return the removals of the expectations that the completed snapshot did not contain.
+
+        The caller then dumps the kernel, deletes each entry for which `is_orphan` is true, and
+        calls `snapshot_swept`.
+        """
         assert self._groups[number].snapshot, "no snapshot is under way"
         return self._expected.end_snapshot()
 
     def is_orphan(self, entry: FlowEntry, number: int) -> bool:
-        """After `end_snapshot`: does the kernel hold this entry for no reason? Neither the
-        snapshot nor a live delta named it."""
+        """Return True if neither the snapshot nor a live delta contained this kernel entry.
+
+        Valid only after `end_snapshot`.
+        """
         group = self._groups[number]
         assert group.snapshot, "no snapshot is under way"
-        if not self._is_asked_for(group, entry.key):
+        if not self._is_requested(group, entry.key):
             return False
-        # A tombstone does not save it: what the stream destroyed before we knew it must go too.
+        # Tombstones are ignored: a flow that was destroyed before it was known must go too.
         record = self._registry.get(entry.key)
         return record is None or bool(record.flags & Flag.UNSEEN)
 
     def expected_orphans(self, found: list[Expectation], number: int) -> list[KernelOp]:
-        """Of the kernel's expectations, those of the group's flows that its holder has not."""
-        mine = [one for one in found if self._is_of(one.master, number)]
+        """Return the removals of the group's kernel expectations that the holder does not have."""
+        mine = [one for one in found if self._is_in_scope(one.master, number)]
         return self._expected.orphans(mine)
 
     def snapshot_swept(self, number: int) -> None:
-        """All that was asked for is in this kernel as its holder has it."""
+        """Finish a snapshot after its sweep: forget the flows it lacked, and clear staleness."""
         group = self._groups[number]
         swept = self._registry.drop_flagged(number, Flag.UNSEEN)
         self.counters["snapshot_swept"] += swept
@@ -284,10 +314,12 @@ class ReplicaTable:
         self._expected.snapshot_over()
 
     def abort_snapshot(self, number: int) -> None:
+        """Discard the state of an unfinished snapshot."""
         self._clear_snapshot(number)
         self._expected.snapshot_over()
 
     def _clear_snapshot(self, number: int) -> None:
+        """Reset the group's snapshot state and its flows' snapshot flags."""
         group = self._groups[number]
         group.snapshot = group.dead_unknown = False
         group.buckets = None
@@ -297,14 +329,18 @@ class ReplicaTable:
     # -- staleness
 
     def mark_stale(self, number: int) -> int:
-        """Another node has held the group since this one forwarded its packets."""
+        """Flag all flows of a group as stale, and return their number.
+
+        Called when another node has held the group since this node forwarded its packets.
+        """
         self._groups[number].suspect = True
         return self._registry.set_all(number, Flag.STALE)
 
     def forget(self, key: FlowKey) -> None:
+        """Remove a flow from the registry, without touching the kernel."""
         self._registry.remove(key)
 
-    # -- inside
+    # -- internals
 
     def _authorize(
         self,
@@ -314,7 +350,7 @@ class ReplicaTable:
         version: Version,
         sender_id: int,
     ) -> list[ReplicaEffect] | None:
-        """None if the delta counts; else what comes of it instead."""
+        """Return None if the sender may make this change, or else the effects of rejecting it."""
         if epoch_node(version.epoch) != sender_id:
             return self._refuse("delta_not_owner")
         if version.epoch < group.epoch or (group.active and version.epoch <= group.epoch):
@@ -326,24 +362,28 @@ class ReplicaTable:
             return [Superseded(number, version.epoch, sender_id)]
         return None
 
-    def _is_of(self, master: FlowKey, number: int) -> bool:
-        """Is it a flow of the group, and of the buckets that a repair is about?"""
+    def _is_in_scope(self, master: FlowKey, number: int) -> bool:
+        """Return True if the flow belongs to the group and, in a repair, to a requested bucket."""
         record = self._registry.get(master)
         mine = record is not None and record.group == number
-        return mine and self._is_asked_for(self._groups[number], master)
+        return mine and self._is_requested(self._groups[number], master)
 
-    def _is_asked_for(self, group: ReplicaGroup, key: FlowKey) -> bool:
+    def _is_requested(self, group: ReplicaGroup, key: FlowKey) -> bool:
+        """Return True if the running snapshot covers this flow's bucket."""
         buckets = group.buckets
         return buckets is None or bucket_of(self._registry.hashes.flow(key)) in buckets
 
-    def _of_group(self, number: int) -> list[Expectation]:
+    def _expectations_in_scope(self, number: int) -> list[Expectation]:
+        """Return the known expectations of the group's flows that the running snapshot covers."""
         known = self._registry.expectations.all()
-        return [one for one in known if self._is_of(one.master, number)]
+        return [one for one in known if self._is_in_scope(one.master, number)]
 
     def _apply(
         self, group: ReplicaGroup, record: Record | None, delta: Upsert, flags: int
     ) -> list[KernelOp]:
-        """The flow, then what is expected of it and came too early."""
+        """Return the operation that writes a flow, followed by those of its parked
+        expectations.
+        """
         op = self._flow_op(group, record, delta, flags)
         if not self._expected.waiting:
             return [op]
@@ -354,6 +394,9 @@ class ReplicaTable:
     def _flow_op(
         self, group: ReplicaGroup, record: Record | None, delta: Upsert, flags: int
     ) -> KernelOp:
+        """Store a flow in the registry, and return the Create, Update or Replace for the
+        kernel.
+        """
         entry = delta.entry
         stored = self._registry.hashes.contribution(entry, delta.incarnation)
         stale = record is not None and record.flags & Flag.STALE
@@ -374,7 +417,7 @@ class ReplicaTable:
         return Create(entry) if record is None and not group.suspect else Replace(entry)
 
     def _keep_newer_state(self, entry: FlowEntry, record: Record, version: Version) -> FlowEntry:
-        """Without its TCP state, where that would take the flow back."""
+        """Return the entry without its TCP state if that state is older than the recorded one."""
         tcp = entry.tcp
         if tcp is None or version != record.version or tcp.state >= record.tcp_state:
             return entry
@@ -382,5 +425,6 @@ class ReplicaTable:
         return replace(entry, tcp=None)
 
     def _refuse(self, reason: str) -> list[ReplicaEffect]:
+        """Count a rejected delta under `reason`, and return no effects."""
         self.counters[reason] += 1
         return []

@@ -1,9 +1,10 @@
-"""The receiver's side of expectations: deltas in, kernel operations out. Pure.
+"""Turns received expectation deltas into kernel operations. Pure.
 
-Whose word counts is decided before, by the master's record (`sync.groups.replica`). Here: an
-expectation belongs to one life of its master, so that another incarnation is refused; what comes
-before its master (a stream that runs ahead of a snapshot) is parked, `PARKED_MAX` at most, and
-made after it. During a snapshot what the stream named is left alone, and what nobody named goes.
+`sync.groups.replica` has already authorized each delta by its master's record. An expectation
+belongs to one incarnation of its master, and is refused for any other. An expectation that arrives
+before its master, because the stream runs ahead of a snapshot, is parked and created after the
+master; at most `PARKED_MAX` are. A snapshot leaves alone the expectations that the stream has
+changed, and removes those that neither of them contained.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ PARKED_MAX = 1024
 
 
 class ReplicaExpectations:
-    """Of all groups; at most one snapshot is under way (`sync.groups.follower` fetches one at a
-    time)."""
+    """A follower's handling of the expectation deltas of all groups.
+
+    At most one snapshot runs at a time, as `sync.groups.follower` ensures.
+    """
 
     def __init__(self, registry: FlowRegistry, counters: Counter[str]) -> None:
         self._registry = registry
@@ -32,14 +35,17 @@ class ReplicaExpectations:
 
     @property
     def waiting(self) -> bool:
-        """Something is parked."""
+        """Whether any expectation is parked until its master arrives."""
         return bool(self._parked)
 
     def parked_masters(self) -> list[FlowKey]:
+        """Return the master flows that parked expectations are waiting for."""
         return [delta.expectation.master for delta in self._parked.values()]
 
     def park(self, delta: ExpectUpsert | ExpectDestroy) -> None:
-        """Its master is not known here."""
+        """Keep an expectation until its master arrives, or drop a parked one that was
+        destroyed.
+        """
         key = delta.expectation.key if isinstance(delta, ExpectUpsert) else delta.key
         if self._touched is not None:
             self._touched.add(key)
@@ -51,20 +57,21 @@ class ReplicaExpectations:
             self._counters["expectations_not_parked"] += 1
 
     def unpark(self, master: FlowKey, record: Record) -> list[KernelOp]:
-        """The master came."""
+        """Return the operations that create the expectations parked for a newly arrived master."""
         ops: list[KernelOp] = []
         for key, delta in list(self._parked.items()):
             if delta.expectation.master == master:
                 del self._parked[key]
-                ops += self._make(record, delta)
+                ops += self._create(record, delta)
         return ops
 
     def on_delta(self, record: Record, delta: ExpectUpsert | ExpectDestroy) -> list[KernelOp]:
+        """Return the kernel operations for an expectation delta from the stream."""
         key = delta.expectation.key if isinstance(delta, ExpectUpsert) else delta.key
         if self._touched is not None:
             self._touched.add(key)
         if isinstance(delta, ExpectUpsert):
-            return self._make(record, delta)
+            return self._create(record, delta)
         if delta.incarnation != record.incarnation:
             self._counters["expectation_other_life"] += 1
             return []
@@ -72,7 +79,8 @@ class ReplicaExpectations:
             return []
         return [RemoveExpectation(delta.master, key)]
 
-    def _make(self, record: Record, delta: ExpectUpsert) -> list[KernelOp]:
+    def _create(self, record: Record, delta: ExpectUpsert) -> list[KernelOp]:
+        """Register an expectation, and return the operations that create or replace it."""
         if delta.incarnation != record.incarnation:
             self._counters["expectation_other_life"] += 1
             return []
@@ -89,20 +97,27 @@ class ReplicaExpectations:
     # -- snapshots
 
     def await_snapshot(self) -> None:
+        """Start recording which expectations the stream changes, because a snapshot was
+        requested.
+        """
         self._touched = set()
 
     def begin_snapshot(self, known: list[Expectation]) -> None:
+        """Record the expectations that the snapshot must contain if they are to be kept."""
         self._unseen = {one.key: one.master for one in known}
 
     def on_snapshot(self, record: Record, delta: ExpectUpsert) -> list[KernelOp]:
+        """Return the operations for an expectation of a snapshot, unless the stream has changed
+        it.
+        """
         key = delta.expectation.key
         if self._touched is not None and key in self._touched:
-            return []  # The stream knows better.
+            return []  # The stream has newer data.
         self._unseen.pop(key, None)
-        return self._make(record, delta)
+        return self._create(record, delta)
 
     def end_snapshot(self) -> list[KernelOp]:
-        """Sweep what neither the snapshot nor a live delta named."""
+        """Return the removals of known expectations that neither snapshot nor stream contained."""
         ops: list[KernelOp] = []
         for key, master in self._unseen.items():
             live = self._touched is not None and key in self._touched
@@ -112,10 +127,11 @@ class ReplicaExpectations:
         return ops
 
     def orphans(self, found: list[Expectation]) -> list[KernelOp]:
-        """What the kernel has and nobody named."""
+        """Return the removals of the kernel expectations that the registry does not have."""
         known = self._registry.expectations
         return [RemoveExpectation(one.master, one.key) for one in found if one.key not in known]
 
     def snapshot_over(self) -> None:
+        """Discard the state of a finished or aborted snapshot."""
         self._touched = None
         self._unseen = {}

@@ -1,17 +1,17 @@
-"""Who holds each group, as this node knows it, and what follows when that changes. Pure.
+"""Tracks which node holds each group, and returns the effects of a change. Pure.
 
-Three sources: leased's `RoleChange` (repeated every 100 ms); a peer's delta of a newer epoch,
-which proves that a lease ended even before leased says so; and the newest epoch that a peer's
-beacon names, which proves the same to a node whose links have just come back. Epochs only grow:
-an older word is ignored. *dirty* means that this kernel has forwarded the group's packets, so that
-its windows go stale as soon as another node holds the group.
+There are three sources. hafw-leased repeats a `RoleChange` every 100 ms. A peer's delta with a
+newer epoch proves that a lease has ended, even before hafw-leased reports it. The newest epoch in
+a peer's beacon proves the same to a node whose links have just returned. Epochs only grow, so an
+older message is ignored.
 
-::
+A group is *dirty* if this kernel has forwarded its packets. The kernel's TCP windows then become
+stale as soon as another node holds the group::
 
-            RoleChange active            another's newer epoch
+          RoleChange active          another's newer epoch
     follow ------------------> holding ------------------------> follow (BecomeStale if dirty)
       ^                           |
-      +------ silent 1 s ---------+   (leased is dead: the gate shuts by itself; stop publishing)
+      +------ silent 1 s ---------+   (hafw-leased is dead: the gate closes; stop publishing)
 """
 
 from __future__ import annotations
@@ -29,8 +29,11 @@ LEASED_SILENT_S = 1.0
 
 
 class StartHolding(msgspec.Struct, frozen=True):
-    """Publish from now on, under `epoch`. `contiguous`: nobody else forwarded since this node
-    last did. `first`: this process knew no role before, so its registry says nothing."""
+    """Effect: start publishing a group under `epoch`.
+
+    `contiguous` is True if no other node has forwarded since this node last did. `first` is True
+    if this process had no earlier role, so that its registry is not meaningful.
+    """
 
     group: int
     epoch: int
@@ -39,19 +42,21 @@ class StartHolding(msgspec.Struct, frozen=True):
 
 
 class StopHolding(msgspec.Struct, frozen=True):
-    """Publish nothing any more."""
+    """Effect: stop publishing a group."""
 
     group: int
 
 
 class BecomeStale(msgspec.Struct, frozen=True):
-    """Another node has forwarded the group's packets since this one did."""
+    """Effect: treat a group's entries as stale, because another node has forwarded its packets."""
 
     group: int
 
 
 class Follow(msgspec.Struct, frozen=True):
-    """`holder_id` holds the group under `epoch`: its snapshot is wanted, its deltas count."""
+    """Effect: follow `holder_id` under `epoch`, by accepting its deltas and fetching its
+    snapshot.
+    """
 
     group: int
     holder_id: int
@@ -62,24 +67,27 @@ RoleEffect = StartHolding | StopHolding | BecomeStale | Follow
 
 
 class RoleState(msgspec.Struct):
-    """One group's role. Read by others, written by `Roles`."""
+    """This node's role in one group, and the group's holder and epoch. Only `Roles` writes it."""
 
     known: bool = False
-    """A RoleChange has come since the start."""
+    """True once a RoleChange has arrived since the start."""
     active: bool = False
     epoch: int = 0
     holder_id: int = 0
-    """Who holds the lease now, as leased says; 0 = nobody."""
+    """The node that holds the lease now according to hafw-leased, or 0."""
     last_holder_id: int = 0
-    """Who held it last; 0 = nobody known."""
+    """The last node known to have held the lease, or 0."""
     own_epoch: int = 0
     """The last epoch under which this node held the group."""
     dirty: bool = False
+    """True if this kernel has forwarded the group's packets and no other node is known to have
+    since.
+    """
     heard_at: float | None = None
 
 
 class Roles:
-    """The roles of this node in all groups."""
+    """The state machine that decides whether this node holds or follows each group."""
 
     def __init__(self, node_id: int, groups: list[int]) -> None:
         self._node_id = node_id
@@ -87,17 +95,18 @@ class Roles:
         self.counters: Counter[str] = Counter()
 
     def held(self) -> dict[int, int]:
-        """Group -> epoch of the groups this node holds."""
+        """Return the epoch of each group that this node holds."""
         return {group: s.epoch for group, s in self.states.items() if s.active}
 
     def on_role_change(self, message: RoleChange, *, now: float) -> list[RoleEffect]:
+        """Apply a role message from hafw-leased, and return the effects."""
         s = self.states.get(message.group)
         if s is None:
             self.counters["role_unknown_group"] += 1
             return []
         s.heard_at = now
         if message.epoch < s.epoch:
-            # A peer's deltas were faster than our leased: its lease is over, whatever it says.
+            # A peer's deltas have already shown that this lease is over.
             self.counters["role_old_epoch"] += 1
             return []
         if message.active:
@@ -105,7 +114,7 @@ class Roles:
         return self._follow(s, message.group, message.epoch, message.holder_id, known=True)
 
     def on_superseded(self, group: int, epoch: int, holder_id: int) -> list[RoleEffect]:
-        """A peer's authentic delta of a newer epoch."""
+        """Follow the sender of an authenticated delta whose epoch is newer than the known one."""
         s = self.states[group]
         if epoch <= s.epoch:
             return []
@@ -113,8 +122,11 @@ class Roles:
         return self._follow(s, group, epoch, holder_id, known=s.known)
 
     def on_told(self, epochs: Mapping[int, int]) -> list[RoleEffect]:
-        """Group -> the newest epoch that any peer knows. Under it its node has held the group;
-        whether that lives still, leased will say."""
+        """Follow newer epochs learned from the peers' beacons, given by group.
+
+        Such an epoch shows that its node has held the group. hafw-leased reports whether it still
+        does.
+        """
         effects: list[RoleEffect] = []
         for group, epoch in epochs.items():
             s, node = self.states.get(group), epoch_node(epoch)
@@ -125,6 +137,7 @@ class Roles:
         return effects
 
     def tick(self, *, now: float) -> list[RoleEffect]:
+        """Stop holding the groups for which hafw-leased has been silent too long."""
         effects: list[RoleEffect] = []
         for group, s in sorted(self.states.items()):
             if s.active and s.heard_at is not None and now - s.heard_at > LEASED_SILENT_S:
@@ -134,11 +147,14 @@ class Roles:
         return effects
 
     def _hold(self, s: RoleState, message: RoleChange) -> list[RoleEffect]:
+        """Become a group's holder, or move to a new epoch as its holder, and return the
+        effects.
+        """
         if s.active and s.epoch == message.epoch:
             return []
         effects: list[RoleEffect] = []
         first = not s.known
-        # Leased answers for the epoch's beginning; within one epoch nobody else can have held.
+        # hafw-leased vouches for the start of the epoch. Within it, no other node can have held.
         contiguous = message.contiguous or (s.own_epoch == message.epoch and s.dirty)
         if s.dirty and not contiguous:
             effects.append(BecomeStale(message.group))
@@ -151,6 +167,7 @@ class Roles:
     def _follow(
         self, s: RoleState, group: int, epoch: int, holder_id: int, *, known: bool
     ) -> list[RoleEffect]:
+        """Record that another node, or none, holds the group, and return the effects."""
         effects: list[RoleEffect] = []
         if s.active:
             s.active = False

@@ -1,9 +1,9 @@
-"""Could this node carry this group without losing flows? The judgement "synced". Pure.
+"""Decides whether this node is synced: able to carry a group without losing flows. Pure.
 
-A holder is synced while it hears all of its own events. A follower is synced while it has all
-that the last known holder had: a finished snapshot, and the stream since without a hole. It
-*stays* synced when the holder dies, for then it is the one to take over. It does not stay so when
-the holder lives (leased says so) and replication alone is silent: that is the failure which other
+A holder is synced while it receives all its conntrack events. A follower is synced while it has
+everything that the last known holder had: a complete snapshot, and the stream since without a gap.
+A follower *stays* synced when the holder dies, because it must then take over. It becomes unsynced
+when hafw-leased reports the holder alive and only the replication is silent, a failure that other
 tools hide.
 """
 
@@ -12,25 +12,25 @@ from __future__ import annotations
 import msgspec
 
 SILENT_S = 1.0
-"""Beacons missing this long while the holder's lease lives: replication is silent."""
+"""If a live holder's beacons are missing for this long, its replication counts as silent."""
 GAP_LAG_MAX = 512
-"""Datagrams behind the sender, at most, to count as in step."""
+"""The number of datagrams by which a synced follower may lag behind the sender."""
 
 
 class HoldFacts(msgspec.Struct, frozen=True):
-    """What bears on a holder."""
+    """The facts that decide whether a group's holder is synced."""
 
     overrun: bool = False
-    """Events were lost and the repairing dump is not through."""
+    """True if events were lost and the repair pass has not finished."""
     stale: int = 0
     replacing: bool = False
-    """Its own stale entries are being replaced."""
+    """True while this node's own stale entries are being replaced."""
     recovering: bool = False
-    """A restarted syncd has not said all flows again."""
+    """True until a restarted hafw-syncd has published all flows again."""
 
 
 def judge_holder(facts: HoldFacts) -> str:
-    """Why not synced; empty if synced."""
+    """Return why a holder is not synced, or an empty string if it is synced."""
     if facts.replacing:
         return f"replacing own stale entries, {facts.stale} known to be left"
     if facts.overrun:
@@ -41,18 +41,20 @@ def judge_holder(facts: HoldFacts) -> str:
 
 
 class FollowFacts(msgspec.Struct, frozen=True):
-    """What bears on a follower. Ages are against `now`, in seconds."""
+    """The facts that decide whether a follower is synced. Ages are in seconds."""
 
     holder: str
     """Name of the last known holder; empty if none is known."""
     holder_is_self: bool
     holder_lives: bool
-    """leased says that it holds the lease now."""
+    """True if hafw-leased reports that this holder has the lease now."""
     session_accepted: bool
     snapshot_done: bool
-    """From this session of this holder, with nothing lost since."""
+    """True if a snapshot from the holder's current session is complete, with nothing lost
+    since.
+    """
     caught_up: bool
-    """The stream is past the snapshot's start."""
+    """True if the stream has been applied up to the position at which the snapshot began."""
     stale: int
     heard_age_s: float
     gap_age_at_contact_s: float
@@ -60,16 +62,17 @@ class FollowFacts(msgspec.Struct, frozen=True):
     beacon_s: float
     table_full: bool
     repair: str = ""
-    """What a digest found, and is being repaired."""
+    """A description of the digest difference that is being repaired, if any."""
     refusal: str = ""
     """Name of the errno with which the kernel refused replicas."""
     unanswered_over: str = ""
-    """The links over which the holder was asked for a snapshot, one after the other, and never
-    answered; empty if it did, or was not asked over all of them."""
+    """The links over which snapshot requests went unanswered. Empty unless all links were
+    tried.
+    """
 
 
 def judge_follower(facts: FollowFacts) -> str:
-    """Why not synced; empty if synced."""
+    """Return why a follower is not synced, or an empty string if it is synced."""
     if not facts.holder:
         return "no holder known yet"
     if facts.holder_is_self:
