@@ -1,4 +1,4 @@
-"""What makes a new, renamed or removed file outlive a power cut. Shell."""
+"""Make the creation, renaming or removal of a file survive a power cut. Shell."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def sync_folder(folder: Path) -> None:
-    """The names in it are on the disk. Raises OSError."""
+    """Fsync a directory, so that its entries are on disk. Raises OSError."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

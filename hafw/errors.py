@@ -1,7 +1,7 @@
-"""Errors an operator can act on, split by who is wrong.
+"""The errors that an operator can act on, divided by where the fault lies.
 
-`HafwError` is the only root that a shell catches broadly. `AssertionError` is ours and is never
-caught: the process dies and the kernel ends its lease (ADR 0004).
+`HafwError` is the only base class that a shell catches broadly. An `AssertionError` is our own bug
+and is never caught: the process dies, and the kernel ends its lease (ADR 0004).
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from dataclasses import dataclass
 
 
 class HafwError(Exception):
-    """Root of every error that is reported to a person without a traceback."""
+    """The base of every error that is reported to a person without a traceback."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigProblem:
-    """One thing wrong in a configuration file: where it is and what would be right."""
+    """One error in a configuration file, with its location and a hint for fixing it."""
 
     path: str
-    """Dotted path inside the document, e.g. ``nodes.gw1.id``; empty for the whole file."""
+    """The dotted path in the document, such as ``nodes.gw1.id``. Empty for the whole file."""
     message: str
     line: int | None = None
-    """1-based line in the file, if known."""
+    """The 1-based line in the file, if known."""
     value: str | None = None
     """The offending value as written, if there is one."""
     hint: str | None = None
-    """What would be right."""
+    """How to fix the error."""
 
 
 class ConfigError(HafwError):
-    """A configuration or policy file is wrong. Carries *all* problems found, in file order."""
+    """An invalid configuration or policy file, with *all* its problems in file order."""
 
     def __init__(self, file: str, problems: list[ConfigProblem]) -> None:
         self.file = file
@@ -38,6 +38,7 @@ class ConfigError(HafwError):
         super().__init__("\n".join(self._line(problem) for problem in problems))
 
     def _line(self, problem: ConfigProblem) -> str:
+        """Format a problem as ``file:line: path: message (got value); hint``."""
         where = self.file if problem.line is None else f"{self.file}:{problem.line}"
         text = (
             f"{where}: {problem.path}: {problem.message}"
@@ -52,11 +53,11 @@ class ConfigError(HafwError):
 
 
 class PeerError(HafwError):
-    """What another node sent is wrong: drop the datagram or the session, keep the node."""
+    """Invalid data from another node. The datagram or session is dropped, and the node goes on."""
 
 
 class KernelError(HafwError):
-    """The kernel refused. Carries errno, the request in words, and the object it was about."""
+    """A request that the kernel refused, with the errno, the request and its target object."""
 
     def __init__(self, errno: int, request: str, target: str, hint: str | None = None) -> None:
         self.errno = errno
@@ -69,8 +70,8 @@ class KernelError(HafwError):
 
 
 class StateError(HafwError):
-    """A file or directory of ours on this machine is missing, unsafe, or in use."""
+    """One of hafw's files or directories on this machine is missing, unsafe or in use."""
 
 
 class RefusedError(HafwError):
-    """A command was understood and refused; the text says why and nothing was changed."""
+    """A valid command was refused, and nothing was changed. The message says why."""

@@ -1,8 +1,9 @@
-"""Flow types shared by everything that handles conntrack entries, and the ct mark's layout.
+"""The types of conntrack entries that all of hafw shares, and the layout of the ct mark.
 
-A `Tuple` is the kernel's `struct nf_conntrack_tuple` seen from user space; a `FlowEntry` is one
-conntrack entry as ctnetlink reports it (linux/netfilter/nfnetlink_conntrack.h). `reply` is always
-the tuple of the event or dump, that is *after* NAT; the codec derives the creation form from it.
+A `Tuple` is the kernel's `struct nf_conntrack_tuple`. A `FlowEntry` is one conntrack entry as
+ctnetlink reports it (linux/netfilter/nfnetlink_conntrack.h). Its `reply` is always the tuple from
+the event or dump, that is, *after* NAT. The codec derives from it the form needed to create the
+entry.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ TCP_STATES = (
     "SYN_SENT2",
 )
 TCP_OVER = (TCP_STATES.index("TIME_WAIT"), TCP_STATES.index("CLOSE"))
-"""In these a SYN begins another connection."""
+"""The TCP states in which a SYN starts a new connection."""
 # linux/netfilter/nf_conntrack_sctp.h, enum sctp_conntrack.
 SCTP_STATES = (
     "NONE",
@@ -62,11 +63,11 @@ SCTP_STATES = (
     "HEARTBEAT_SENT",
 )
 
-# linux/netfilter/nf_conntrack_common.h: it is there and matches nothing yet.
+# linux/netfilter/nf_conntrack_common.h: the expectation exists but matches nothing yet.
 EXPECT_INACTIVE = 0x2
 
-# The ct mark: [31:28] group, [27:22] owner in force, [21:16] owner chosen; the rest is the
-# user's. 0 = a flow of the node itself, never replicated.
+# The ct mark: [31:28] group, [27:22] current owner, [21:16] chosen owner; the rest is the user's.
+# 0 is a flow of the node itself, which is never replicated.
 MARK_MASK = 0xFFFF0000
 USER_MARK_MASK = 0x0000FFFF
 GROUP_SHIFT = 28
@@ -75,20 +76,21 @@ OWNER_SHIFT = 22
 OWNER_MASK = 0x3F << OWNER_SHIFT
 CHOSEN_SHIFT = 16
 NEVER_MARK = 63 << CHOSEN_SHIFT
-"""Group 0, and no node has this id: a forwarded flow that is never replicated."""
+"""The mark of a forwarded flow that is never replicated: group 0 and an unused node id."""
 
 
 HANDOVER_MARK = 0x4841
-"""The skb mark ("HA") of a packet that may go on in a flow, and begin none."""
+"""The skb mark ("HA") of a packet that may continue an existing flow but not start one."""
 ASKING_MARK = 0x4842
-"""The skb mark of what syncd sends in a host's name (`sync.groups.ask_hosts`): conntrack may not
-see it."""
+"""The skb mark of the probes that hafw-syncd sends with a host's address as their source. They
+must bypass conntrack.
+"""
 SYNCD_PORT = 0x48414657
-"""The netlink port id ("HAFW") in the events of what syncd does to entries: no flow ends by it."""
+"""The netlink port id ("HAFW") of hafw-syncd. An event with this id does not end a flow."""
 
 
 def hafw_mark(group: int, owner: int, chosen: int) -> int:
-    """The top 16 bits of a ct mark: group index 1 to 15, node ids 1 to 62."""
+    """Build hafw's upper 16 bits of a ct mark from a group index and two node ids."""
     assert 1 <= group <= 15, group
     assert 1 <= owner <= 62, owner
     assert 1 <= chosen <= 62, chosen
@@ -96,65 +98,69 @@ def hafw_mark(group: int, owner: int, chosen: int) -> int:
 
 
 def delayed_mark(group: int) -> int:
-    """Group 0, owner 0, and the group's index where the owner chosen has its place: a forwarded
-    flow that is too young to be replicated."""
+    """Return the ct mark of a forwarded flow that is still too young to be replicated.
+
+    Group and owner are 0, and the field of the chosen owner holds the group's index.
+    """
     assert 1 <= group <= 15, group
     return group << CHOSEN_SHIFT
 
 
 def mark_group(mark: int) -> int:
-    """Group index of a ct mark; 0 means a flow of the node itself."""
+    """Return the group index in a ct mark. 0 means a flow of the node itself."""
     return mark >> GROUP_SHIFT & 0xF
 
 
 def mark_owner(mark: int) -> int:
-    """Node id of the owner in force in a ct mark."""
+    """Return the node id of the flow's current owner in a ct mark."""
     return mark >> OWNER_SHIFT & 0x3F
 
 
-# What a rule or a classifier wishes for a flow of a balanced group is in its mark too, as "owner
-# chosen" XOR "owner in force". So a mark that names one node twice wishes nothing.
+# The mark of a flow in a balanced group also holds the hand-off hint of a rule or classifier, as
+# "chosen owner" XOR "current owner". A mark that names one node twice has no hint.
 WISH_NONE, WISH_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
 HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 2, 5))
-"""The numbers of packets that a wish has room for."""
+"""The packet counts that a hand-off hint can encode."""
 PINNED_ID_MAX = 32
 
 
 def wish_after(packets: int) -> int:
-    """Hand it off after so many packets, rounded up to one of `HANDOFF_STEPS`."""
+    """Return the hint to hand a flow off after `packets`, rounded up to `HANDOFF_STEPS`."""
     return _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
 
 
 def wish_owner(node_id: int) -> int:
-    """Hand it to this node, at once."""
+    """Return the hint to hand a flow off to the node `node_id` at once."""
     assert 1 <= node_id <= PINNED_ID_MAX, node_id
     return _WISH_OWNER + node_id - 1
 
 
 def wished_packets(wish: int, default: int) -> int:
+    """Return after how many packets a hint hands its flow off, or `default` without a hint."""
     if wish == WISH_NONE:
         return default
     return HANDOFF_STEPS[wish - _WISH_AFTER] if _WISH_AFTER <= wish < _WISH_OWNER else 1
 
 
 def wished_owner(wish: int) -> int:
-    """A node id; 0: none is named."""
+    """Return the node id to which a hand-off hint pins its flow, or 0."""
     return max(0, wish - _WISH_OWNER + 1)
 
 
 def mark_wish(mark: int) -> int:
+    """Return the hand-off hint that a ct mark encodes."""
     return (mark >> CHOSEN_SHIFT ^ mark >> OWNER_SHIFT) & 0x3F
 
 
 def with_owner(mark: int, owner: int) -> int:
-    """The same group, wish and bits of the user's."""
+    """Return the ct mark with another owner, keeping its group, hint and user bits."""
     chosen = owner ^ mark_wish(mark)
     return mark & (GROUP_MASK | USER_MARK_MASK) | owner << OWNER_SHIFT | chosen << CHOSEN_SHIFT
 
 
 @dataclass(frozen=True, slots=True)
 class Tuple:
-    """One direction of a flow.
+    """A conntrack tuple: the protocol, addresses and ports of one direction of a flow.
 
     `src` and `dst` are packed network-order addresses (4 or 16 bytes by `family`). `sport` and
     `dport` are host-order ports; for ICMP and ICMPv6 `sport` is the query id and `dport` is
@@ -179,9 +185,9 @@ _ICMPV6_INVERSE = {128: 129, 129: 128, 139: 140, 140: 139}
 
 
 def inverse(orig: Tuple) -> Tuple:
-    """The tuple of the other direction of a flow without NAT (`nf_ct_invert_tuple`).
+    """Return the reply tuple of a flow without NAT (`nf_ct_invert_tuple`).
 
-    An ICMP type that has no answer is kept: the kernel tracks no such flow.
+    An ICMP type without a reply type is kept, since the kernel tracks no such flow.
     """
     proto = orig.proto
     if proto in (IPPROTO_ICMP, IPPROTO_ICMPV6):
@@ -194,7 +200,7 @@ def inverse(orig: Tuple) -> Tuple:
 
 @dataclass(frozen=True, slots=True)
 class FlowKey:
-    """What names a flow on every node: its zone and original tuple."""
+    """The identity of a flow on every node: its conntrack zone and original tuple."""
 
     zone: int
     orig: Tuple
@@ -207,15 +213,19 @@ SENTINELS = {
     AF_INET: FlowKey(0, Tuple(AF_INET, 253, bytes((192, 0, 0, 8)), bytes(4), 0, 0)),
     AF_INET6: FlowKey(0, Tuple(AF_INET6, 253, bytes((1, 0)) + bytes(14), bytes(16), 0, 0)),
 }
-"""Entries that a node has while it holds a group, and no packet: with them it can tell that the
-whole table was flushed (`sync.groups.deleted`). The dummy address of RFC 7600 and the discard
-prefix of RFC 6666, in the protocol for experiments."""
+"""Dummy entries that a node keeps while it holds a group. No packet matches them, so their
+deletion reveals a flush of the whole table (`sync.groups.deleted`). They use the dummy address of
+RFC 7600, the discard prefix of RFC 6666, and an experimental protocol number.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TcpState:
-    """CTA_PROTOINFO_TCP. `flags_*` are the IP_CT_TCP_FLAG_* bits of each direction; the window
-    scales are only meaningful where flag 0x01 (WINDOW_SCALE) is set in both directions."""
+    """The TCP state of a conntrack entry (CTA_PROTOINFO_TCP).
+
+    `flags_*` are the IP_CT_TCP_FLAG_* bits of each direction. The window scales are valid only if
+    WINDOW_SCALE (0x01) is set in both directions.
+    """
 
     state: int
     flags_orig: int
@@ -226,9 +236,11 @@ class TcpState:
 
 @dataclass(frozen=True, slots=True)
 class SctpState:
-    """CTA_PROTOINFO_SCTP. A packet whose verification tag is not that of its direction is INVALID
-    (nf_conntrack_proto_sctp.c), so a replica needs both; `vtag_orig` is what packets in the
-    original direction carry."""
+    """The SCTP state and verification tags of a conntrack entry (CTA_PROTOINFO_SCTP).
+
+    A packet with the wrong tag for its direction is INVALID (nf_conntrack_proto_sctp.c), so a
+    replica needs both tags. `vtag_orig` is the one that packets in the original direction carry.
+    """
 
     state: int
     vtag_orig: int
@@ -237,8 +249,10 @@ class SctpState:
 
 @dataclass(frozen=True, slots=True)
 class SynProxy:
-    """CTA_SYNPROXY, of a TCP flow that this node's SYNPROXY answered in the server's name: the
-    client's initial sequence number, and what is added to the server's timestamps."""
+    """The SYNPROXY state of a TCP conntrack entry (CTA_SYNPROXY).
+
+    `isn` is the client's initial sequence number, and `tsoff` is added to the server's timestamps.
+    """
 
     isn: int
     its: int
@@ -247,8 +261,11 @@ class SynProxy:
 
 @dataclass(frozen=True, slots=True)
 class SeqAdj:
-    """CTA_SEQ_ADJ of one direction: from sequence number `position` on, packets are shifted by
-    `after` (before it by `before`) bytes. Offsets are signed 32 bits."""
+    """The TCP sequence adjustment of one direction of a flow (CTA_SEQ_ADJ).
+
+    Sequence numbers from `position` on are shifted by `after` bytes, and earlier ones by `before`.
+    Offsets are signed 32-bit numbers.
+    """
 
     position: int
     before: int
@@ -268,21 +285,23 @@ class FlowEntry:
     helper: str | None = None
     labels: bytes | None = None
     kernel_id: int | None = None
-    """CTA_ID: ties events to the registry on one node; meaningless elsewhere."""
+    """CTA_ID, which links events to the registry. It has no meaning on other nodes."""
     seqadj: tuple[SeqAdj, SeqAdj] | None = None
-    """Original and reply direction. In dumps and GETs only: no event carries it."""
+    """The adjustments of the original and reply direction. Only dumps and GETs carry them."""
     master: Tuple | None = None
-    """CTA_TUPLE_MASTER, the original tuple of the flow whose expectation made this one."""
+    """CTA_TUPLE_MASTER: the original tuple of the flow whose expectation created this one."""
     sctp: SctpState | None = None
-    """In events, where the state has changed; in dumps and GETs always."""
+    """Always present in dumps and GETs, but in events only if the state has changed."""
     synproxy: SynProxy | None = None
-    """None also where the kernel shows zeros: every replica has room for it."""
+    """None also if the kernel reports zeros, because every replica has the extension."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExpectNat:
-    """CTA_EXPECT_NAT: what the child's first packet is translated by. `direction` is that of the
-    expectation (0 original, 1 reply); of the tuple only the source is used."""
+    """The NAT of an expectation, applied to the expected flow's first packet (CTA_EXPECT_NAT).
+
+    `direction` is that of the expectation (0 original, 1 reply). Only the tuple's source is used.
+    """
 
     direction: int
     address: bytes
@@ -291,14 +310,14 @@ class ExpectNat:
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """One flow that a helper expects (linux/netfilter/nfnetlink_conntrack.h, ctattr_expect).
+    """A conntrack expectation: a flow that a helper such as FTP expects (ctattr_expect).
 
-    The mask covers the source alone: the destination of an expectation always counts in full
-    (`struct nf_conntrack_tuple_mask`).
+    The mask covers only the source, because the destination always matches in full (`struct
+    nf_conntrack_tuple_mask`).
     """
 
     master: FlowKey
-    """Zone and original tuple of the flow whose helper expects."""
+    """The zone and original tuple of the flow whose helper created the expectation."""
     expected: Tuple
     mask_src: bytes
     mask_sport: int
@@ -308,11 +327,11 @@ class Expectation:
     policy_class: int = 0
     nat: ExpectNat | None = None
     function: str | None = None
-    """CTA_EXPECT_FN: what sets up the child's translation."""
+    """CTA_EXPECT_FN: the kernel function that sets up the expected flow's NAT."""
     helper: str | None = None
     """CTA_EXPECT_HELP_NAME: the helper of the master."""
 
     @property
     def key(self) -> FlowKey:
-        """What names it: no two expectations of a zone may overlap (`expect_clash`)."""
+        """The identity of the expectation. No two in a zone may overlap (`expect_clash`)."""
         return FlowKey(self.master.zone, self.expected)

@@ -1,4 +1,4 @@
-"""How ids, epochs and durations are written for people. One form each, used everywhere."""
+"""Build and split epochs, and format epochs, durations and lists for people."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def make_epoch(era: int, counter: int, node_id: int) -> int:
-    """The lease's fencing number: era (24 bits) << 40 | counter (32) << 8 | claiming node (8)."""
+    """Pack a lease's fencing number: era (24 bits), counter (32) and claiming node (8)."""
     assert 0 <= era < 1 << 24, era
     assert 0 <= counter < 1 << 32, counter
     assert 0 <= node_id < 1 << 8, node_id
@@ -22,18 +22,19 @@ def epoch_counter(epoch: int) -> int:
 
 
 def epoch_node(epoch: int) -> int:
+    """Return the id of the node that claimed the epoch."""
     return epoch & 0xFF
 
 
 def format_epoch(epoch: int) -> str:
-    """``era.counter.node``, e.g. ``3.17.1``; ``-`` for 0 (no epoch yet)."""
+    """Format an epoch as ``era.counter.node``, such as ``3.17.1``, or ``-`` for 0."""
     if epoch == 0:
         return "-"
     return f"{epoch_era(epoch)}.{epoch_counter(epoch)}.{epoch_node(epoch)}"
 
 
 def format_duration_s(seconds: float | None) -> str:
-    """``0.4 ms``, ``83 ms``, ``2.1 s``; ``-`` for None."""
+    """Format a duration as ``0.4 ms``, ``83 ms`` or ``2.1 s``, or ``-`` for None."""
     if seconds is None:
         return "-"
     if abs(seconds) < 0.01:
@@ -44,7 +45,7 @@ def format_duration_s(seconds: float | None) -> str:
 
 
 def first_few(items: Sequence[object], most: int = 6) -> str:
-    """``a, b, c``, and of a long list ``a, b, c, d, e and 95 more``."""
+    """Join items with commas, shortening a long list to ``a, b, c, d, e and 95 more``."""
     if len(items) <= most:
         return ", ".join(map(str, items))
     shown = items[: most - 1]
@@ -52,7 +53,7 @@ def first_few(items: Sequence[object], most: int = 6) -> str:
 
 
 def format_ago_s(seconds: float) -> str:
-    """``12 s ago``, ``5 min ago``, ``3 h ago``, ``4 d ago``: what a person wants to know."""
+    """Format an age as ``12 s ago``, ``5 min ago``, ``3 h ago`` or ``4 d ago``."""
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit} ago"

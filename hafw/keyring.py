@@ -1,16 +1,14 @@
-"""The key files of a node: 32 random bytes, or a keyring. Shell: reads files.
+"""Read and encode a node's key files: 32 random bytes, or a keyring. Shell.
 
-A fresh key file is 32 bytes and nothing else: key 0. From its first rotation on, `sync.key` is a
-*keyring*, a JSON text of one line::
+A new key file holds only 32 bytes, which are key 0. From its first rotation on, `sync.key` is a
+*keyring*, one line of JSON::
 
     {"hafw_keyring": 1, "seals": 1, "flow_secret": HEX, "keys": [{"id": 0, "key": HEX,
      "made": DATE}, {"id": 1, ...}]}
 
-`keys` are those that this node opens with, one or (between the steps of a rotation) two; `seals`
-is the one it seals with. `flow_secret` is the secret of the flow hash, which every node must
-compute alike while flows live: it is derived from the first key and stays when that one goes.
-
-A foundation: `cluster` and `sync` use it too.
+`keys` are the keys that this node decrypts with: one, or two during a rotation. `seals` is the id
+of the active key, with which it encrypts. `flow_secret` keys the flow hash, which must stay the
+same on every node while flows live. It is derived from the first key and outlives it.
 """
 
 from __future__ import annotations
@@ -31,37 +29,38 @@ from hafw.errors import StateError
 
 KEY_BYTES = 32
 KEY_IDS = 256
-"""Ids are one byte on the wire, and go round."""
+"""Key ids are one byte on the wire, and wrap around."""
 FILE_BYTES_MAX = 4096
 MEND = "copy it from another node, or replace the keys of all nodes with: hafwctl key init --force"
 FLOW_HASH_LABEL = b"hafw flow hash 1"
 
 
-@lru_cache(maxsize=4)  # Each beacon says them.
+@lru_cache(maxsize=4)  # Every beacon carries the fingerprints.
 def fingerprint(key: bytes) -> int:
-    """32 bits by which a key is told from another, and that tell nothing of it."""
+    """Return a 32-bit hash that identifies a key without revealing it."""
     return int.from_bytes(hashlib.sha256(b"hafw key fingerprint 1" + key).digest()[:4], "big")
 
 
 def show_fingerprint(value: int) -> str:
+    """Format a key fingerprint as eight hex digits."""
     return f"{value:08x}"
 
 
 def show_keys(opens: Mapping[int, int]) -> str:
-    """Fingerprints by id, as ``0 (2ba3ffe6) and 1 (f0270607)``."""
+    """Format key fingerprints by id, as ``0 (2ba3ffe6) and 1 (f0270607)``."""
     return " and ".join(f"{id_} ({show_fingerprint(opens[id_])})" for id_ in sorted(opens))
 
 
 def flow_secret_of(key: bytes) -> bytes:
-    """The secret of the flow hash of a cluster whose first sync key is this."""
-    # HKDF-SHA256 (RFC 5869) without salt, by hand: leased must not load a library for it.
+    """Derive the secret of the flow hash from a cluster's first sync key."""
+    # HKDF-SHA256 (RFC 5869) without salt, by hand, so that hafw-leased loads no crypto library.
     extracted = hmac.digest(bytes(32), key, "sha256")
     return hmac.digest(extracted, FLOW_HASH_LABEL + b"\x01", "sha256")
 
 
 @dataclass(frozen=True, slots=True)
 class RingKey:
-    """One key. `made` is the UTC date and time in ISO 8601, empty if not known."""
+    """One key of a keyring. `made` is its creation time in UTC (ISO 8601), or empty."""
 
     id: int
     key: bytes
@@ -70,7 +69,7 @@ class RingKey:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """What a node opens and seals with. One or two keys, `seals` among them."""
+    """A node's one or two replication keys. It decrypts with any, and encrypts with `seals`."""
 
     keys: tuple[RingKey, ...]
     seals: int
@@ -81,13 +80,14 @@ class Keyring:
 
     @property
     def sealing(self) -> RingKey:
+        """The active key, with which this node encrypts."""
         key = self.get(self.seals)
         assert key is not None, self.seals
         return key
 
     @property
     def other(self) -> RingKey | None:
-        """The key it opens with but does not seal with."""
+        """The key that this node accepts but does not encrypt with, or None."""
         return next((key for key in self.keys if key.id != self.seals), None)
 
     @property
@@ -100,16 +100,22 @@ class Keyring:
 
 
 class _KeyText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One key as it is stored in the keyring's JSON, in hex."""
+
     id: int
     key: str
     made: str = ""
 
 
 class _Version(msgspec.Struct, frozen=True):
+    """Only the version field of a keyring file, which is decoded before the rest."""
+
     hafw_keyring: int
 
 
 class _RingText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The JSON content of a keyring file."""
+
     hafw_keyring: int
     seals: int
     flow_secret: str
@@ -117,20 +123,20 @@ class _RingText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def encode_keyring(ring: Keyring) -> bytes:
-    """The content of the file."""
+    """Return the content of the keyring's file."""
     keys = [_KeyText(key.id, key.key.hex(), key.made) for key in ring.keys]
     text = _RingText(1, ring.seals, ring.flow_secret.hex(), keys)
     return msgspec.json.encode(text) + b"\n"
 
 
 def decode_keyring(content: bytes) -> Keyring:
-    """Raises ValueError, without a byte of the content in its text."""
+    """Parse a plain key or a keyring. Raises ValueError, which never quotes the content."""
     if len(content) == KEY_BYTES:
         return Keyring((RingKey(0, content),), 0, flow_secret_of(content))
     version = 1
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         version = msgspec.json.decode(content, type=_Version).hafw_keyring
-    if version != 1:  # Looked at first: another version may have other fields.
+    if version != 1:  # Checked first, because another version may have other fields.
         raise ValueError(f"a keyring of version {version}; this release reads version 1")
     try:
         text = msgspec.json.decode(content, type=_RingText)
@@ -140,17 +146,20 @@ def decode_keyring(content: bytes) -> Keyring:
         raise ValueError(f"neither {KEY_BYTES} random bytes nor a keyring") from None
     ids = [key.id for key in keys]
     if not 1 <= len(ids) <= 2 or len(set(ids)) != len(ids) or ring.seals not in ids:
-        raise ValueError("a keyring of one or two keys, of which one seals, it is not")
+        raise ValueError("invalid keyring: expected one or two keys, one of them active")
     if not all(0 <= key.id < KEY_IDS for key in keys):
-        raise ValueError(f"key ids go from 0 to {KEY_IDS - 1}")
+        raise ValueError(f"invalid keyring: key ids must be from 0 to {KEY_IDS - 1}")
     if any(len(secret) != KEY_BYTES for secret in (ring.flow_secret, *(k.key for k in keys))):
         raise ValueError(f"each key and the flow secret must have {KEY_BYTES} bytes")
     return ring
 
 
 def read_key(path: Path) -> bytes:
-    """The 32 bytes of a plain key file. Raises StateError if it is missing, has another length,
-    or could be read or replaced by others; the text says how to mend it."""
+    """Read a plain key file of 32 bytes.
+
+    Raises StateError, with a remedy, if the file is missing, has another length, or could be read
+    or replaced by other users.
+    """
     key = _read_private(path)
     if len(key) != KEY_BYTES:
         size = f"{len(key)} bytes"
@@ -159,12 +168,12 @@ def read_key(path: Path) -> bytes:
 
 
 def read_keyring(path: Path) -> Keyring:
-    """A plain key file or a keyring. Raises StateError, as `read_key`."""
+    """Read a plain key file or a keyring. Raises StateError like `read_key`."""
     return decode_keyring(read_key_file(path))
 
 
 def read_key_file(path: Path) -> bytes:
-    """Its content, which `decode_keyring` takes. Raises StateError, as `read_key`."""
+    """Return the validated bytes of a key file or keyring. Raises StateError like `read_key`."""
     content = _read_private(path)
     try:
         decode_keyring(content)
@@ -174,9 +183,10 @@ def read_key_file(path: Path) -> bytes:
 
 
 def _read_private(path: Path) -> bytes:
+    """Read a key file after checking its type, owner and mode. Raises StateError."""
     make = f"make one with: hafwctl key init --node {path.parent.name}"
     try:
-        # (A FIFO would wait for a writer.)
+        # Without O_NONBLOCK, a FIFO would wait for a writer.
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
         raise StateError(f"key {path} does not exist; {make}") from None

@@ -1,4 +1,4 @@
-"""Where a daemon hears the other programs of its node. Shell.
+"""The Unix socket on which a daemon talks to the other programs of its node. Shell.
 
 The run directory is open to root only, so an unprivileged daemon sends its local datagrams through
 its root helper. For the one peer that it talks to all the time, the helper returns a handle of the
@@ -21,14 +21,16 @@ from hafw.messages import DATAGRAM_BYTES_MAX
 from hafw.root_helper import AsRoot, Descriptor
 
 _RECEIVE_MAX = 64
-"""Datagrams taken a wake-up: a flood must not hold the daemon's loop."""
+"""Datagrams read per wake-up, so that a flood cannot stall the daemon's loop."""
 
 Message = TypeVar("Message")
 
 
 def bind_local(path: Path, kind: socket.SocketKind) -> socket.socket:
-    """A Unix socket that only its owner may write to. The caller holds the daemon's lock, so a
-    file that is there is a dead process'."""
+    """Bind a non-blocking Unix socket that only its owner may write to.
+
+    The caller holds the daemon's lock, so an existing file is stale and is replaced.
+    """
     bound = socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     with suppress(FileNotFoundError):
         path.unlink()
@@ -38,7 +40,10 @@ def bind_local(path: Path, kind: socket.SocketKind) -> socket.socket:
 
 
 class LocalSocket(Generic[Message]):
-    """Datagrams of the kind that `decode` reads. `peer` is the socket of the other daemon."""
+    """A daemon's Unix datagram socket for local messages, which `decode` parses.
+
+    `peer` is the socket of the daemon that this one talks to most.
+    """
 
     def __init__(
         self,
@@ -56,8 +61,10 @@ class LocalSocket(Generic[Message]):
         self._remove = AsRoot(self._unlink)
 
     def receive(self) -> list[tuple[Message, str]]:
-        """Messages and their senders' addresses ("" if they have none); what cannot be decoded is
-        counted."""
+        """Return the waiting messages, each with its sender's address ("" if unbound).
+
+        Datagrams that cannot be decoded are counted and dropped.
+        """
         messages: list[tuple[Message, str]] = []
         for _ in range(_RECEIVE_MAX):
             try:
@@ -76,7 +83,7 @@ class LocalSocket(Generic[Message]):
         return messages
 
     def send(self, datagram: bytes, to: str) -> bool:
-        """False if nobody is there or its queue is full; a state is sent again anyway."""
+        """Send a datagram without blocking. Return False if the receiver is absent or full."""
         if not to:
             return False
         if self._forward.channel is not None and not to.startswith("\0"):
@@ -88,7 +95,7 @@ class LocalSocket(Generic[Message]):
         return True
 
     def on_undelivered(self) -> None:
-        """Called when a datagram that `send` gave to the root helper was not delivered."""
+        """Handle a datagram that the root helper could not deliver. Subclasses override this."""
 
     def close(self) -> None:
         self._forget_peer()
@@ -97,6 +104,7 @@ class LocalSocket(Generic[Message]):
             self._remove()
 
     def _send_unprivileged(self, datagram: bytes, to: str) -> bool:
+        """Send through the root helper, or directly if we have a handle of the peer's socket."""
         for outcome in self._forward.finished():
             if isinstance(outcome, Descriptor):
                 self._forget_peer()
@@ -117,6 +125,7 @@ class LocalSocket(Generic[Message]):
         return len(datagram) <= DATAGRAM_BYTES_MAX and self._forward.post(datagram, to)
 
     def _forget_peer(self) -> None:
+        """Close the handle of the peer's socket, so that sends use the root helper again."""
         if self._peer_fd is not None:
             os.close(self._peer_fd)
         self._peer_fd, self._is_direct = None, False
@@ -124,7 +133,7 @@ class LocalSocket(Generic[Message]):
     def _send_as_root(self, datagram: bytes, to: str) -> Descriptor | None:
         """Send a datagram, and return a handle of the receiving socket if that is the peer's."""
         if os.path.dirname(to) != self._directory:
-            # An asker may bind anywhere, but other services must get nothing that they understand.
+            # A client may bind anywhere, but other services must get nothing that they understand.
             try:
                 self._decode(datagram)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -137,4 +146,5 @@ class LocalSocket(Generic[Message]):
         return Descriptor(os.open(to, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
 
     def _unlink(self) -> None:
+        """Remove the socket's file. This runs in the root helper."""
         self._path.unlink(missing_ok=True)

@@ -1,9 +1,9 @@
-"""Log lines that repeat: a few of a kind, then one a minute with the count of the others. Pure.
+"""Rate-limit repeated log lines with a token bucket for each kind of line. Pure.
 
-A link that comes and goes makes each daemon say so each time, for weeks. So a kind of line may be
-written `BURST` times at once, and once more for every `AGAIN_S` that passes; the next one that is
-written says how many were left out. A kind is an event with whom it is about: a child that
-crashes does not hide another one that does.
+A flapping link makes every daemon log each change, possibly for weeks. So a kind of line may be
+written `BURST` times at once, and once more for every `AGAIN_S` that passes. The next line that is
+written says how many were suppressed. A kind is an event together with its subject, so that one
+crashing child does not hide another.
 """
 
 from __future__ import annotations
@@ -15,26 +15,27 @@ from dataclasses import dataclass
 BURST = 10
 AGAIN_S = 60.0
 KINDS_MAX = 512
-"""Beyond it the kind that was not seen for longest is forgotten, and begins anew."""
+"""The most kinds that are tracked. Beyond that, the least recently seen one is forgotten."""
 WHOM = ("child", "device", "group", "level", "link", "node", "path", "peer", "reason", "segment")
 
 
 @dataclass(slots=True)
 class _Kind:
+    """The token bucket of one kind of log line, and its count of suppressed lines."""
+
     left: float
     at: float
     left_out: int = 0
 
 
 class Repeats:
-    """Of one process."""
+    """A rate limiter for one process's log lines, by event and subject."""
 
     def __init__(self) -> None:
         self._kinds: OrderedDict[tuple[object, ...], _Kind] = OrderedDict()
 
     def admit(self, line: Mapping[str, object], *, now: float) -> int | None:
-        """How many of its kind were left out since the last one that was written; None: leave
-        this one out, too."""
+        """Return None to suppress the line, else how many like it were suppressed before it."""
         key = (line.get("event"), *(str(line.get(name)) for name in WHOM))
         kind = self._kinds.pop(key, None) or _Kind(BURST, now)
         self._kinds[key] = kind

@@ -1,4 +1,4 @@
-"""structlog for the daemons: console on a tty, JSON lines elsewhere, never a key or a secret."""
+"""Configure structlog for the daemons: console output on a tty, and JSON lines elsewhere."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 
 from hafw.log_limit import Repeats
 
-# structlog imports rich, if it is there, for tracebacks on a terminal, and asyncio for the methods
-# of its loggers that are awaited: nobody uses either here, and they are a third of a start.
+# structlog imports rich for terminal tracebacks, and asyncio for its awaitable methods. We use
+# neither, and they take a third of the start-up time.
 _unused = {"rich": None, "asyncio": ModuleType("asyncio")}
 _hidden = [name for name in _unused if name not in sys.modules]
 sys.modules.update({name: _unused[name] for name in _hidden})  # type: ignore[misc]
@@ -25,11 +25,12 @@ for _name in _hidden:
 Line = MutableMapping[str, Any]
 
 
-def _leave_repeats_out() -> Callable[[Any, str, Line], Line]:
-    """``left_out`` counts those of the same kind before this line."""
+def _drop_repeats() -> Callable[[Any, str, Line], Line]:
+    """Return a structlog processor that drops repeats and counts them in ``left_out``."""
     repeats = Repeats()
 
     def processor(_logger: Any, _method: str, line: Line) -> Line:
+        """Drop the line if it repeats too often, else add the count of dropped ones."""
         left_out = repeats.admit(line, now=time.monotonic())
         if left_out is None:
             raise structlog.DropEvent
@@ -43,7 +44,7 @@ def configure_logs(daemon: str, node: str, level: str = "info") -> structlog.std
     processors: list[Any] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        _leave_repeats_out(),
+        _drop_repeats(),
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     if sys.stderr.isatty():

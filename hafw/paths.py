@@ -1,4 +1,4 @@
-"""Where a node keeps its files. The roots can be moved by environment for tests only.
+"""The paths of a node's files. Environment variables can move the roots, for tests only.
 
 ====================== ======================================================================
 /run/hafw/NODE          hafwd.sock leased.sock syncd.sock raftd.sock, *.pid, *.lock, *.log
@@ -19,13 +19,15 @@ from pathlib import Path
 from hafw.errors import RefusedError
 
 _joined = lru_cache(maxsize=256)(Path)
-"""To make a path costs more than most of what daemons do with it each second."""
+"""Cached, because building a path costs more than most of what daemons do with it."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePaths:
-    """The folders of one node. RefusedError if `node` cannot be a node's name (and so could lead
-    out of these folders)."""
+    """The directories and files of one node.
+
+    Raises RefusedError if `node` is not a valid name, which could lead out of the directories.
+    """
 
     node: str
 
@@ -38,83 +40,87 @@ class NodePaths:
 
     @property
     def run(self) -> Path:
+        """The runtime directory, for sockets, locks and pid files."""
         return _joined(os.environ.get("HAFW_RUN_ROOT", "/run/hafw"), self.node)
 
     @property
     def lib(self) -> Path:
+        """The directory of persistent state."""
         return _joined(os.environ.get("HAFW_LIB_ROOT", "/var/lib/hafw"), self.node)
 
     @property
     def etc(self) -> Path:
+        """The directory of the node's keys."""
         return _joined(os.environ.get("HAFW_ETC_ROOT", "/etc/hafw"), self.node)
 
     @property
     def bpf(self) -> Path:
+        """The directory of pinned BPF objects."""
         return _joined(os.environ.get("HAFW_BPF_ROOT", "/sys/fs/bpf/hafw"), self.node)
 
     @property
     def hafwd_socket(self) -> Path:
-        """ZeroMQ ipc ROUTER of hafwd (the API)."""
+        """The ZeroMQ ipc socket of hafwd's API."""
         return _joined(self.run, "hafwd.sock")
 
     @property
     def leased_socket(self) -> Path:
-        """Unix datagram socket of hafw-leased; messages of `hafw.messages`."""
+        """The Unix datagram socket of hafw-leased."""
         return _joined(self.run, "leased.sock")
 
     @property
     def syncd_socket(self) -> Path:
-        """Unix datagram socket of hafw-syncd; messages of `hafw.messages`."""
+        """The Unix datagram socket of hafw-syncd."""
         return _joined(self.run, "syncd.sock")
 
     @property
     def raftd_socket(self) -> Path:
-        """Unix sequential-packet socket of hafw-raftd; messages of `hafw.messages`."""
+        """The Unix SOCK_SEQPACKET socket of hafw-raftd."""
         return _joined(self.run, "raftd.sock")
 
     @property
     def raft_folder(self) -> Path:
-        """The journal, term, vote and dump of hafw-raftd."""
+        """The directory of hafw-raftd's journal, vote and dump."""
         return self.lib / "raft"
 
     @property
     def generations(self) -> Path:
-        """The cluster's policies and live lists."""
+        """The directory of the cluster's stored policies and live lists."""
         return self.lib / "policy"
 
     @property
     def staged(self) -> Path:
-        """Policies on their way into force (`hafw.policy.stored.store`)."""
+        """The directory of policies that are staged for loading."""
         return self.run / "policy"
 
     @property
     def loaded_pack(self) -> Path:
-        """The files of the policy in force, as they were when it was loaded."""
+        """The file that bundles the loaded policy's files, as they were when it was loaded."""
         return self.run / "ruleset.pack"
 
     @property
     def load_begun(self) -> Path:
-        """While this exists, the kernel may have another policy than hafwd has recorded."""
+        """A marker file. While it exists, the kernel's policy may differ from hafwd's record."""
         return self.run / "policy.begun"
 
     @property
     def era(self) -> Path:
+        """The file that holds this node's era (`cluster.leased.era_file`)."""
         return self.lib / "era"
 
     @property
     def standing(self) -> Path:
-        """What Raft has agreed on last, for the next hafw-leased
-        (`cluster.leased.standing_file`)."""
+        """The file with Raft's last candidate ranking (`cluster.leased.standing_file`)."""
         return self.lib / "standing"
 
     @property
     def weights(self) -> Path:
-        """The same for the next hafwd, if a group is balanced (`hafw.node.status.weights`)."""
+        """The file with Raft's last weights of balanced groups, for the next start of hafwd."""
         return self.lib / "weights"
 
     @property
     def voters(self) -> Path:
-        """The voter set in force, and the next one (`cluster.leased.voters_file`)."""
+        """The file with the current and the pending voter set (`cluster.leased.voters_file`)."""
         return self.lib / "voters"
 
     @property

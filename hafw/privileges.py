@@ -1,4 +1,4 @@
-"""The users and capabilities of hafw's daemons, and the one way in which they give up root. Shell.
+"""The users and capabilities of hafw's daemons, and how they give up root. Shell.
 
 A daemon starts as root, opens what it needs, and calls `drop_privileges` before it starts a
 thread or reads from the network. What needs root after that is in `hafw.root_helper`. The daemon
@@ -81,6 +81,7 @@ def user_of(daemon: str) -> User:
 
 
 def _account(name: str) -> User | None:
+    """Look up a system account by name. Return None if there is none."""
     with suppress(KeyError):
         found = pwd.getpwnam(name)
         return User(name, found.pw_uid, found.pw_gid)
@@ -88,6 +89,7 @@ def _account(name: str) -> User | None:
 
 
 def _is_unassigned(number: int) -> bool:
+    """Return True if no user and no group has this numeric id."""
     for look_up in (pwd.getpwuid, grp.getgrgid):
         with suppress(KeyError):
             look_up(number)
@@ -101,7 +103,7 @@ def needed_to_bind(*ports: int) -> list[Capability]:
 
 
 def drop_privileges(user: User | None, keep: Collection[Capability] = ()) -> None:
-    """Become `user` for good, without supplementary groups and with only the capabilities `keep`.
+    """Become `user` permanently, with no supplementary groups and only the capabilities `keep`.
 
     With None the user stays as it is. A capability that the process lacks is not an error here.
     The bounding set shrinks likewise, and no_new_privs is set. Raises StateError: a daemon must
@@ -132,6 +134,7 @@ def drop_privileges(user: User | None, keep: Collection[Capability] = ()) -> Non
 
 
 def _shrink_bounding_set(kept: int) -> None:
+    """Drop from the bounding set every capability that is not in the bit mask `kept`."""
     capability = 0
     while _libc.prctl(_PR_CAPBSET_READ, capability, 0, 0, 0) >= 0:  # EINVAL after the last one.
         if not kept >> capability & 1:
@@ -140,12 +143,14 @@ def _shrink_bounding_set(kept: int) -> None:
 
 
 def _permitted() -> int:
+    """Return this thread's permitted capabilities as a bit mask."""
     sets = (ctypes.c_uint32 * 6)()
     _check(_libc.capget(_header(), sets))
     return int(sets[1] | sets[4] << 32)
 
 
 def _header() -> ctypes.Array[ctypes.c_char]:
+    """Return the header struct for capget(2) and capset(2), for this thread."""
     return ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
 
 
@@ -154,6 +159,7 @@ def _prctl(option: int, value: int) -> None:
 
 
 def _check(result: int) -> None:
+    """Raise OSError from errno if a libc call returned a non-zero result."""
     if result:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

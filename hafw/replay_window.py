@@ -1,7 +1,7 @@
-"""Which numbers of authenticated datagrams have come before: a second one is a replay. Pure.
+"""Detect replayed datagrams by their sequence numbers. Pure.
 
-Heartbeats, Raft's messages and replication's control messages are asked for here. Replicated
-changes need no window: `sync.peers.incoming_stream` takes each number once, in order.
+Heartbeats, Raft messages and replication's control messages are checked here. Replicated changes
+need no window, because `sync.peers.incoming_stream` delivers each number once, in order.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ SIZE = 4096
 
 
 class ReplayWindow:
-    """Which of the last `size` sequence numbers have come (RFC 4303 section 3.4.3, on one int).
+    """An anti-replay window over the last `size` sequence numbers (RFC 4303 section 3.4.3).
 
-    Bit i of the bitmap is ``highest - i``. What is older than the window counts as seen.
+    Bit i of the bitmap stands for ``highest - i``. Numbers older than the window count as seen.
     """
 
     __slots__ = ("_bitmap", "_mask", "highest", "size")
@@ -25,12 +25,12 @@ class ReplayWindow:
         self._bitmap = self._mask  # Everything up to the start counts as seen.
 
     def seen(self, seq: int) -> bool:
-        """Has it come before, or is it too old to tell?"""
+        """Return True if `seq` was received before, or is older than the window."""
         age = self.highest - seq
         return age >= 0 and (age >= self.size or bool(self._bitmap >> age & 1))
 
     def accept(self, seq: int) -> bool:
-        """Record it; False if it was seen. Only for datagrams whose tag holds."""
+        """Record `seq`, or return False for a replay. Call this only after authentication."""
         ahead = seq - self.highest
         if ahead > 0:
             self._bitmap = (self._bitmap << ahead | 1) & self._mask if ahead < self.size else 1

@@ -74,8 +74,11 @@ class AsRoot(Generic[*Arguments, Result]):
         _offered.add(self)
 
     def __call__(self, *arguments: *Arguments) -> Result:
-        """Wait for the result. OSError, KernelError and StateError arrive as they were raised;
-        OSError is also raised if the helper is gone."""
+        """Call the function in the helper, and wait for its result.
+
+        OSError, KernelError and StateError are raised again here. OSError is also raised if the
+        helper is gone.
+        """
         if self.channel is None:
             return self._function(*arguments)
         with self._lock:
@@ -123,6 +126,7 @@ class AsRoot(Generic[*Arguments, Result]):
                 self._answer(channel, decoder.decode(_receive_request(channel)))
 
     def _answer(self, channel: socket.socket, arguments: tuple[*Arguments]) -> None:
+        """Run one call in the helper, and send its result or error back to the daemon."""
         result: object = None
         outcome: tuple[object, ...]
         try:
@@ -142,12 +146,14 @@ class AsRoot(Generic[*Arguments, Result]):
 
 
 def _send(channel: socket.socket, message: bytes) -> None:
+    """Send a request to the helper, split into chunks."""
     for start in range(0, len(message), _CHUNK_BYTES):
         end = start + _CHUNK_BYTES
         channel.send((_MORE if end < len(message) else _LAST) + message[start:end])
 
 
 def _receive_request(channel: socket.socket) -> bytes:
+    """Read and reassemble one chunked request. Raises ConnectionResetError at end of file."""
     message = bytearray()
     while len(message) < _MESSAGE_BYTES_MAX:
         if not (packet := channel.recv(1 + _CHUNK_BYTES)):
@@ -197,7 +203,7 @@ def start_helper(daemon: str, user: User, keep: Collection[Capability] = ()) -> 
     except OSError as error:
         raise StateError(f"cannot start the root helper: {error.strerror}") from None
     if pid == 0:
-        _be_helper(daemon, parent, user, keep, {one: pair[1] for one, pair in pairs.items()})
+        _run_helper(daemon, parent, user, keep, {one: pair[1] for one, pair in pairs.items()})
     for one, (ours, theirs) in pairs.items():
         one.channel = ours
         theirs.close()
@@ -215,10 +221,12 @@ class _Child:
         self._reaped = False
 
     def on_sigchld(self, *_: object) -> None:
+        """Send this daemon SIGTERM if its helper has exited."""
         if not self._reaped and self._has_ended():
             os.kill(os.getpid(), signal.SIGTERM)
 
     def stop(self) -> None:
+        """Close the channels at exit, and give the helper a moment to finish posted calls."""
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if self._reaped:
             sys.stderr.write(f"hafw-{self._daemon}: error: its root helper has ended\n")
@@ -231,17 +239,19 @@ class _Child:
             channel.close()
 
     def _has_ended(self) -> bool:
+        """Return True if the helper has exited, and reap it."""
         self._reaped = self._reaped or os.waitpid(self._pid, os.WNOHANG)[0] != 0
         return self._reaped
 
 
-def _be_helper(
+def _run_helper(
     daemon: str,
     parent: int,
     user: User,
     keep: Collection[Capability],
     channels: dict[Any, socket.socket],
 ) -> NoReturn:
+    """Run the forked helper: close unused descriptors, drop capabilities, serve, and exit."""
     try:
         gc.freeze()  # The daemon's objects must not close descriptors whose numbers are reused.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -267,7 +277,10 @@ def _be_helper(
 
 
 def _serve_all(channels: dict[Any, socket.socket]) -> None:
+    """Serve each function's channel in its own thread, until all are closed."""
+
     def end_at_once(failure: threading.ExceptHookArgs) -> None:
+        """Print a thread's uncaught exception and exit the helper."""
         traceback.print_exception(failure.exc_value)
         os._exit(1)
 

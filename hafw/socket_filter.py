@@ -1,8 +1,4 @@
-"""Socket filters: an assembler for their programs, classic BPF (linux/filter.h), and how a socket
-gets one.
-
-A foundation: `cluster` and `sync` use it.
-"""
+"""Assemble classic BPF socket filters (linux/filter.h), and attach them to sockets."""
 
 from __future__ import annotations
 
@@ -16,11 +12,14 @@ _WHOLE = 0xFFFFFFFF
 _SO_ATTACH_FILTER = 26
 
 Line = tuple[int, str, str, int]
-"""Code, label to jump to if true, label if false ("" is the next line), operand."""
+"""An instruction: opcode, jump label if true, label if false ("" for the next), operand."""
 
 
 def assemble(lines: list[Line | str]) -> bytes:
-    """Labels to distances; the two endings come last."""
+    """Assemble instructions and labels into a classic BPF program.
+
+    The labels ``pass`` and ``drop`` are predefined, and their instructions are appended.
+    """
     places = {}
     program: list[Line] = []
     for line in lines:
@@ -38,8 +37,8 @@ def assemble(lines: list[Line | str]) -> bytes:
 
 
 def attach_filter(sock: socket.socket, program: bytes) -> None:
-    """From now on. Raises OSError."""
+    """Attach a classic BPF program to a socket. Raises OSError."""
     held = ctypes.create_string_buffer(program, len(program))
-    # struct sock_fprog: the number of instructions, and where they are.
+    # struct sock_fprog: the number of instructions and their address.
     option = struct.pack("@HP", len(program) // _INSTRUCTION.size, ctypes.addressof(held))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, option)

@@ -23,7 +23,7 @@ def one_line(text: str, chars_max: int = TEXT_CHARS_MAX) -> str:
 
 
 def sanitized(value: _Value, chars_max: int = TEXT_CHARS_MAX) -> _Value:
-    """Return the value with every string in it as `one_line`, and every float finite.
+    """Return the value with every string in it passed through `one_line`, and every float finite.
 
     Fields that are added to a message later are covered without a change here. A value that needs
     no correction is returned itself, not a copy.
@@ -33,7 +33,10 @@ def sanitized(value: _Value, chars_max: int = TEXT_CHARS_MAX) -> _Value:
 
 
 def _is_clean(value: object, chars_max: int) -> bool:
-    """Check without copying, because hafwd does this for several answers each second."""
+    """Return True if all nested strings are short and printable, and all floats finite.
+
+    This copies nothing, because hafwd checks several replies each second.
+    """
     pending: list[Any] = [value]
     while pending:
         part = pending.pop()
@@ -56,6 +59,7 @@ def _is_clean(value: object, chars_max: int) -> bool:
 
 
 def _cleaned(value: Any, chars_max: int) -> Any:
+    """Return a deep copy with strings passed through `one_line`, and non-finite floats as 0."""
     match value:
         case str():
             return one_line(value, chars_max)

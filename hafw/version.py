@@ -39,10 +39,12 @@ def source_version(root: Path) -> str:
 
 
 def _from_git(root: Path) -> str | None:
+    """Return the version from the commit count and hash, or None outside a git checkout."""
     if not (root / ".git").exists():  # Else git would answer for a repository around this one.
         return None
 
     def git(*words: str) -> str:
+        """Run git in the checkout and return its output."""
         # The directory may belong to another user, but its code is trusted: it is running.
         command = ["git", "-c", f"safe.directory={root}", "--no-optional-locks", *words]
         done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True)
@@ -57,6 +59,7 @@ def _from_git(root: Path) -> str | None:
 
 
 def _from_sdist(root: Path) -> str | None:
+    """Return the version in an sdist's PKG-INFO, or None if there is none."""
     try:
         found = re.search(r"(?m)^Version: (\S+)$", (root / "PKG-INFO").read_text("utf-8"))
     except OSError:
@@ -65,6 +68,7 @@ def _from_sdist(root: Path) -> str | None:
 
 
 def _from_contents(root: Path) -> str:
+    """Return a version made from a hash of the source files."""
     digest = hashlib.sha256()
     for package in _PACKAGES:
         for file in sorted((root / package).rglob("*")):

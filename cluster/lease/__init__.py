@@ -1,5 +1,5 @@
-"""Who is ACTIVE: at most one node a group. Pure: events in, effects out.
+"""Elect at most one ACTIVE node per group. Pure: events go in, and effects come out.
 
-`core` is driven so: give it every `events` object with the time it came, carry out the effects in
-their order, and call `tick` at `deadline()` at the latest. Its theory of operation is at its head.
+To drive `core`, give it each object from `events` with its arrival time, carry out the effects in
+order, and call `tick` no later than `deadline()`. Its docstring explains the protocol.
 """

@@ -1,29 +1,32 @@
-"""Flap damping: a node that came and went again and again is not preferred until it is quiet.
+"""Flap damping: a node that fails repeatedly is not preferred until it has been stable.
 
-Theory of operation
-    After RFC 2439 (BGP route flap damping) in spirit: every loss adds a penalty that only quiet
-    takes away, and who is above a threshold is not chosen. Here the penalty is a count, and what
-    it costs doubles with each loss, so that moves become rare fast::
+The idea is that of BGP route flap damping (RFC 2439). Each loss adds a penalty that only stable
+time removes, and a node above a threshold is not chosen. Here the penalty is a count, and the wait
+doubles with each loss, so that moves quickly become rare::
 
-        losses   1 .. n-1   nothing
-                 n          damped until fit without a break for `quiet`
-                 n + k      ...  for `quiet` * 2^k, at most `quiet_max`
+    losses   1 .. n-1   nothing
+             n          damped until fit without a break for `quiet`
+             n + k      ...  for `quiet` * 2^k, at most `quiet_max`
 
-    A loss is a fit node that turns unfit for the group: silent for a whole lease, unable to
-    forward (`cluster.lease.fitness`), an upstream check that fails, or a new process of its
-    leased. What syncd says is none: every planned move leaves a node unsynced for a while. Nor is
-    the silence of a node whose lease still runs (a long one, around a policy load, is there for
-    just that), nor anything while the node is drained or in maintenance. `quiet_max` without a
-    loss takes one away, which halves the next wait; so who flaps with a shorter period than that
-    ends up damped for as long as it does.
+A loss is a fit node becoming unfit for the group: it is silent for a whole lease, cannot forward
+(`cluster.lease.fitness`), fails an upstream check, or restarts its hafw-leased. These do not
+count:
 
-    Damping *ranks and never gates*: a damped node comes behind all others that are as synced and
-    as sound, is not gone back to by preemption, and takes over at once if it is the only one.
+- being unsynced, because every planned move leaves a node unsynced for a while;
+- silence while the node's lease still runs, which is what a long lease is for;
+- anything that happens while the node is drained or in maintenance.
 
-    Each node counts for itself and says in its heartbeats whom it damps; for all it is the union
-    of what the candidates that are heard say. So they agree within a heartbeat, nobody waits for
-    a node that ranks itself lower, and a process that has just started knows what others know.
-    `Clear` comes from Raft (`Standing.cleared`), and so to all.
+Each `quiet_max` without a loss removes one loss, which halves the next wait. A node that flaps
+with a shorter period ends up damped for as long as it flaps.
+
+Damping *only affects rank*. A damped node comes behind the others that are equally synced and have
+equally good upstream checks, and preemption does not fail back to it. It still takes over at once
+if it is the only candidate.
+
+Each node counts for itself, and lists in its heartbeats the nodes that it damps. The effective set
+is the union over the reachable candidates. So all agree within a heartbeat, nobody waits for a
+node that ranks itself lower, and a restarted process knows what the others know. An operator's
+reset reaches all nodes through Raft (`Standing.cleared`).
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ NO_UPSTREAM = "its upstream check fails"
 
 
 class Damped(msgspec.Struct, frozen=True):
-    """`left_ns` of quiet are missing; None: the fault of the last loss, `why`, still lasts."""
+    """The state of a damped node: its losses, the last one's cause, and the remaining wait.
+
+    `left_ns` is None while the fault still lasts.
+    """
 
     losses: int
     why: str
@@ -46,17 +52,19 @@ class Damped(msgspec.Struct, frozen=True):
 
 
 class _Record(msgspec.Struct):
+    """The flap history of one node for one group."""
+
     fault: str | None = None
-    """Empty: fit. None: not seen yet, or what it does is an operator's doing."""
+    """The current fault: empty if fit, None if not yet seen or under an operator's control."""
     losses: int = 0
     why: str = ""
     fit_since_ns: int = 0
     counted_ns: int = 0
-    """Up to where quiet has been taken into account."""
+    """The time up to which stable periods have been credited."""
 
 
 class Damping:
-    """Of the candidates of one group, as one node sees them."""
+    """The flap counters of one group's candidates, as one node keeps them."""
 
     def __init__(self, params: DampingParams) -> None:
         self._params = params
@@ -66,12 +74,12 @@ class Damping:
             self._losses_max += 1
 
     def quiet_ns(self, losses: int) -> int:
-        """How long a node that was lost so often must be fit without a break."""
+        """Return how long a node with this many losses must stay fit to be preferred again."""
         doublings = max(0, losses - self._params.losses)
         return min(self._params.quiet_ns << doublings, self._params.quiet_ns_max)
 
     def observe(self, node: int, fault: str, now_ns: int) -> bool:
-        """What the node is like now; True if that was a loss that made it damped."""
+        """Record a node's current fault ("" if fit). Return True for a loss that damps it."""
         record = self._records.setdefault(node, _Record())
         if record.fault == fault:
             return False
@@ -80,19 +88,19 @@ class Damping:
             record.fit_since_ns = record.counted_ns = now_ns
             return False
         if was != "":
-            return False  # It was not fit before, or nobody knows.
+            return False  # It was already unfit, or its state was unknown.
         self._forgive(record, now_ns)
         record.losses = min(record.losses + 1, self._losses_max)
         record.why = fault
         return record.losses >= self._params.losses
 
     def excuse(self, node: int) -> None:
-        """Whatever it does now, somebody works on it."""
+        """Stop counting a node's faults until it is seen fit again, as during maintenance."""
         if node in self._records:
             self._records[node].fault = None
 
     def clear(self, node: int) -> bool:
-        """Forget what was counted; True if that was something."""
+        """Reset a node's losses. Return True if it had any."""
         record = self._records.get(node)
         if record is None or not record.losses:
             return False
@@ -100,7 +108,7 @@ class Damping:
         return True
 
     def damped(self, now_ns: int) -> dict[int, Damped]:
-        """Who is, by node."""
+        """Return the nodes that are damped now, by id."""
         found = {}
         for node, record in sorted(self._records.items()):
             if record.losses < self._params.losses:
@@ -113,6 +121,7 @@ class Damping:
         return found
 
     def _forgive(self, record: _Record, now_ns: int) -> None:
+        """Remove one loss for each full `quiet_ns_max` that the node has been fit."""
         while record.losses:
             until_ns = record.counted_ns + self._params.quiet_ns_max
             if now_ns < until_ns:

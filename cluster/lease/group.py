@@ -1,19 +1,17 @@
-r"""One group on one node: its voter, its proposer, its gate, and the moves between roles.
+r"""One group on one node: its acceptor, proposer and gate, and the transitions between roles.
 
-Theory of operation
-    ::
+::
 
-        free --claim wins--> held --position applied (or none awaited)--> ACTIVE --lost--> free
-                                                                             \--released--> free
+    free --claim wins--> held --position applied (or none awaited)--> ACTIVE --lost--> free
+                                                                         \--released--> free
 
-    `tick` runs after every event and at every deadline, in this order: what has ended, what is
-    under way, what may begin. So every decision sees the same facts, whatever woke the node.
+`tick` runs after every event and at every deadline. It handles what has ended, then what is in
+progress, then what may start, so every decision sees the same facts whatever woke the node.
 
-Announcements
-    A new holder announces its virtual MAC quickly several times, then slowly for ever:
-    switches learn the new port from these frames, and forget it in minutes. One frame a port is
-    enough for a switch, so each port's first one goes first; what is left of a thousand VIPs goes
-    in small batches, between which the lease loop does its work.
+A new holder announces its virtual MAC in a quick burst and then periodically, because switches
+learn the new port from these frames and forget it within minutes. One frame per port is enough for
+a switch, so each port's first frame is sent first. The rest of up to a thousand VIPs follows in
+small batches, between which the lease loop keeps running.
 """
 
 from __future__ import annotations
@@ -47,13 +45,13 @@ from hafw.messages import NewEpochRequest
 ANNOUNCE_MS = (0, 20, 50, 100, 250, 500, 1000, 2000, 4000)
 """Milliseconds after the takeover; then every announce interval."""
 BATCH_FRAMES = 32
-"""Sent at once: some 0.3 ms of the lease loop, which must renew every 20."""
+"""Frames per batch: about 0.3 ms of the lease loop, which must renew every 20 ms."""
 BATCH_GAP_NS = 2 * NS_PER_MS
-"""How long the loop waits at most while frames are left."""
+"""The longest that the loop sleeps while announcements are pending."""
 
 
 class AnnounceQueue:
-    """The frames of one group, one of each port after the other."""
+    """A group's announcement frames, interleaved by port and handed out in batches."""
 
     def __init__(self, frames: Mapping[str, Sequence[bytes]]) -> None:
         rounds = zip_longest(*([(port, frame) for frame in of] for port, of in frames.items()))
@@ -63,18 +61,21 @@ class AnnounceQueue:
 
     @property
     def pending(self) -> bool:
+        """True while frames of the current round remain to be taken."""
         return self._place < len(self._frames)
 
     def start(self) -> None:
-        """Send all. Asked for while it goes on, all follow once more: else the last frames of many
-        would wait for a pause that a takeover does not have."""
+        """Start a round of all frames, or queue one more round if one is in progress.
+
+        Restarting the round instead would starve the last frames during a takeover's burst.
+        """
         if self.pending:
             self._again = True
         else:
             self._place = 0
 
     def take(self) -> list[tuple[str, bytes]]:
-        """The next batch, as (port, frame)."""
+        """Return the next batch of (port, frame) pairs."""
         batch = self._frames[self._place : self._place + BATCH_FRAMES]
         self._place += len(batch)
         if self._again and not self.pending:
@@ -83,7 +84,7 @@ class AnnounceQueue:
 
 
 class AnnouncePlan:
-    """The next announcement of one group; none while this node is not the holder."""
+    """The timer of a group's announcements: a burst after a takeover, then a fixed interval."""
 
     def __init__(self, interval_ns: int) -> None:
         self._interval_ns = interval_ns
@@ -92,7 +93,7 @@ class AnnouncePlan:
         self.at_ns: int | None = None
 
     def start(self, now_ns: int) -> None:
-        """Begin, unless it runs: a new epoch of the same holder needs no burst."""
+        """Start the burst, unless the timer runs: the same holder's new epoch needs none."""
         if self.at_ns is None:
             self._from_ns = now_ns
             self._step = 0
@@ -102,7 +103,7 @@ class AnnouncePlan:
         self.at_ns = None
 
     def due(self, now_ns: int) -> bool:
-        """Whether to announce now; steps that were slept through count as one."""
+        """Return True, and advance the timer, if an announcement is due. Missed ones merge."""
         if self.at_ns is None or now_ns < self.at_ns:
             return False
         while self._step < len(ANNOUNCE_MS) and self._step_ns() <= now_ns:
@@ -112,6 +113,7 @@ class AnnouncePlan:
         return True
 
     def _step_ns(self) -> int:
+        """Return the time of the burst's current step."""
         return self._from_ns + ANNOUNCE_MS[self._step] * NS_PER_MS
 
 
@@ -119,14 +121,17 @@ Vote = Prepare | Propose | Promise | Accepted | Nack | Release
 
 
 class _Lost(msgspec.Struct, frozen=True):
-    """A lease that ended unrenewed, and until when voters may count it all the same."""
+    """A lease of ours that expired, and the time until which voters may still count it."""
 
     epoch: int
     until_ns: int
 
 
 class GroupCore:
-    """State of one group. Written to by `LeaseCore` and by its own `HandOver` only."""
+    """The lease state machine of one group on one node.
+
+    Only `LeaseCore` and the group's own `HandOver` change it.
+    """
 
     def __init__(self, params: GroupParams, view: NodeView) -> None:
         self.params = params
@@ -134,12 +139,12 @@ class GroupCore:
         self._own = view.params.node_id
         self.acceptor = Acceptor(params.index, view.params)
         self._granted_to = 0
-        """The session of the peer that the acceptor granted to last."""
+        """The session of the peer that the acceptor last granted to."""
         self.proposer = Proposer(params.index, view, self.acceptor)
         self.handover = HandOver(self, view)
         self.answered: dict[int, MoveAnswer] = {}
         self.gate_ns = 0
-        """The deadline last stored for accept."""
+        """The accept deadline last stored in the gate."""
         self.role = Role(params.index, view, self.acceptor, self.proposer)
         self.moves = 0
         self.renewals = 0
@@ -150,12 +155,14 @@ class GroupCore:
 
     @property
     def active(self) -> bool:
+        """True if this node holds the lease and has opened the gate under it."""
         held = self.proposer.held
         return held is not None and held.opened
 
     # ---- messages -----------------------------------------------------------------------------
 
     def on_message(self, sender: int, message: Vote, now_ns: int) -> list[Effect]:
+        """Handle a peer's Paxos message or release for this group."""
         match message:
             case Prepare() | Propose():
                 return self._vote(sender, message, now_ns)
@@ -174,6 +181,7 @@ class GroupCore:
                 return self._on_release(sender, message)
 
     def _vote(self, sender: int, ask: Prepare | Propose, now_ns: int) -> list[Effect]:
+        """Answer a candidate's `Prepare` or `Propose`, if this node may vote."""
         view = self._view
         if epoch_node(ask.epoch) != sender or sender not in self.params.order:
             view.counters["not_a_candidate"] += 1
@@ -201,15 +209,18 @@ class GroupCore:
         return [view.send(sender, answer)]
 
     def _is_another_process(self, sender: int, now_ns: int) -> bool:
-        """Of the node whose lease is running, and not the one that was granted it: maybe another
-        machine that was given its id, with a gate of its own. It waits for the end of that lease
-        like everybody else."""
+        """Return True if the sender has the holder's id, but not the session that was granted.
+
+        It may be another machine with the same id and its own gate, so it must wait for the lease
+        to end like any other node.
+        """
         return (
             self.acceptor.running_for(now_ns) == sender
             and self._view.peers[sender].session != self._granted_to
         )
 
     def _on_release(self, sender: int, release: Release) -> list[Effect]:
+        """Record a holder's release, and allow an immediate claim if it is addressed to us."""
         if not self.acceptor.release(sender, release):
             self._view.counters["releases_stale"] += 1
         self._heir.take(release)
@@ -218,24 +229,24 @@ class GroupCore:
         return []
 
     def _learn(self, promise: Promise) -> None:
-        """What the voter has heard of the lease before."""
+        """Learn from a promise which lease last opened, and of any release to this node."""
         if promise.last_opened:
             self.role.opened(promise.last_epoch)
         if promise.given is not None:
             self._heir.take(promise.given)
 
     def force(self, until_ns: int) -> None:
-        """See `Candidacy.force`."""
+        """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync."""
         self._candidacy.force(until_ns)
 
     def grant_alone(self, now_ns: int) -> list[Effect]:
-        """With a single voter, or alone, no answer comes from outside."""
+        """Advance the claim or renewal by our own vote, if that is enough for a majority."""
         effects = self.proposer.promise_alone(now_ns)
         claim = self.proposer.grant_alone(now_ns)
         return effects if claim is None else [*effects, *self._on_grant(claim, now_ns)]
 
     def new_epoch(self, request: NewEpochRequest, now_ns: int) -> list[Effect]:
-        """Claim a higher epoch while holding; the gate stays open under the old lease."""
+        """Claim a higher epoch for a restarted hafw-syncd. The gate stays open meanwhile."""
         held = self.proposer.held
         if (
             held is None
@@ -252,6 +263,7 @@ class GroupCore:
     # ---- holding ------------------------------------------------------------------------------
 
     def _on_grant(self, claim: Claim, now_ns: int) -> list[Effect]:
+        """Act on a majority's grant: extend the gate's deadline, or open it for a new lease."""
         if claim.opened:
             self.renewals += 1
             return [] if self.handover.gate_frozen else self.store_gate(claim.deadline_ns)
@@ -261,25 +273,30 @@ class GroupCore:
         return self._open(claim, now_ns)
 
     def heed_filter(self, now_ns: int) -> list[Effect]:
-        """Without a policy packets would pass unfiltered and untranslated, and the kernel resets
-        connections to a VIP: the gate is shut at once, what is still accepted after a move too.
-        The lease goes on, so opening again, when the policy is back, is a right."""
+        """Close the gate when the policy is gone, and reopen it when the policy is back.
+
+        Without a policy, packets would pass unfiltered and untranslated, and the kernel would
+        reset connections to a VIP. So even the accept deadline left from a move is cleared. The
+        lease continues, which is why the gate may open again.
+        """
         if self._view.fitness.faults.unfiltered:
             return self.store_gate(0) if self.gate_ns else []
         held = self.proposer.held
         if held is None or not held.opened or self.gate_ns or self.handover.gate_frozen:
             return []
         self._announces.stop()
-        self._announces.start(now_ns)  # The gate may have kept in all of them until now.
+        self._announces.start(now_ns)  # The closed gate may have dropped them all.
         return self.store_gate(held.deadline_ns)
 
     def store_gate(self, deadline_ns: int) -> list[Effect]:
+        """Return the effect that sets both gate deadlines. Without a policy they are 0."""
         if self._view.fitness.faults.unfiltered:
             deadline_ns = 0
         self.gate_ns = deadline_ns
         return [SetGate(self.params.index, deadline_ns, deadline_ns)]
 
     def _open(self, claim: Claim, now_ns: int) -> list[Effect]:
+        """Become ACTIVE: open the gate, announce the VIPs, and notify hafw-syncd."""
         view, index = self._view, self.params.index
         self.proposer.mark_opened(claim)
         self._lost = None
@@ -302,13 +319,14 @@ class GroupCore:
         return [*effects, *self.role.tell(now_ns), Note("lease_won", facts)]
 
     def let_go(self) -> None:
-        """No longer the holder, whatever the gate still does."""
+        """Drop the held lease and stop announcing, without changing the gate."""
         self.proposer.held = None
         self._announces.stop()
         self._candidacy.reset()
         self._view.beat_soon = True
 
     def _shut(self, event: str, now_ns: int) -> list[Effect]:
+        """Drop the held lease, close the gate, cancel any move, and log `event`."""
         held = self.proposer.held
         assert held is not None
         self.let_go()
@@ -319,7 +337,7 @@ class GroupCore:
         return [*effects, *self.role.tell(now_ns), Note(event, facts)]
 
     def stop(self, now_ns: int) -> list[Effect]:
-        """Clean stop: shut, then release to anybody, so that a peer claims at once."""
+        """Stop cleanly: close the gate and release the lease, so that a peer claims at once."""
         effects = self.handover.stop()
         held = self.proposer.held
         if held is not None:
@@ -332,10 +350,11 @@ class GroupCore:
     # ---- time ---------------------------------------------------------------------------------
 
     def tick(self, now_ns: int) -> list[Effect]:
+        """Expire the lease, advance claims and moves, and send what is due."""
         effects = self.expire(now_ns)
         self.role.learn(now_ns)
         if not self._view.params.gateway:
-            return effects  # A witness votes, and that is all.
+            return effects  # A witness only votes.
         if self._view.pair is not None:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
@@ -353,16 +372,19 @@ class GroupCore:
         return effects
 
     def repeat(self, now_ns: int) -> list[Message]:
-        """What goes along with each heartbeat."""
+        """Return the renewals, requests and releases to send with the next heartbeat."""
         again = self.proposer.repeat(now_ns)
         if self.active:
             return again
         return [*again, *self.handover.repeat(now_ns), *self._give_up_lost(now_ns)]
 
     def _give_up_lost(self, now_ns: int) -> list[Message]:
-        """A node that hears no majority may be deaf alone: then all its asks have come, and the
-        voters count a lease that it has not. It has shut its gate, so others need not wait. Who
-        hears a majority claims anew, and is in nobody's way."""
+        """Return a release of our expired lease while we cannot reach a majority.
+
+        If only our reception has failed, the voters got our renewals and still count the lease.
+        Our gate is closed, so the others need not wait. A node that does reach a majority claims
+        again instead.
+        """
         lost, index = self._lost, self.params.index
         if lost is None or self.proposer.held is not None or now_ns >= lost.until_ns:
             return []
@@ -373,8 +395,7 @@ class GroupCore:
         return [release]
 
     def deadline(self, now_ns: int, first_ns: int) -> int:
-        """The next moment at which `tick` would do something by itself, at the latest
-        `first_ns`."""
+        """Return when this group next needs a `tick`, or `first_ns` if that is earlier."""
         if self._own not in self.params.order:
             return first_ns
         times = [
@@ -396,6 +417,7 @@ class GroupCore:
         return first_ns
 
     def beat(self, now_ns: int) -> GroupBeat:
+        """Build this group's entry for the next heartbeat."""
         view, index = self._view, self.params.index
         synced, reason = view.own_fit(index, now_ns)
         held = self.proposer.held
@@ -413,7 +435,7 @@ class GroupCore:
         )
 
     def expire(self, now_ns: int) -> list[Effect]:
-        """The end of a lease, before anything else is looked at."""
+        """Close the gate if the lease has expired, or if a two-node peer has a higher epoch."""
         held = self.proposer.held
         if held is None:
             return []
@@ -424,19 +446,20 @@ class GroupCore:
             return []
         view = self._view
         view.counters["leases_lost"] += 1
-        # Asked for until now, perhaps in vain only as far as is heard here; long ones, perhaps.
+        # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.params.lease_ns, held.longest_ask_ns)
         self._lost = _Lost(held.epoch, now_ns + view.params.longer(longest_ns))
         return self._shut("lease_lost", now_ns)
 
     def _tend_claim(self, now_ns: int) -> list[Effect]:
+        """Abandon the pending claim if it is blocked, outbid or too old. Else repeat it."""
         view, claim = self._view, self.proposer.claim
         assert claim is not None
         outrun = self.acceptor.blocks(self._own, now_ns) > 0
         if outrun or view.active_peer(self.params.index, now_ns)[0]:
             return self.proposer.drop(retry_ns=now_ns)
         if claim.refused:
-            # Two claim at once, and each holds the other's vote: one must begin anew.
+            # Two nodes claim at once and each has the other's vote, so one must start again.
             view.counters["claims_outbid"] += 1
             pause_ns = view.rng.randrange(view.params.heartbeat_ns)
             return self.proposer.drop(retry_ns=now_ns + pause_ns)
@@ -447,7 +470,7 @@ class GroupCore:
         return self.proposer.resend(now_ns)
 
     def _outbid(self, now_ns: int) -> list[Effect]:
-        """Claim anew while holding, when renewals fail."""
+        """Claim a new epoch while holding the lease, if voters refuse its renewals."""
         held, busy = self.proposer.held, self.handover.busy or self.proposer.claim is not None
         if held is None or busy or not self.proposer.needs_epoch(now_ns):
             return []
@@ -456,6 +479,7 @@ class GroupCore:
         return self.proposer.start(now_ns)
 
     def _consider(self, now_ns: int) -> list[Effect]:
+        """Start a claim if the group is free and this node's turn has come."""
         busy = self.proposer.held is not None or self.proposer.claim is not None
         if not self._candidacy.due(now_ns, busy=busy, retry_ns=self.proposer.retry_ns):
             return []
@@ -464,6 +488,7 @@ class GroupCore:
         return [*effects, *self.grant_alone(now_ns)]
 
     def _tend_takeover(self, now_ns: int) -> list[Effect]:
+        """Open the gate once the old holder's position is applied, or give up on a timeout."""
         held = self.proposer.held
         if held is None or held.opened or held.await_position is None:
             return []

@@ -1,23 +1,21 @@
-r"""The old holder's side of a planned hand-over, and moves away from a node that cannot forward or
-whose syncd is silent.
+r"""Hand a group over to another node: on request, or away from a fault on the holder.
 
-Theory of operation
-    ::
+::
 
-        WAIT_SYNC --target synced--> POSITION --syncd answers--> RELEASED --target active--> moved
-            |                           |                            \-- in time by nobody:
-            \-- not within wait_s       \-- silent: open again            released, not moved
+    WAIT_SYNC --target synced--> POSITION --syncd answers--> RELEASED --target active--> moved
+        |                           |                            \-- nobody takes it in time:
+        \-- not within wait_s       \-- no answer: open again        released, not moved
 
-    WAIT_SYNC may last for minutes, and takes nothing from the holder: it claims new epochs, and
-    gives the group to another node if a fault here asks for that.
+WAIT_SYNC may last for minutes and does not restrict the holder. It still claims new epochs, and
+gives the group to another node if a local fault requires that.
 
-    POSITION shuts *announce* and leaves *accept* at the deadline already stored, never renewing
-    it; the lease itself is still renewed, so opening again is a right. `Release` gives the lease
-    up: from then on this node is BACKUP. It is repeated at each heartbeat for one lease.
+POSITION closes the *announce* gate, and leaves *accept* at its stored deadline without renewing
+it. The lease itself is still renewed, so the holder may open again. `Release` gives the lease up
+and makes this node BACKUP. It is repeated with each heartbeat for one lease.
 
-The new holder's side: it opens its gate only once it has applied the old holder's last change. The
-release that tells where that is may be lost on its way here; but nobody who has not heard it is
-free to vote for the new holder, so the promises of a majority tell it, too (`Promise.given`).
+The new holder opens its gate only after it has applied the old holder's last change. The release
+that carries this position may be lost on the way. But only voters that received it may vote for
+the new holder, so the promises of a majority carry it too (`Promise.given`).
 """
 
 from __future__ import annotations
@@ -47,35 +45,39 @@ from hafw.human import epoch_node
 from hafw.messages import MoveReply, Position, PositionReply
 
 TARGET_LEASES = 3
-"""Leases a target may wait for the position, and the old holder for the target."""
+"""For how many leases the target waits for the position, and the old holder for the target."""
 
 
 class Heir:
-    """Of one group on one node."""
+    """The target's side of a hand-over, which delays opening until the flows are replicated."""
 
     def __init__(self, params: LeaseParams, role: Role) -> None:
         self._own = params.node_id
         self._wait_ns = TARGET_LEASES * params.lease_ns
         self._role = role
         self._given: Release | None = None
-        """The newest release to this node, until its gate opens."""
+        """The newest release to this node, kept until its gate opens."""
         self._settled_epoch = 0
-        """No release up to this one is waited for any more, whoever still tells of it."""
+        """Releases up to this epoch are no longer waited for, even if a voter still reports
+        them.
+        """
 
     def take(self, release: Release) -> None:
-        """Heard from the giver itself or from a voter."""
+        """Remember a release if it is addressed to this node and is the newest so far."""
         newest = self._settled_epoch if self._given is None else self._given.epoch
         if release.to == self._own and release.epoch > newest:
             self._given = release
 
     def settle(self) -> None:
-        """This node has opened, or has waited long enough."""
+        """Stop waiting for the remembered release, after opening or after a timeout."""
         if self._given is not None:
             self._settled_epoch, self._given = self._given.epoch, None
 
     def instruct(self, claim: Claim, now_ns: int) -> None:
-        """Have the claim wait for the position, if there is one. Until this node has opened, a
-        claim after this one must wait, too."""
+        """Make a granted claim wait for the old holder's stream position, if one applies.
+
+        Until this node has opened its gate, any later claim must wait too.
+        """
         if claim.await_position is not None or self._given is None:
             return
         if self._stands(self._given, claim):
@@ -85,25 +87,28 @@ class Heir:
             self.settle()
 
     def _stands(self, given: Release, claim: Claim) -> bool:
-        """Whether nobody has opened since, as far as is known. That the giver had is certain, as
-        only an ACTIVE node gives to another one, though perhaps nobody heard it ACTIVE. Claims
-        that came to nothing may lie between, this node's or another's; if one of them did open,
-        unheard, the wait is bounded."""
+        """Return True if no node is known to have opened its gate since the release.
+
+        The releasing node was ACTIVE, even if nobody saw that, because only an ACTIVE node
+        releases to a specific node. Failed claims of any node may lie in between. If one of them
+        did open unnoticed, the wait is still bounded.
+        """
         return given.epoch == claim.succeeds or given.epoch >= self._role.epoch
 
 
 POSITION_BEATS = 2
-"""Heartbeats syncd may take to say its position; then the move is called off. Of the lease what is
-left then must do for the target to open: `hafw.node.status.worst_case.relations`."""
+"""How many heartbeats hafw-syncd has to report its position before the move is cancelled. The rest
+of the lease must suffice for the target to open (`hafw.node.status.worst_case`).
+"""
 SYNCD_SILENT_MS = 3000
-"""A holder whose syncd has been silent for this long gives the group to a synced peer."""
+"""A holder whose hafw-syncd has been silent for this long gives the group to a synced peer."""
 WAIT_MS_MAX = 600_000
 NOT_HELD = "this node does not hold the group"
-"""The one refusal that whoever forwards a move acts on: it looks for the holder again."""
+"""The only refusal that a forwarding node acts on: it looks for the holder again."""
 
 
 class MoveOrigin(msgspec.Struct, frozen=True):
-    """Who asked: a local client (`token`), or a node that forwards for one."""
+    """The requester of a move: a local client (`token`), or a node that forwards for one."""
 
     token: str = ""
     node: int = 0
@@ -111,17 +116,22 @@ class MoveOrigin(msgspec.Struct, frozen=True):
 
 
 def no_candidate(node: int, group: GroupParams) -> str:
+    """Return the refusal for a move to a node that is not a candidate of the group."""
     order = ", ".join(map(str, group.order))
     return f"node {node} is no candidate for group {group.index}; candidates are nodes {order}"
 
 
 class Step(Enum):
+    """The phase of a hand-over on the old holder."""
+
     WAIT_SYNC = "wait_sync"
     POSITION = "position"
     RELEASED = "released"
 
 
 class _Move(msgspec.Struct):
+    """A hand-over in progress. `origin` is None if a local fault started it."""
+
     origin: MoveOrigin | None
     target: int
     step: Step
@@ -150,7 +160,7 @@ class HeldGroup(Protocol):
 
 
 class HandOver:
-    """At most one move of one group at a time."""
+    """The holder's state machine for handing one group over, one move at a time."""
 
     def __init__(self, group: HeldGroup, view: NodeView) -> None:
         self._group = group
@@ -158,22 +168,24 @@ class HandOver:
         self._move: _Move | None = None
         self._silent_since_ns: int | None = None
         self._worse_since_ns: int | None = None
-        """Since when the upstream check of a peer is better than the own one."""
+        """Since when a peer's upstream checks have been better than ours."""
 
     @property
     def gate_frozen(self) -> bool:
-        """Whether renewals must leave the gate's deadlines alone."""
+        """True if renewals must not extend the gate's deadlines, because a move has begun."""
         return self._move is not None and self._move.step is Step.POSITION
 
     @property
     def busy(self) -> bool:
-        """Whether no epoch may be claimed: the move is for the one that is held."""
+        """True if a move is past WAIT_SYNC, so that no new epoch may be claimed."""
         return self._move is not None and self._move.step is not Step.WAIT_SYNC
 
     def serves(self, origin: MoveOrigin) -> bool:
+        """Return True if the move in progress was requested by `origin`."""
         return self._move is not None and self._move.origin == origin
 
     def deadline(self) -> int | None:
+        """Return when the current step of the move times out, or None without a move."""
         return None if self._move is None else self._move.until_ns
 
     # ---- starting -----------------------------------------------------------------------------
@@ -181,8 +193,10 @@ class HandOver:
     def start(
         self, origin: MoveOrigin, target: int, wait_ms: int, now_ns: int, *, force: bool = False
     ) -> list[Effect]:
-        """A move asked of the holder. Refused with a reason, or begun. `force`: neither the
-        target nor the own syncd need be in order."""
+        """Start a requested move, or answer with a refusal.
+
+        With `force`, neither the target nor the local hafw-syncd needs to be synced.
+        """
         if refusal := self.refusal(target, wait_ms, now_ns, force=force):
             self._view.counters["moves_refused"] += 1
             return self._answer(origin, moved=False, released=False, epoch=0, reason=refusal)
@@ -191,7 +205,7 @@ class HandOver:
         return self.tick(now_ns)
 
     def refusal(self, target: int, wait_ms: int, now_ns: int, *, force: bool = False) -> str:
-        """Why no move to the target would begin now; empty: one would."""
+        """Return why a move to `target` would be refused now, or "" if it would start."""
         if self._move is not None:
             return "another move of this group is under way"
         return self._unfit(target, now_ns, force=force) or (
@@ -199,8 +213,11 @@ class HandOver:
         )
 
     def _unfit(self, target: int, now_ns: int, *, force: bool) -> str:
-        """What no `wait_ms` helps against. That an operator has drained the target is for
-        `hafw.node.group_move` to see: leased learns of it, and of its end, up to a second late."""
+        """Return a reason against the move that waiting cannot fix, or "".
+
+        `hafw.node.group_move` checks whether the target is drained, because hafw-leased learns of
+        a drain, and of its end, up to a second late.
+        """
         view, group = self._view, self._group.params
         held = self._group.proposer.held
         if held is None or not held.opened:
@@ -227,6 +244,7 @@ class HandOver:
         return ""
 
     def _unsynced(self, target: int, now_ns: int) -> str:
+        """Return why the target is not synced, or "" if it is."""
         view, index = self._view, self._group.params.index
         if view.synced(target, index, now_ns):
             return ""
@@ -237,6 +255,7 @@ class HandOver:
     # ---- running ------------------------------------------------------------------------------
 
     def tick(self, now_ns: int) -> list[Effect]:
+        """Advance the move in progress, or start one if a local fault requires it."""
         move = self._move
         if move is None:
             if self._group.proposer.held is None:
@@ -248,7 +267,7 @@ class HandOver:
                 effects = self._wait_sync(move, now_ns)
                 if self.busy or self._move is None:
                     return effects
-                # What is amiss here does not wait for the target of a move.
+                # A local fault does not wait for the target of a requested move.
                 return self._watch_fitness(now_ns)
             case Step.POSITION:
                 return self._wait_position(move, now_ns)
@@ -256,26 +275,28 @@ class HandOver:
                 return self._wait_target(move, now_ns)
 
     def repeat(self, now_ns: int) -> list[Message]:
+        """Return the release to retransmit with this heartbeat, for one lease after releasing."""
         move = self._move
         if move is None or move.step is not Step.RELEASED or now_ns >= move.repeat_until_ns:
             return []
         return [Release(self._group.params.index, move.epoch, move.target, move.position)]
 
     def on_position(self, reply: PositionReply, now_ns: int) -> list[Effect]:
+        """Release the lease, now that hafw-syncd has reported its stream position."""
         move = self._move
         if move is None or move.step is not Step.POSITION or move.epoch != reply.epoch:
             return []
         return self._release(move, reply.position, now_ns)
 
     def cancel(self, reason: str) -> list[Effect]:
-        """The lease is gone or the node stops: end a move that has not released."""
+        """Fail the move in progress with `reason`, unless it has already released the lease."""
         move = self._move
         if move is None or move.step is Step.RELEASED:
             return []
         return self._end(move, moved=False, released=False, epoch=0, reason=reason)
 
     def stop(self) -> list[Effect]:
-        """The node stops: the one who asked gets what is known."""
+        """End any move because the node is stopping, and answer its requester."""
         move = self._move
         if move is None:
             return []
@@ -283,6 +304,10 @@ class HandOver:
         return self._end(move, moved=False, released=released, epoch=0, reason="the node stops")
 
     def _wait_sync(self, move: _Move, now_ns: int) -> list[Effect]:
+        """Once the target is synced, close the announce gate and ask for the stream position.
+
+        The move fails if the target becomes unfit, or is not synced in time.
+        """
         refusal = self._unfit(move.target, now_ns, force=move.force)
         if not refusal and not move.force:
             refusal = self._unsynced(move.target, now_ns)
@@ -294,7 +319,7 @@ class HandOver:
         proposer, held = self._group.proposer, self._group.proposer.held
         assert held is not None
         if proposer.claim is not None or proposer.needs_epoch(now_ns):
-            return []  # Soon over: the move is for the epoch that comes of it.
+            return []  # A new epoch is about to be claimed, and the move must use it.
         move.step = Step.POSITION
         move.epoch = held.epoch
         move.until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
@@ -305,25 +330,27 @@ class HandOver:
         ]
 
     def _silence(self, now_ns: int) -> SetGate:
-        """Shut announce. Accept stays, for at most a usual lease: one may have been a long one."""
+        """Return the effect that closes the announce gate, and limits accept to a normal lease."""
         lease_ns = self._view.params.shorter(self._view.params.lease_ns)
         accept_ns = min(self._group.gate_ns, now_ns + lease_ns)
         return SetGate(self._group.params.index, 0, accept_ns)
 
     def _wait_position(self, move: _Move, now_ns: int) -> list[Effect]:
+        """Handle a timeout of the position request: reopen the gate, or release regardless."""
         if now_ns < move.until_ns:
             return []
         held = self._group.proposer.held
         assert held is not None  # A lost lease cancels the move first.
         self._view.counters["moves_without_position"] += 1
-        if move.origin is None or move.force:  # Away from a fault, position or not.
+        if move.origin is None or move.force:  # Forced, or escaping a fault.
             return self._release(move, None, now_ns)
         reason = "the holder's syncd did not say its position in time"
         effects = self._end(move, moved=False, released=False, epoch=0, reason=reason)
-        # The lease was renewed all the while, so opening again is a right.
+        # The lease was renewed meanwhile, so the gate may open again.
         return [*self._group.store_gate(held.deadline_ns), *effects]
 
     def _release(self, move: _Move, position: Position | None, now_ns: int) -> list[Effect]:
+        """Give up the lease in favour of the move's target, and tell all nodes."""
         held = self._group.proposer.held
         assert held is not None
         assert held.epoch == move.epoch
@@ -331,7 +358,7 @@ class HandOver:
         index = self._group.params.index
         move.step = Step.RELEASED
         if move.force and not self._view.synced(move.target, index, now_ns):
-            position = None  # It would wait for what it cannot apply.
+            position = None  # The target would wait for a position that it cannot reach.
         move.position = position
         move.repeat_until_ns = now_ns + lease_ns
         move.until_ns = now_ns + TARGET_LEASES * lease_ns + 5 * self._view.params.heartbeat_ns
@@ -346,6 +373,7 @@ class HandOver:
         ]
 
     def _wait_target(self, move: _Move, now_ns: int) -> list[Effect]:
+        """Finish a released move once a new holder has opened, or when the wait times out."""
         epoch = self._group.role.epoch
         if epoch > move.epoch:
             moved = epoch_node(epoch) == move.target
@@ -359,6 +387,7 @@ class HandOver:
     def _end(
         self, move: _Move, *, moved: bool, released: bool, epoch: int, reason: str
     ) -> list[Effect]:
+        """Clear the move in progress, and send the outcome to its requester if it has one."""
         self._move = None
         if move.origin is None:
             return []
@@ -369,6 +398,7 @@ class HandOver:
     def _answer(
         self, origin: MoveOrigin, *, moved: bool, released: bool, epoch: int, reason: str
     ) -> list[Effect]:
+        """Send a move's outcome to the local client or to the forwarding node."""
         if not origin.node:
             reply = MoveReply(moved=moved, released=released, epoch=epoch, reason=reason)
             return [ReplyMove(origin.token, reply)]
@@ -379,11 +409,12 @@ class HandOver:
     # ---- a node that cannot forward, a silent syncd ---------------------------------------------
 
     def _watch_fitness(self, now_ns: int) -> list[Effect]:
-        """Give the group to a fit peer at once when this node cannot forward it, and when its far
-        side answers the peer and not this node, for longer than their checks can differ.
+        """Start a move if this node cannot forward, or a peer's upstream has been better.
 
-        Only ever to who comes before this node in `claims.rank`, or two nodes would hand the
-        group to and fro: to a drained node not for its far side alone, as it would come back."""
+        An unfit node hands over at once. An upstream difference must outlast the skew between the
+        nodes' checks. The target must rank above this node (`candidacy.rank`), or two nodes would
+        pass the group back and forth. So a drained node is never chosen for its upstream alone.
+        """
         view, group, index = self._view, self._group, self._group.params.index
         unfit, held = view.fitness.why_not(index), group.proposer.held
         fault = unfit or view.fitness.upstream(index)
@@ -411,6 +442,7 @@ class HandOver:
         return self._give(sound[0], held.epoch, fault, now_ns)
 
     def _give(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
+        """Start an immediate hand-over to `node` because of a local fault."""
         view, index = self._view, self._group.params.index
         until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
         reason = f"the group was given to node {node}: {fault}"
@@ -424,7 +456,7 @@ class HandOver:
         return [*shut, AskPosition(index, epoch)]
 
     def _watch_syncd(self, now_ns: int) -> list[Effect]:
-        """Give the group to a synced peer when the own syncd has been silent for too long."""
+        """Give the group to a synced peer if the local hafw-syncd has been silent too long."""
         view, group = self._view, self._group
         held = group.proposer.held
         if held is None or not held.opened or group.proposer.claim is not None:

@@ -459,8 +459,7 @@ class NodeView:
 
 
 class FlapWatch:
-    """Of one node: what it sees of itself and its peers, for each group that it is a candidate
-    of, and what the others say."""
+    """One node's flap detection for all its groups, merged with the damping that peers report."""
 
     def __init__(self, view: NodeView) -> None:
         self._view = view
@@ -476,13 +475,13 @@ class FlapWatch:
 
     @property
     def watches(self) -> bool:
-        """Whether anybody is damped in some group of this node."""
+        """True if damping is enabled and this node is a candidate of at least one group."""
         return bool(self._groups)
 
     # ---- seeing -------------------------------------------------------------------------------
 
     def hear(self, peer: PeerView, now_ns: int) -> None:
-        """A heartbeat of the peer was taken."""
+        """Record the peer's fitness for each group from its latest heartbeat."""
         for index, (order, damping) in self._groups.items():
             beat = peer.groups.get(index)
             if beat is None or peer.node_id not in order:
@@ -492,16 +491,18 @@ class FlapWatch:
             self._observe(damping, peer.node_id, fault, now_ns)
 
     def hear_anew(self, node: int, now_ns: int) -> None:
-        """A new process of the peer's leased."""
+        """Count a restart of the peer's hafw-leased as a loss in each of its groups."""
         for order, damping in self._groups.values():
             if node in order:
                 self._observe(damping, node, STARTED_ANEW, now_ns)
 
     def look(self, running: Mapping[int, int], now_ns: int) -> None:
-        """At each heartbeat of this node: at itself, and for who is silent. Silence while this
-        loop did not run, or while nobody is heard, may be this node's own fault; that of a
-        node whose lease of a group still runs is none yet (`running`: group -> that node, as far
-        as the own voter knows)."""
+        """Record this node's own fitness and the peers that are silent. Called at each heartbeat.
+
+        Silence does not count while our own loop was stalled or all peers are silent, since the
+        fault may be ours. Nor does it count for a node whose lease still runs; `running` maps each
+        group to that node.
+        """
         view, params = self._view, self._view.params
         if now_ns - self._looked_ns > 2 * params.heartbeat_ns:
             self._listening_ns = now_ns
@@ -521,7 +522,7 @@ class FlapWatch:
                     self._observe(damping, node, SILENT, now_ns)
 
     def stand(self, cleared: dict[int, int]) -> None:
-        """How often each node has been cleared of what was counted, as agreed on."""
+        """Reset the losses of each node whose reset counter in the Raft state has grown."""
         for node, times in cleared.items():
             if times > self._cleared.get(node, 0):
                 for _, damping in self._groups.values():
@@ -529,6 +530,7 @@ class FlapWatch:
         self._cleared = dict(cleared)
 
     def _observe(self, damping: Damping, node: int, fault: str, now_ns: int) -> None:
+        """Record a node's fault for one group, unless it is drained or in maintenance."""
         standing = self._view.standing
         if node in standing.last or node in standing.out:
             damping.excuse(node)
@@ -538,20 +540,20 @@ class FlapWatch:
     # ---- telling ------------------------------------------------------------------------------
 
     def told(self, group: int, now_ns: int) -> list[int]:
-        """Whom this node itself damps."""
+        """Return the nodes that this node itself damps for the group, to list in a heartbeat."""
         return list(self.seen(group, now_ns))
 
     def seen(self, group: int, now_ns: int) -> dict[int, Damped]:
-        """The same, with reasons."""
+        """Return the nodes that this node itself damps for the group, with their damping state."""
         known = self._groups.get(group)
         return {} if known is None else known[1].damped(now_ns)
 
     def damped(self, group: int, now_ns: int) -> set[int]:
-        """Who is damped, as far as this node and the candidates that it hears know."""
+        """Return the nodes that this node or any reachable peer damps for the group."""
         return {*self.seen(group, now_ns), *self.told_by(group, now_ns)}
 
     def told_by(self, group: int, now_ns: int) -> dict[int, list[int]]:
-        """Which other nodes say of a node that it is damped."""
+        """Map each node that peers damp for the group to the list of those peers."""
         found: dict[int, list[int]] = {}
         for peer in self._view.alive_peers(now_ns):
             beat = peer.groups.get(group)

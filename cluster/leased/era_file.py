@@ -53,7 +53,7 @@ def read_era(path: Path) -> int:
         raise StateError(f"era file {path} {fault} ({shown!r}); {remedy}")
     if int(digits) > ERA_SANE:
         raise StateError(
-            f"era file {path} holds {int(digits)}, more than restarts can have made (at most "
+            f"era file {path} holds {int(digits)}, more than restarts can explain (at most "
             f"{ERA_SANE}): it is damaged; {remedy}"
         )
     return int(digits)

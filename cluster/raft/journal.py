@@ -313,7 +313,7 @@ def _open_sealed(data: bytes, magic: bytes, bytes_min: int) -> bytes:
     _refuse_newer(data, magic)
     body = data[len(magic) + 4 :]
     if data != _seal(magic, body) or len(body) < bytes_min:
-        raise DamageError(f"its {len(data)} bytes do not have their checksum")
+        raise DamageError(f"its {len(data)} bytes fail the checksum")
     return body
 
 
@@ -337,7 +337,7 @@ def parse(data: bytes) -> tuple[list[Entry], list[int]]:
     """Parse a journal file into its entries and their end offsets. Raises DamageError."""
     _refuse_newer(data, MAGIC)
     if not data.startswith(MAGIC):
-        raise DamageError(f"its {len(data)} bytes do not begin as a journal does")
+        raise DamageError(f"its {len(data)} bytes lack the journal header")
     entries: list[Entry] = []
     ends: list[int] = []
     at = len(MAGIC)
@@ -351,7 +351,7 @@ def parse(data: bytes) -> tuple[list[Entry], list[int]]:
         if len(body) < size:
             raise DamageError(f"it is cut short in the record at byte {at}")
         if zlib.crc32(body) != crc:
-            raise DamageError(f"the record at byte {at} does not have its checksum")
+            raise DamageError(f"the record at byte {at} fails its checksum")
         index, term = _NUMBERS.unpack_from(body)
         if entries and (index != entries[-1][1] + 1 or term < entries[-1][2]):
             raise DamageError(f"the record at byte {at} does not follow the one before it")

@@ -326,9 +326,9 @@ class RaftLog:
         """Resume voting after a loss of state, once caught up or after waiting for a leader."""
         leader = self._sync._getLeader()
         if leader is not None and self._sync._isReady():
-            how = "a leader told everything"
+            how = "caught up with the leader"
         elif leader is None and time.monotonic() > self._amnesia_until:
-            how = "no leader was heard: what only this node knew is lost"
+            how = "no leader appeared: entries that only this node had are lost"
         else:
             return
         self.amnesia = ""

@@ -110,7 +110,7 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
     names = {member.name for member in command.members}
     strangers = {name for group in command.groups for name in group.order} - names
     if strangers:
-        return state, f"{', '.join(sorted(strangers))} is in a group's order and no member"
+        return state, f"{', '.join(sorted(strangers))} is in a group's order but not a member"
     members = []
     for member in command.members:
         known = _find(state.members, member.name)
@@ -165,7 +165,7 @@ def _set_order(state: State, name: str, order: tuple[str, ...]) -> tuple[State, 
         return state, f"there is no group {name}"
     if order and (set(order) != set(group.order) or len(order) != len(group.order)):
         candidates = ", ".join(group.order)
-        return state, f"an order of group {name} names each of its candidates once: {candidates}"
+        return state, f"the order of group {name} must name each candidate once: {candidates}"
     preferred = () if order == group.order else order
     return _with_group(state, msgspec.structs.replace(group, preferred=preferred)), ""
 
@@ -179,7 +179,7 @@ def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[Stat
         there = ", ".join(group.order)
         return state, f"{strangers[0]} is no candidate of group {name}; there are {there}"
     if weights and not any(weights.values()):
-        return state, "all weights would be 0, and somebody has to forward"
+        return state, "all weights would be 0, but some gateway must forward"
     return _with_group(state, msgspec.structs.replace(group, weights=weights or msgspec.UNSET)), ""
 
 
@@ -219,9 +219,9 @@ def _add_token(state: State, command: AddToken) -> tuple[State, str]:
     if command.expires_s <= command.now_s:
         return state, "the token would have expired already"
     if any(token.hash == command.hash for token in tokens):
-        return state, "the same token again"
+        return state, "this token exists already"
     if len(tokens) >= TOKENS_MAX:
-        return state, f"{TOKENS_MAX} tokens are not expired yet; wait, or use one of them"
+        return state, f"{TOKENS_MAX} tokens are still valid; use one, or wait until one expires"
     tokens.append(Token(command.hash, command.expires_s))
     return msgspec.structs.replace(state, tokens=tuple(tokens)), ""
 
@@ -261,7 +261,7 @@ def _leave(state: State, command: Leave) -> tuple[State, str]:
     gone = msgspec.structs.replace(member, state="left")
     if not command.votes:
         if not _others_vote(state, name):
-            return state, f"{name} is the last that votes"
+            return state, f"{name} is the last voter"
         gone = msgspec.structs.replace(gone, votes="no", forced=command.forced)
     return _with_member(state, gone), ""
 
@@ -275,7 +275,7 @@ def _set_votes(state: State, command: SetVotes) -> tuple[State, str]:
     if member.state == "left" and command.votes == "yes":
         return state, f"{name} has left; it comes back by hafwctl node join"
     if command.votes == "no" and not _others_vote(state, name):
-        return state, f"{name} is the last that votes"
+        return state, f"{name} is the last voter"
     changed = msgspec.structs.replace(member, votes=command.votes, forced=command.forced)
     return _with_member(state, changed), ""
 

@@ -1,1 +1,1 @@
-"""cluster.yaml: declared once, read as people type it, refused with the line and the remedy."""
+"""The schema of cluster.yaml, its parser, and errors that name the line and the remedy."""

@@ -1,4 +1,4 @@
-"""The section `accounting` of cluster.yaml."""
+"""The schema of the section `accounting` in cluster.yaml."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ PROTOCOLS = {
 
 
 def _protocol(value: Any) -> Any:
+    """Convert a protocol name such as ``tcp`` to its number, and pass other values through."""
     if isinstance(value, str) and not value.isdecimal():
         if value.lower() not in PROTOCOLS:
             raise ValueError(f"must be a number or one of {', '.join(PROTOCOLS)}")
@@ -27,65 +28,91 @@ Protocol = Annotated[
 
 
 class Collector(Model):
-    """Takes IPFIX over UDP."""
+    """An IPFIX collector that receives flow records over UDP."""
 
-    address: Address = Field(description="IPv4 or IPv6; no name.")
-    port: int = Field(4739, ge=1, le=65535, description="UDP.")
+    address: Address = Field(description="The collector's IPv4 or IPv6 address, not a host name.")
+    port: int = Field(4739, ge=1, le=65535, description="The collector's UDP port.")
     biflow: bool = Field(
         True,
-        description="One record for both directions (RFC 5103). `false`: a plain record for each "
-        "direction, for collectors that do not read reverse elements.",
+        description="Send one record for both directions (RFC 5103). With `false`, send a plain "
+        "record for each direction, for collectors that do not read reverse elements.",
     )
 
 
 class AccountingConfig(Model):
-    """Records of forwarded flows and of logged packets ([accounting](accounting.md))."""
+    """Settings for recording forwarded flows and logged packets ([accounting](accounting.md))."""
 
     folder: str | None = Field(
-        None, description="For JSON lines: NODE.flows.jsonl and NODE.packets.jsonl."
+        None,
+        description="The directory for the JSON lines files NODE.flows.jsonl and "
+        "NODE.packets.jsonl.",
     )
-    file_mb: int = Field(100, ge=1, le=1_000_000, description="Then a file becomes FILE.1.")
-    files: int = Field(10, ge=2, le=1000, description="Of each kind; the oldest is deleted.")
-    ipfix: list[Collector] = Field([], max_length=4, description="Each gets all flows.")
-    flows: bool = Field(True, description="`false`: logged packets only.")
+    file_mb: int = Field(
+        100, ge=1, le=1_000_000, description="The size at which a file is rotated to FILE.1."
+    )
+    files: int = Field(
+        10,
+        ge=2,
+        le=1000,
+        description="The number of files kept of each kind. The oldest is deleted.",
+    )
+    ipfix: list[Collector] = Field(
+        [], max_length=4, description="IPFIX collectors. Each receives all flows."
+    )
+    flows: bool = Field(
+        True, description="Record flows. With `false`, only logged packets are recorded."
+    )
     networks: list[Network] = Field(
-        [], description="Only flows with an address in these, before or after translation."
+        [],
+        description="Record only flows with an address in these networks, before or after "
+        "translation.",
     )
-    except_networks: list[Network] = Field([], description="No flows with an address in these.")
-    protocols: list[Protocol] = Field([], description="Only these: numbers, or `tcp`, `udp`, ….")
+    except_networks: list[Network] = Field(
+        [], description="Do not record flows with an address in these networks."
+    )
+    protocols: list[Protocol] = Field(
+        [], description="Record only these protocols: numbers, or `tcp`, `udp`, …."
+    )
     interim_s: int | None = Field(
         None,
         ge=1,
         le=86_400,
-        description="So often, what longer flows have carried is written, and their counters "
-        "in the kernel begin anew.",
+        description="The interval of interim records for long flows. Each record resets the "
+        "flow's counters in the kernel.",
     )
     rule_mask: int | None = Field(
         None,
         ge=0,
         le=0xFFFF,
-        description="Bits of the ct mark that may tell a flow's rule; 0: none. Default: those "
-        "that the policy leaves free.",
+        description="The bits of the ct mark that may identify a flow's rule, or 0 for none. The "
+        "default is the bits that the policy leaves free.",
     )
     log_groups: list[Annotated[int, Field(ge=0, le=65535)]] = Field(
-        [], max_length=16, description="NFLOG groups whose packets are written."
+        [], max_length=16, description="The NFLOG groups whose packets are recorded."
     )
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that records have a destination, and that the directory and collectors are
+        valid.
+        """
         problems = []
         if self.folder is None:
             if self.log_groups:
-                problems.append("log_groups: packets go to a file; add `folder: /var/log/hafw`")
+                problems.append(
+                    "log_groups: packets need a directory; add `folder: /var/log/hafw`"
+                )
             elif not self.ipfix:
-                problems.append("folder: records go nowhere; give `folder`, `ipfix` or both")
+                problems.append(
+                    "folder: records have no destination; set `folder`, `ipfix` or both"
+                )
         elif not self.folder.startswith("/") or not self.folder.isprintable():
-            problems.append("folder: must be a whole path, such as /var/log/hafw")
+            problems.append("folder: must be an absolute path, such as /var/log/hafw")
         if not self.flows and (self.ipfix or not self.log_groups):
-            problems.append("flows: `false` needs `log_groups`, and leaves nothing for `ipfix`")
+            problems.append("flows: `false` needs `log_groups`, and excludes `ipfix`")
         for place, one in enumerate(self.ipfix):
             if one in self.ipfix[:place]:
-                problems.append(f"ipfix.{place}: is there twice, and would count all twice")
+                problems.append(f"ipfix.{place}: is listed twice, so flows would count double")
             elif one.address.is_unspecified:
                 problems.append(f"ipfix.{place}.address: give the address of the collector")
         refuse(problems)

@@ -1,4 +1,4 @@
-"""What cluster.yaml alone says about the flows of a balanced group that cannot move. Pure."""
+"""Find from cluster.yaml which flows of a balanced group cannot be handed off. Pure."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def segments_without_ipv4_handoff(
 
 
 def why_ipv4_stays(segments: list[str]) -> str:
-    """Return the reason for the result of `segments_without_ipv4_handoff`; empty if none."""
+    """Return why IPv4 flows through these segments are not handed off, or "" for none."""
     if not segments:
         return ""
     return (

@@ -1,11 +1,9 @@
-"""Which CPU is whose: the one idea of it that every daemon, worker and judge goes by.
+"""Assign CPUs to the daemons and workers, in the same way for every process.
 
-An nft load is not preemptible and holds its CPU, so the lease loop and the policy worker have
-CPUs of their own and the others keep off the lease loop's. `usable_cpus` is the only look at the
-machine; the rest is pure. Who decides sees the same set, however narrow its own affinity is: hafwd
-and syncd are bound to fewer CPUs than the lease loop may have.
-
-A foundation: `cluster` and `sync` use it too.
+Loading an nftables ruleset is not preemptible and blocks its CPU. So the lease loop and the policy
+worker get different CPUs, and the other processes avoid the lease loop's. The assignment is
+computed from `usable_cpus`, which gives every process the same set however narrow its own affinity
+is.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ _ONLINE = Path("/sys/devices/system/cpu/online")
 
 @dataclass(frozen=True, slots=True)
 class CpuPlan:
-    """Which CPUs each may use. The lease loop has one that nobody else of ours keeps busy."""
+    """The CPUs that each daemon may use. The lease loop gets one that the others avoid."""
 
     all: frozenset[int]
     lease: int
@@ -33,24 +31,31 @@ class CpuPlan:
 
 
 def plan_cpus(cpus: CpuConfig, usable: frozenset[int]) -> CpuPlan:
-    """With one CPU everybody has it; with two syncd may use both: it would otherwise share with
-    policy loads alone. Raises StateError as `lease_cpu` does."""
+    """Assign the usable CPUs to the daemons. Raises StateError like `lease_cpu`.
+
+    A single CPU is shared by all. With two, hafw-syncd may use both, or it would be confined to
+    the CPU that policy loads block.
+    """
     lease = lease_cpu(cpus, usable)
     rest = usable - {lease} or usable
     return CpuPlan(all=usable, lease=lease, hafwd=rest, syncd=rest if len(usable) > 2 else usable)
 
 
 def lease_cpu(cpus: CpuConfig, usable: frozenset[int]) -> int:
-    """The lease loop's: the configured one, else the last that is not configured for policy
-    loads. Raises StateError if the configured one is not there."""
+    """Return the lease loop's CPU: the configured one, else the last that is not the policy's.
+
+    Raises StateError if the configured CPU is not usable.
+    """
     if cpus.lease is None:
         return max(usable - {cpus.policy} or usable)
     return _required("lease", cpus.lease, usable)
 
 
 def policy_cpu(cpus: CpuConfig, usable: frozenset[int]) -> int:
-    """The policy worker's: the configured one, else the first that is not the lease loop's. With
-    one CPU there is no choice. Raises StateError if a configured one is not there."""
+    """Return the policy worker's CPU: the configured one, else the first not used for leases.
+
+    Raises StateError if a configured CPU is not usable.
+    """
     lease = lease_cpu(cpus, usable)
     if cpus.policy is None:
         return min(usable - {lease} or usable)
@@ -58,6 +63,7 @@ def policy_cpu(cpus: CpuConfig, usable: frozenset[int]) -> int:
 
 
 def _required(key: str, cpu: int, usable: frozenset[int]) -> int:
+    """Return `cpu`, or raise StateError for the key ``cpus.KEY`` if it is not usable."""
     if cpu not in usable:
         known = ", ".join(str(cpu) for cpu in sorted(usable))
         raise StateError(f"cpus.{key}: CPU {cpu} is not online; there are {known}")
@@ -65,10 +71,11 @@ def _required(key: str, cpu: int, usable: frozenset[int]) -> int:
 
 
 def usable_cpus() -> frozenset[int]:
-    """Online, and allowed to this process by its cpuset; not narrowed by its present affinity.
+    """Return the online CPUs that this process's cpuset allows, whatever its affinity.
 
-    kernel/sched/syscalls.c, __sched_setaffinity: a wish is cut to the cpuset, so asking for all
-    and reading back tells what a container was given. The affinity is put back.
+    The kernel limits a requested affinity to the cpuset (__sched_setaffinity). Requesting all CPUs
+    and reading the result back therefore shows what a container may use. The affinity is restored
+    afterwards.
     """
     mine = os.sched_getaffinity(0)
     try:
@@ -81,13 +88,16 @@ def usable_cpus() -> frozenset[int]:
     except OSError:
         return frozenset(mine)
     finally:
-        with suppress(OSError):  # A CPU of ours went offline just now: the kernel moved us.
+        with suppress(OSError):  # If our CPU has just gone offline, the kernel has moved us.
             os.sched_setaffinity(0, mine)
 
 
 @contextmanager
 def off_the_lease_cpu(cpus: CpuConfig) -> Iterator[None]:
-    """For who walks the conntrack table: a filtered dump may hold its CPU longer than a lease."""
+    """Keep the calling thread off the lease loop's CPU for the duration of the context.
+
+    Use it to dump the conntrack table, which can block a CPU for longer than a lease.
+    """
     mine = os.sched_getaffinity(0)
     with suppress(OSError, StateError):
         os.sched_setaffinity(0, plan_cpus(cpus, usable_cpus()).hafwd)
@@ -99,7 +109,7 @@ def off_the_lease_cpu(cpus: CpuConfig) -> Iterator[None]:
 
 
 def parse_cpus(text: str) -> frozenset[int]:
-    """The kernel's list format: ``0-3,5``."""
+    """Parse the kernel's CPU list format, such as ``0-3,5``."""
     found: set[int] = set()
     for part in text.strip().split(","):
         first, _, last = part.partition("-")

@@ -1,4 +1,4 @@
-"""How the daemons of a node that hafwd starts begin: arguments, cluster file, errors. Shell."""
+"""The common entry point of the daemons that hafwd starts: arguments, config, errors. Shell."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from hafw.errors import ConfigError, ConfigProblem, HafwError
 
 
 def load_cluster(file: Path) -> ClusterConfig:
-    """As hafwd has read it, if this is a child of hafwd; else from the file. Raises
-    ConfigError."""
+    """Return the configuration that hafwd passed down, else load `file`. Raises ConfigError."""
     if is_given():
         return given_cluster()
-    from hafw.config import load  # With its YAML reader: 50 ms.
+    from hafw.config import load  # Imported late: the YAML parser takes 50 ms.
 
     return load.load_cluster(file)
 
@@ -26,8 +25,11 @@ def load_cluster(file: Path) -> ClusterConfig:
 def daemon_main(
     program: str, description: str, run: Callable[[ClusterConfig, str, Path], None]
 ) -> None:
-    """``PROGRAM --node NAME --config FILE``: `run` with the checked configuration, the name of a
-    node that is in it, and the file. Exits with 1 and one line on stderr by a HafwError."""
+    """Parse ``--node NAME --config FILE``, load the configuration and call `run`.
+
+    `run` gets the configuration, the node's name and the file. A HafwError is printed to stderr
+    and exits with status 1.
+    """
     parser = argparse.ArgumentParser(prog=program, description=description)
     parser.add_argument("--node", required=True, help="name of this node in the cluster file")
     parser.add_argument("--config", required=True, type=Path, help="cluster.yaml")

@@ -1,15 +1,13 @@
-"""A configuration file as plain values with the line of each, and a model made from it.
+"""Parse a configuration file into plain values with line numbers, and validate it.
 
-Shared by cluster.yaml and policy.yaml. Theory of operation: the text is composed to YAML 1.2
-nodes, which know their lines; the nodes are turned into plain dicts, lists, strings, numbers and
-booleans (no type of the YAML library gets out), duplicate keys being noted on the way. The model
-validates those values as strict JSON, so that ``id: true`` or ``id: "1"`` is not a number. What it
-says is worded again by `hafw.config.problems` and given the line of its path. Everything wrong is
-reported at once, in file order.
+cluster.yaml and policy.yaml share this module. The text is parsed into plain dicts, lists,
+strings, numbers and booleans, and duplicate keys are noted. The model validates those values as
+strict JSON, so that ``id: true`` or ``id: "1"`` is not a number. `hafw.config.problems` rewords
+its errors, and each gets the line of its path. All errors are reported at once, in file order.
 
-The whole YAML reader (`hafw.config.whole_yaml`) takes ten seconds for a megabyte, and generated
-policies have tens of thousands of rules. So a text is first tried as JSON and as plain YAML
-(`hafw.config.plain_yaml`), and its lines are looked up only on error.
+The full YAML parser (`hafw.config.whole_yaml`) takes ten seconds per megabyte, and generated
+policies have tens of thousands of rules. So a text is first tried as JSON and as a simple subset
+of YAML (`hafw.config.plain_yaml`), and line numbers are looked up only after an error.
 """
 
 from __future__ import annotations
@@ -29,11 +27,11 @@ from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem
 
 PROBLEMS_MAX = 100
-"""Told of one file: a script that writes one thing wrong writes it ten thousand times."""
+"""The most problems reported for one file. A generated file may repeat one mistake endlessly."""
 SHORT_CHARACTERS = 1 << 16
-"""A longer text must look like a mapping before the whole YAML reader gets it."""
+"""A longer text must look like a mapping before it is given to the full YAML parser."""
 LINES_CHARACTERS_MAX = 1 << 19
-"""In a longer one that is not plain, problems are named by their paths alone."""
+"""In a longer text that needs the full parser, problems are reported without line numbers."""
 
 _KEY_LINE = re.compile(r"""^(?:[{?&!%]|---|["']?[\w.-]+["']?[ \t]*:(?:\s|$))""", re.MULTILINE)
 _TOO_DEEP = re.compile(rf"(?:[\[{{]\s*(?:[\w\"'-]+\s*:\s*)?){{{DEPTH_MAX + 1}}}")
@@ -44,7 +42,10 @@ M = TypeVar("M", bound=BaseModel)
 
 @dataclass(slots=True)
 class Document:
-    """`value` is plain Python; `marks` is empty until lines are needed."""
+    """A parsed configuration file: its text, its plain value, and problems found so far.
+
+    `marks` has the line of each value, and is filled when it is first needed.
+    """
 
     file: str
     text: str
@@ -53,7 +54,7 @@ class Document:
     problems: list[ConfigProblem] = field(default_factory=list)
 
     def mark(self, path: Path_) -> Mark | None:
-        """The mark of a path or of its nearest ancestor that is in the file."""
+        """Return the source position of `path`, or of its nearest ancestor in the file."""
         if not self.marks:
             self.marks = _marks(self.file, self.text)
         for length in range(len(path), -1, -1):
@@ -63,12 +64,12 @@ class Document:
 
 
 def read_document(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> Document:
-    """Raises ConfigError: missing, unreadable, empty, not UTF-8, not YAML, not a mapping."""
+    """Read and parse a YAML or JSON file. Raises ConfigError unless it holds a mapping."""
     return parse_document(str(file), read_text(file, bytes_max=bytes_max))
 
 
 def parse_document(name: str, text: str) -> Document:
-    """`read_document` for text at hand."""
+    """Parse YAML or JSON text with the fastest parser that accepts it. Raises ConfigError."""
     if text.lstrip().startswith("{") and (fast := _parse_json(name, text)) is not None:
         return fast
     if (plain := read_plain(text)) is not None:
@@ -79,39 +80,44 @@ def parse_document(name: str, text: str) -> Document:
         raise ConfigError(name, [ConfigProblem("", message, line)])
     if len(text) > SHORT_CHARACTERS and not _KEY_LINE.search(text, 0, SHORT_CHARACTERS):
         raise ConfigError(name, [ConfigProblem("", "must be a mapping of keys to values", 1)])
-    # YAML allows a tab there, ruamel.yaml does not.
-    return _read_whole(name, _TAB_AFTER_KEY.sub(r"\1 ", text) if "\t" in text else text)
+    # YAML allows a tab after a key, but ruamel.yaml does not.
+    return _parse_full_yaml(name, _TAB_AFTER_KEY.sub(r"\1 ", text) if "\t" in text else text)
 
 
-def _read_whole(name: str, text: str) -> Document:
+def _parse_full_yaml(name: str, text: str) -> Document:
+    """Parse the text with the full YAML parser."""
     from hafw.config.whole_yaml import Composer  # Most files never need it.
 
     return Document(name, text, *Composer(name).compose(text))
 
 
 def _marks(name: str, text: str) -> dict[Path_, Mark]:
+    """Parse the text again to find the line and source text of every value, by path."""
     marks: dict[Path_, Mark] = {}
 
     def mark(path: Path_, line: int, words: str | None) -> None:
+        """Record the position of one value."""
         marks[path] = Mark(line, words)
 
     if read_plain(text, mark) is not None:
         return marks
     if len(text) > LINES_CHARACTERS_MAX:
         return {(): Mark(1)}
-    return _read_whole(name, text).marks
+    return _parse_full_yaml(name, text).marks
 
 
 def _parse_json(name: str, text: str) -> Document | None:
-    """None if the text is not plain JSON or repeats a key: then the YAML path judges it."""
+    """Parse the text as JSON. Return None if the YAML parser should try it instead."""
 
     def pairs(items: list[tuple[str, Any]]) -> dict[str, Any]:
+        """Build a JSON object, raising ValueError on a duplicate key."""
         made = dict(items)
         if len(made) != len(items):
             raise ValueError
         return made
 
     def refuse_constant(_: str) -> Any:
+        """Reject NaN and Infinity, which are not JSON."""
         raise ValueError
 
     try:
@@ -127,7 +133,7 @@ def _parse_json(name: str, text: str) -> Document | None:
 
 
 def validate(document: Document, model: type[M]) -> M:
-    """Raises ConfigError with every problem of the document, in file order."""
+    """Build `model` from the document. Raises ConfigError with all problems, in file order."""
     problems = list(document.problems)
     made: M | None = None
     try:
@@ -146,7 +152,7 @@ def validate(document: Document, model: type[M]) -> M:
 
 
 def locate(document: Document, path: Path_, message: str, hint: str | None) -> ConfigProblem:
-    """A problem with the line of its path, and the value there if it is a scalar."""
+    """Build a ConfigProblem with the line of `path`, and with its value if that is a scalar."""
     mark = document.mark(path)
     exact = document.marks.get(path)
     text = None if exact is None or message.startswith("the key ") else exact.text

@@ -1,4 +1,4 @@
-"""Field types that cluster.yaml and policy.yaml share, and their patterns in words."""
+"""The field types that cluster.yaml and policy.yaml share, with descriptions of patterns."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PATTERN_WORDS = {
     SEGMENT_PATTERN: "a lower-case letter, then up to 7 of a-z and 0-9",
     DEVICE_PATTERN: "a device name: 1 to 15 characters without space, / or :",
     COMMENT_PATTERN: 'one line of 1 to 100 characters without " and \\',
-    DEVICES_PATTERN: "a device name, or its beginning and * for all that begin so (ppp*)",
+    DEVICES_PATTERN: "a device name, or a prefix followed by * (ppp*)",
 }
 """What a name must look like, for error messages and the reference page."""
 
@@ -46,11 +46,12 @@ PATTERN_NAMES = {
     NAME_PATTERN: "name",
     SEGMENT_PATTERN: "segment name",
     DEVICE_PATTERN: "device name",
-    DEVICES_PATTERN: "device name or beginning",
+    DEVICES_PATTERN: "device name or prefix",
 }
 
 
 def _with_prefix(value: object) -> object:
+    """Return `value`, or raise ValueError if it is an address without a prefix length."""
     if isinstance(value, str) and "/" not in value:
         example = f"{value}/{64 if ':' in value else 24}"
         raise ValueError(f"needs its prefix length, such as {example}")
@@ -58,14 +59,14 @@ def _with_prefix(value: object) -> object:
 
 
 def without_scope(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
-    """Python reads the device in ``fe80::1%eth0``, nft does not."""
+    """Return the address, or raise ValueError if it has a scope, which nft cannot parse."""
     if isinstance(address, IPv6Address) and address.scope_id is not None:
         raise ValueError(f"must be without a device; write {str(address).partition('%')[0]}")
     return address
 
 
 def parse_network(value: object) -> IPv4Network | IPv6Network:
-    """An address or network as text. Raises ValueError that says what would be right."""
+    """Parse an address or a network. Raises ValueError with a hint for fixing it."""
     if isinstance(value, IPv4Network | IPv6Network):
         return value
     if not isinstance(value, str):
@@ -86,6 +87,7 @@ def parse_network(value: object) -> IPv4Network | IPv6Network:
 
 
 def _network_hint(text: str) -> str:
+    """Return a hint on how to write ``any`` or an address range as networks, or ""."""
     if text in ("any", "all", "*"):
         return '; write 0.0.0.0/0 and "::/0" for all'
     first, dash, last = text.partition("-")
@@ -111,20 +113,23 @@ Interface = Annotated[IPv4Interface | IPv6Interface, BeforeValidator(_with_prefi
 LinkInterface = Annotated[IPv4Interface, BeforeValidator(_with_prefix)]
 Network = Annotated[
     IPv4Network | IPv6Network,
-    PlainValidator(parse_network),  # A union would word its errors once a branch.
+    PlainValidator(parse_network),  # A union would report one error per branch.
     PlainSerializer(str),
     WithJsonSchema({"type": "string", "format": "network"}),
 ]
 
 
 class Model(BaseModel):
-    """Base of every model of a configuration file: unknown keys are errors, values are fixed."""
+    """The base of all configuration models: they are immutable and reject unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
 
 
 def refuse(problems: list[str]) -> None:
-    """Raise one ValueError for all broken relations. Each begins with the dotted path it is
-    about, relative to the model, and a colon: the loader splits it off and finds its line."""
+    """Raise one ValueError that lists the violated constraints, if there are any.
+
+    Each starts with a dotted path relative to the model and a colon. The loader uses that path to
+    find the line.
+    """
     if problems:
         raise ValueError("\n".join(problems))

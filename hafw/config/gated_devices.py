@@ -1,6 +1,6 @@
-"""By which devices, beside the virtual MAC devices, a gateway takes in a group's packets. Pure.
+"""Find the interfaces other than macvlans on which a gateway receives a group's packets. Pure.
 
-Ruleset and gate must agree on them, so both ask here.
+The ruleset and the gate must agree on these interfaces, so both use this module.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from hafw.config.model import ClusterConfig
 
 
 def judged_devices(cluster: ClusterConfig, node_name: str) -> dict[str, int]:
-    """Device names of one gateway (``ppp*``: all that begin so) and the index of the group whose
-    gate judges what they bring to be forwarded."""
+    """Map a gateway's gated interfaces that are not macvlans to the index of their group.
+
+    These are the group's `devices` (a name may end in ``*``) and `own_next_hop` segments.
+    """
     node = cluster.nodes[node_name]
     found = {
         config.on(node_name): cluster.groups[config.group].index
@@ -25,5 +27,5 @@ def judged_devices(cluster: ClusterConfig, node_name: str) -> dict[str, int]:
 
 
 def named(names: str, device: str) -> bool:
-    """Whether a device is meant by a name, or by a beginning and ``*``."""
+    """Return True if `device` matches `names`: an exact name, or a prefix followed by ``*``."""
     return device.startswith(names[:-1]) if names.endswith("*") else device == names

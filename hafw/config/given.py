@@ -1,11 +1,11 @@
-"""A cluster that was read and checked already, given by hafwd to the daemons that it starts.
+"""Pass the validated configuration from hafwd to the daemons that it starts.
 
-They get it on their standard input, and the environment says so. Such a daemon needs neither a
-YAML reader nor pydantic, which are a third of its start, and it works by the same reading as its
-hafwd, whatever somebody has made of the file since. A daemon started by hand reads the file. A
-lab's judges, who hear their orders there, get it on another descriptor.
+A daemon gets it on standard input, and the environment says so. It then needs neither a YAML
+parser nor pydantic, which take a third of its start-up time. It also uses exactly the
+configuration of its hafwd, even if the file has changed since. A daemon that is started by hand
+reads the file. The lab's checkers get commands on standard input, so they use another descriptor.
 
-JSON: an object with the key ``=`` is an instance of the class named there.
+The encoding is JSON, where an object with the key ``=`` is an instance of the class named there.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _KIND = "="
 
 
 def given_cluster() -> ClusterConfig:
-    """Of a process that `is_given`. The file stays as it is: several share it."""
+    """Return the configuration that the parent passed down. The shared offset is not moved."""
     fd = given_fd()
     assert fd is not None, "nobody gave this process a cluster"
     made: ClusterConfig = json.loads(os.pread(fd, os.fstat(fd).st_size, 0), object_hook=_decode)
@@ -32,17 +32,19 @@ def given_cluster() -> ClusterConfig:
 
 
 def cluster_file(config: ClusterConfig) -> int:
-    """A descriptor for any number of children; the caller closes it."""
+    """Return a memfd with the configuration, for children to inherit. The caller closes it."""
     fd = os.memfd_create("cluster")
     os.write(fd, encode_cluster(config))
     return fd
 
 
 def encode_cluster(config: ClusterConfig) -> bytes:
+    """Encode the configuration as JSON for a child process."""
     return json.dumps(config, default=_encode).encode()
 
 
 def _encode(value: Any) -> dict[str, Any]:
+    """Convert a model or an IP address to a JSON object that names its class."""
     kind = type(value).__name__
     if hasattr(ipaddress, kind):
         return {_KIND: kind, "text": str(value)}
@@ -50,6 +52,7 @@ def _encode(value: Any) -> dict[str, Any]:
 
 
 def _decode(found: dict[str, Any]) -> Any:
+    """Rebuild a model or an IP address from a JSON object that names its class."""
     kind = found.pop(_KIND, None)
     if kind is None:
         return found
@@ -59,7 +62,7 @@ def _decode(found: dict[str, Any]) -> Any:
 
 
 def _models(base: type[Model]) -> Iterator[type]:
-    """Those of cluster.yaml, in whichever module their section is."""
+    """Yield all subclasses of `base` that belong to cluster.yaml's schema."""
     for model in base.__subclasses__():
         if model.__module__.startswith("hafw.config."):
             yield model

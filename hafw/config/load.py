@@ -1,4 +1,4 @@
-"""Read cluster.yaml: a `ClusterConfig`, or a `ConfigError` that names everything wrong in it."""
+"""Load cluster.yaml into a `ClusterConfig`, or raise a `ConfigError` with all its problems."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from hafw.config.document import read_document, validate
 from hafw.config.model import ClusterConfig
 
 CLUSTER_BYTES_MAX = 4 << 20
-"""62 nodes with 50 segments and 15 groups with hundreds of VIPs are a part of it."""
+"""The size limit, well above 62 nodes with 50 segments and 15 groups with hundreds of VIPs."""
 
 
 def load_cluster(file: Path) -> ClusterConfig:
-    """Raises ConfigError."""
+    """Read and validate cluster.yaml. Raises ConfigError."""
     return validate(read_document(file, bytes_max=CLUSTER_BYTES_MAX), ClusterConfig)

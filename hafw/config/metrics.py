@@ -1,4 +1,4 @@
-"""The section ``metrics`` of cluster.yaml."""
+"""The schema of the section ``metrics`` in cluster.yaml."""
 
 from __future__ import annotations
 
@@ -9,25 +9,27 @@ LOOPBACK = ("127.0.0.1", "::1")
 
 
 class GraphiteConfig(Model):
-    """Each node sends its metrics there, in Graphite's plaintext protocol over TCP."""
+    """A Graphite server to which each node pushes its metrics, as plaintext over TCP."""
 
-    host: str = Field(description="A name or an address.")
-    port: int = Field(2003, ge=1, le=65535, description="Of carbon's line receiver.")
-    prefix: Name = Field("hafw", description="Paths begin with `PREFIX.CLUSTER.NODE`.")
-    each_s: int = Field(10, ge=1, le=3600, description="Between two pushes.")
+    host: str = Field(description="The server's host name or address.")
+    port: int = Field(2003, ge=1, le=65535, description="The port of carbon's line receiver.")
+    prefix: Name = Field("hafw", description="Metric paths start with `PREFIX.CLUSTER.NODE`.")
+    each_s: int = Field(10, ge=1, le=3600, description="The interval between pushes.")
 
 
 class MetricsConfig(Model):
-    """The Prometheus endpoint of each node, and Graphite."""
+    """Settings of each node's Prometheus endpoint, and of pushing to Graphite."""
 
     listen: tuple[str, ...] = Field(
         LOOPBACK,
         max_length=128,
-        description="Addresses, or names of segments and links for each node's own addresses "
-        "there. `[]`: no endpoint.",
+        description="The addresses to listen on. A segment's or link's name stands for each "
+        "node's own addresses there. `[]` disables the endpoint.",
     )
-    port: Port = Field(7414, description="TCP port of the endpoint.")
+    port: Port = Field(7414, description="The TCP port of the endpoint.")
     rules_max: int = Field(
-        1000, ge=0, le=10000, description="Of so many named rules the counters are given."
+        1000, ge=0, le=10000, description="The most named rules whose counters are exported."
     )
-    graphite: GraphiteConfig | None = Field(None, description="Without it nothing is pushed.")
+    graphite: GraphiteConfig | None = Field(
+        None, description="A Graphite server to push to. By default nothing is pushed."
+    )

@@ -1,10 +1,10 @@
-"""cluster.yaml: declared once, here. The reference page and the JSON Schema come from this.
+"""The schema of cluster.yaml, from which the reference page and JSON Schema are generated.
 
-Types, defaults, units, ranges and relations live on the models; `hafw.config.load` turns a file
-into a `ClusterConfig` or a `ConfigError` with file, line, path, value and what would be right.
+The models declare types, defaults, units and ranges. `hafw.config.load` turns a file into a
+`ClusterConfig`, or into a `ConfigError` with file, line, path, value and remedy.
 
-What must agree between its parts is in `cluster_problems`. Each problem is ``dotted.path: what is
-wrong``. All of them are found, not only the first: a person mends a file once.
+`cluster_problems` checks the constraints between sections. Each problem has the form
+``dotted.path: message``. All problems are reported together, so that a file is fixed in one pass.
 """
 
 from __future__ import annotations
@@ -43,54 +43,55 @@ from hafw.config.roles import (
 
 RELATIONS = (
     "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
-    "`sync.refresh_s` * 2 <= `sync.hold_s`: a replica outlives one missed announcement.",
+    "`sync.refresh_s` * 2 <= `sync.hold_s`: a replica outlives one missed refresh.",
     "`damping.quiet_s` <= `damping.quiet_s_max`.",
     "`lease.port`, `sync.port` and `raft.port` differ; `cpus.lease` and `cpus.policy` differ.",
     "Node ids, group indexes and VRIDs are used once.",
     "A gateway has segments, a witness has none.",
-    "A device is used once in a node; the networks of a node's segments do not overlap.",
+    "An interface is used once on a node, and the networks of a node's segments do not overlap.",
     "`quorum: two-node` takes exactly two nodes, both gateways, and `lease.heartbeat_ms` * 4 <= "
     "`lease.lease_ms`.",
     "An address is used once, with the prefix length of its network.",
-    "Links, and segments, of one name are one network on every node.",
-    "Any two nodes have a link of one name.",
+    "A link or segment is the same network on every node that has it.",
+    "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
     "A group's candidates are gateways with all of its segments, each listed once.",
     "A group's `weights` name its candidates, and not all are 0.",
     "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
-    "A VIP is nobody's own address, is used once, and is a unicast address that is not "
-    "link-local: the IPv6 virtual link-local address is made by hafw.",
-    "A device of `devices` has no segment's name, is on no segment or link, and is named once.",
+    "A VIP is not a node's own address, is used once, and is a unicast address that is not "
+    "link-local: hafw creates the IPv6 virtual link-local address itself.",
+    "An entry of `devices` is not named like a segment, and its interface has no other use.",
     "`own_next_hop` names segments of all of the group's candidates, each for one group.",
-    "An upstream check is on a segment of the group, asks nobody of the cluster, and every "
-    "candidate has an own address of its family there.",
-    "A group's `addresses` are on no segment or link, its `routes` hide none, and each is there "
-    "once in the file.",
+    "An upstream check is on a segment of the group, pings an address outside the cluster, and "
+    "every candidate has its own address of that family on the segment.",
+    "A group's `addresses` are on no segment or link, its `routes` shadow none, and each "
+    "appears once in the file.",
 )
-"""What `cluster_problems` and the models check, for the reference page."""
+"""The constraints that `cluster_problems` and the models check, for the reference page."""
 
 
 def cluster_problems(cluster: ClusterConfig) -> list[str]:
-    """Empty if the parts agree."""
+    """Return every violated constraint between the sections, as ``dotted.path: message``."""
     return [
-        *_ports(cluster),
+        *_port_problems(cluster),
         *metrics_problems(cluster),
-        *_quorum(cluster),
-        *_nodes(cluster),
-        *_shared_networks(cluster),
-        *_own_addresses(cluster),
-        *_links_in_common(cluster),
-        *_sync_segments(cluster),
-        *_groups(cluster),
-        *_vips(cluster),
-        *_other_devices(cluster),
-        *_own_next_hops(cluster),
-        *_upstream(cluster),
+        *_quorum_problems(cluster),
+        *_node_problems(cluster),
+        *_network_problems(cluster),
+        *_address_problems(cluster),
+        *_link_problems(cluster),
+        *_sync_segment_problems(cluster),
+        *_group_problems(cluster),
+        *_vip_problems(cluster),
+        *_device_problems(cluster),
+        *_next_hop_problems(cluster),
+        *_upstream_problems(cluster),
         *role_problems(cluster),
     ]
 
 
 def _is_address(text: str) -> bool:
+    """Return True if `text` is an IPv4 or IPv6 address without a scope."""
     try:
         ip_address(text)
     except ValueError:
@@ -99,6 +100,7 @@ def _is_address(text: str) -> bool:
 
 
 def _metrics_port_is_taken(cluster: ClusterConfig) -> bool:
+    """Return True if the metrics port equals the snapshot port or the Raft port."""
     return cluster.metrics.port in (cluster.sync.snapshot_port, cluster.raft.port)
 
 
@@ -174,14 +176,15 @@ def role_problems(cluster: ClusterConfig) -> Iterator[str]:
         if seen.setdefault(key, path) != path:
             yield f"{path}: this is {seen[key]} already"
         if one.device in virtual:
-            yield f"{path}.device: {one.device} is hafw's; write {virtual[one.device]}"
+            yield f"{path}.device: {one.device} is managed by hafw; write {virtual[one.device]}"
         elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
-            yield f"{path}.device: {one.device} stands for many devices; name one, such as ppp0"
+            yield f"{path}.device: {one.device} is a pattern; name one, such as ppp0"
 
 
 def _addresses_and_routes(
     cluster: ClusterConfig,
 ) -> Iterator[tuple[str, ActiveAddress | ActiveRoute]]:
+    """Yield (dotted path, item) for every entry of the groups' `addresses` and `routes`."""
     for name, group in cluster.groups.items():
         for place, address in enumerate(group.addresses):
             yield f"groups.{name}.addresses.{place}", address
@@ -189,7 +192,8 @@ def _addresses_and_routes(
             yield f"groups.{name}.routes.{place}", route
 
 
-def _ports(cluster: ClusterConfig) -> Iterator[str]:
+def _port_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for lease, sync and Raft ports that are equal."""
     if cluster.lease.port == cluster.sync.port:
         yield f"sync.port: {cluster.sync.port} is already lease.port"
     for key, port in (("lease.port", cluster.lease.port), ("sync.port", cluster.sync.port)):
@@ -197,7 +201,8 @@ def _ports(cluster: ClusterConfig) -> Iterator[str]:
             yield f"raft.port: {port} is already {key}"
 
 
-def _quorum(cluster: ClusterConfig) -> Iterator[str]:
+def _quorum_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors if two-node mode has the wrong nodes or too slow a heartbeat."""
     if cluster.quorum != "two-node":
         return
     witnesses = [name for name, node in cluster.nodes.items() if node.role == "witness"]
@@ -219,7 +224,8 @@ def _quorum(cluster: ClusterConfig) -> Iterator[str]:
         )
 
 
-def _nodes(cluster: ClusterConfig) -> Iterator[str]:
+def _node_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors in `nodes`: reused ids or devices, and wrong or overlapping segments."""
     ids: dict[int, str] = {}
     for name, node in cluster.nodes.items():
         if node.id in ids:
@@ -245,6 +251,7 @@ def _nodes(cluster: ClusterConfig) -> Iterator[str]:
 
 
 def _devices(name: str, node: NodeConfig) -> Iterator[tuple[str, str]]:
+    """Yield (dotted path, interface name) for each segment and link of a node."""
     for segment, port in node.segments.items():
         yield f"nodes.{name}.segments.{segment}", port.device
     for link, config in node.links.items():
@@ -254,7 +261,7 @@ def _devices(name: str, node: NodeConfig) -> Iterator[tuple[str, str]]:
 def _interfaces(
     cluster: ClusterConfig,
 ) -> Iterator[tuple[str, str, str, IPv4Interface | IPv6Interface]]:
-    """(path, kind:name, node, interface) of every own address."""
+    """Yield (dotted path, segment or link, node name, address) for every node's own address."""
     for name, node in cluster.nodes.items():
         for segment, port in node.segments.items():
             for address in port.addresses:
@@ -264,7 +271,8 @@ def _interfaces(
             yield f"nodes.{name}.links.{link}.address", f"link {link}", name, config.address
 
 
-def _own_addresses(cluster: ClusterConfig) -> Iterator[str]:
+def _address_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for nodes' own addresses that are used twice or have a host prefix."""
     owners: dict[str, str] = {}
     for path, place, name, interface in _interfaces(cluster):
         if interface.ip.is_link_local:
@@ -280,8 +288,8 @@ def _own_addresses(cluster: ClusterConfig) -> Iterator[str]:
         owners.setdefault(address, f"{name} ({place})")
 
 
-def _shared_networks(cluster: ClusterConfig) -> Iterator[str]:
-    """What has one name on several nodes is one network."""
+def _network_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for a segment or link whose networks differ between nodes."""
     first: dict[tuple[str, int], tuple[str, set[str]]] = {}
     found: dict[tuple[str, str, int], tuple[str, set[str]]] = {}
     for path, place, name, interface in _interfaces(cluster):
@@ -297,16 +305,18 @@ def _shared_networks(cluster: ClusterConfig) -> Iterator[str]:
             )
 
 
-def _links_in_common(cluster: ClusterConfig) -> Iterator[str]:
+def _link_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield an error for each pair of nodes that share no link."""
     for (one, a), (other, b) in combinations(cluster.nodes.items(), 2):
         if not a.links.keys() & b.links.keys():
             yield (
                 f"nodes.{other}.links: no link has the same name as one of {one} "
-                f"({', '.join(a.links)}), so the two could not talk"
+                f"({', '.join(a.links)}), so the two cannot communicate"
             )
 
 
-def _sync_segments(cluster: ClusterConfig) -> Iterator[str]:
+def _sync_segment_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for unknown or repeated names in `sync.segments`."""
     known = sorted({name for node in cluster.nodes.values() for name in node.segments})
     there = ", ".join(known)
     named = cluster.sync.segments or []
@@ -317,7 +327,8 @@ def _sync_segments(cluster: ClusterConfig) -> Iterator[str]:
             yield f"sync.segments.{place}: {name} is listed twice"
 
 
-def _groups(cluster: ClusterConfig) -> Iterator[str]:
+def _group_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors in `groups`: reused indexes or VRIDs, and invalid candidates or weights."""
     seen: dict[tuple[str, int], str] = {}
     for name, group in cluster.groups.items():
         for key, number in (("index", group.index), ("vrid", group.vrid)):
@@ -335,10 +346,11 @@ def _groups(cluster: ClusterConfig) -> Iterator[str]:
             there = ", ".join(group.order)
             yield f"groups.{name}.weights.{weighed}: no candidate has this name; there are {there}"
         if not any(map(group.weight, group.order)):
-            yield f"groups.{name}.weights: all are 0, and somebody has to forward"
+            yield f"groups.{name}.weights: all are 0, but some gateway must forward"
 
 
-def _vips(cluster: ClusterConfig) -> Iterator[str]:
+def _vip_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for VIPs that are invalid, already in use, or on a missing segment."""
     own = {str(entry[3].ip): f"{entry[2]} ({entry[1]})" for entry in _interfaces(cluster)}
     seen: dict[str, str] = {}
     for name, group in cluster.groups.items():
@@ -356,7 +368,7 @@ def _vips(cluster: ClusterConfig) -> Iterator[str]:
                 if vip.is_multicast or vip.is_unspecified or vip.is_loopback:
                     yield f"{path}.{place}: {address} cannot be a VIP"
                 elif vip.is_link_local and vip.version == 6:
-                    yield f"{path}.{place}: the virtual link-local address is made by hafw"
+                    yield f"{path}.{place}: the virtual link-local address is created by hafw"
                 elif address in own:
                     yield f"{path}.{place}: {address} is an own address of {own[address]}"
                 elif address in seen:
@@ -364,8 +376,8 @@ def _vips(cluster: ClusterConfig) -> Iterator[str]:
                 seen.setdefault(address, f"{name} on {segment}")
 
 
-def _other_devices(cluster: ClusterConfig) -> Iterator[str]:
-    """What `devices` declares, looked at on each gateway: the first that is wrong is told."""
+def _device_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors in `devices`. A conflict on several gateways is reported once."""
     gateways = {name: node for name, node in cluster.nodes.items() if node.role == "gateway"}
     segments = {segment for node in gateways.values() for segment in node.segments}
     for name, config in cluster.devices.items():
@@ -381,20 +393,21 @@ def _other_devices(cluster: ClusterConfig) -> Iterator[str]:
             if node_name not in gateways:
                 known = ", ".join(gateways)
                 yield f"{path}.device_on.{node_name}: no gateway has this name; there are {known}"
-    told: set[str] = set()
+    reported: set[str] = set()
     for node_name, node in gateways.items():
-        for path, problem in _taken_devices(cluster, node_name, node):
-            if path not in told:
+        for path, problem in _device_conflicts(cluster, node_name, node):
+            if path not in reported:
                 yield f"{path}: {problem}"
-            told.add(path)
+            reported.add(path)
 
 
-def _taken_devices(
+def _device_conflicts(
     cluster: ClusterConfig, node_name: str, node: NodeConfig
 ) -> Iterator[tuple[str, str]]:
+    """Yield (dotted path, error) for entries of `devices` whose name a node already uses."""
     taken = [(device, f"the device of {path}") for path, device in _devices(node_name, node)]
     taken += [
-        (group.device(segment), "made by hafw")
+        (group.device(segment), "created by hafw")
         for group in cluster.groups.values()
         for segment in group.vips
     ]
@@ -405,13 +418,13 @@ def _taken_devices(
         for other, what in taken:
             if _overlap(names, other):
                 hint = f"{other} is {what}" if names != other else f"this is {what}"
-                yield f"devices.{name}.{key}", f"{names} cannot be taken: {hint}"
+                yield f"devices.{name}.{key}", f"{names} cannot be used: {hint}"
                 break
         taken.append((names, f"the device of devices.{name}"))
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Whether a device can have both names; either may end in ``*``."""
+    """Return True if some interface name matches both patterns. Either may end in ``*``."""
     if one.endswith("*") and other.endswith("*"):
         return one[:-1].startswith(other[:-1]) or other[:-1].startswith(one[:-1])
     if other.endswith("*"):
@@ -419,7 +432,8 @@ def _overlap(one: str, other: str) -> bool:
     return other.startswith(one[:-1]) if one.endswith("*") else one == other
 
 
-def _own_next_hops(cluster: ClusterConfig) -> Iterator[str]:
+def _next_hop_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for `own_next_hop` segments that a candidate lacks or two groups use."""
     groups: dict[str, str] = {}
     for name, group in cluster.groups.items():
         for place, segment in enumerate(group.own_next_hop):
@@ -433,13 +447,14 @@ def _own_next_hops(cluster: ClusterConfig) -> Iterator[str]:
                 yield f"{path}: {lacking[0]} has no segment {segment}"
             elif segment in groups:
                 yield (
-                    f"{path}: {segment} is already one of group {groups[segment]}, and what comes "
+                    f"{path}: {segment} is already used by group {groups[segment]}, and traffic "
                     "to a node's own address can belong to one group only"
                 )
             groups.setdefault(segment, name)
 
 
-def _upstream(cluster: ClusterConfig) -> Iterator[str]:
+def _upstream_problems(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for upstream checks with a wrong segment, target or address family."""
     own = {str(entry[3].ip): f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
     for name, group in cluster.groups.items():
         vips = {str(vip) for found in group.vips.values() for vip in found}
@@ -451,7 +466,7 @@ def _upstream(cluster: ClusterConfig) -> Iterator[str]:
             address = str(check.address)
             if address in own or address in vips:
                 what = own.get(address, "a VIP of the group")
-                yield f"{path}.address: {address} is {what}: it says nothing of the far side"
+                yield f"{path}.address: {address} is {what}; ping a host outside the cluster"
             for member in group.order:
                 port = (
                     cluster.nodes[member].segments.get(segment)
@@ -463,7 +478,7 @@ def _upstream(cluster: ClusterConfig) -> Iterator[str]:
                 ):
                     yield (
                         f"{path}.address: {member} has no IPv{check.address.version} address of "
-                        f"its own on {segment} to ask from"
+                        f"its own on {segment} to ping from"
                     )
 
 
@@ -472,19 +487,20 @@ def _has_ipv4(vips: Sequence[object]) -> bool:
 
 
 RESTART_WAIT_MS = 2000
-"""M: a voter that has (re)started votes for nobody for M(1+ε). A constant of the release: longer
-leases are refused (ADR 0005)."""
+"""M: a voter votes for nobody for M(1+ε) after it starts. This is a constant of the release, and
+longer leases are refused (ADR 0005).
+"""
 LEASE_MS_MAX = 1000
 DRIFT = 0.01
 """ε: the bound on the relative drift of two nodes' CLOCK_BOOTTIME."""
 
 LEASE_MULTICAST = IPv4Network("224.0.0.0/24")
-"""The local network control block (RFC 5771 section 4): switches flood it always."""
+"""The local network control block (RFC 5771 section 4), which switches always flood."""
 SYNC_MULTICAST = IPv4Network("239.0.0.0/8")
 """Administratively scoped (RFC 2365)."""
 
 VIPS_MAX = 256
-"""Of a group on one segment, both families together."""
+"""The most VIPs of one group on one segment, both families together."""
 
 WEIGHT, WEIGHT_MAX = 100, 1000
 
@@ -492,118 +508,142 @@ Vip = Address
 
 
 class SegmentPort(Model):
-    """How a gateway sits on a segment: its device and its own addresses (required: packets leave
-    with the node's own MAC and resolve neighbours with its own address)."""
+    """A gateway's connection to a segment: its interface and its own addresses. The addresses are
+    required, because packets leave with the node's own MAC and neighbours are resolved from its
+    own address.
+    """
 
-    device: Device = Field(description="The physical device.")
+    device: Device = Field(description="The network interface on the segment.")
     addresses: list[Interface] = Field(
-        min_length=1, max_length=8, description="The node's own addresses."
+        min_length=1, max_length=8, description="The node's own addresses on the segment."
     )
 
     @property
     def ipv4(self) -> IPv4Interface | None:
+        """The gateway's first IPv4 address on the segment, or None."""
         return next((a for a in self.addresses if isinstance(a, IPv4Interface)), None)
 
 
 class LinkConfig(Model):
-    """A path between nodes that hafw itself talks over."""
+    """A node's connection to a link, a network that only hafw's own traffic uses."""
 
-    device: Device = Field(description="The device; a link has it to itself.")
+    device: Device = Field(description="The network interface, which the link must not share.")
     address: LinkInterface = Field(description="The node's address on the link.")
 
 
 class NodeConfig(Model):
     """A member of the cluster. A gateway forwards; a witness only votes."""
 
-    id: int = Field(ge=1, le=62, description="Node id in marks and on the wire.")
+    id: int = Field(ge=1, le=62, description="The node's id in ct marks and in messages.")
     role: Literal["gateway", "witness"] = Field(
         "gateway", description="A gateway forwards and votes; a witness only votes."
     )
     segments: dict[SegmentName, SegmentPort] = Field(
-        default_factory=dict, description="Where a gateway sits; hafw speaks over these too."
+        default_factory=dict,
+        description="The segments that a gateway is connected to. Heartbeats use them too.",
     )
     links: dict[Name, LinkConfig] = Field(
-        min_length=1, max_length=8, description="Paths to the other nodes, by shared names."
+        min_length=1,
+        max_length=8,
+        description="The links to the other nodes. A link has the same name on every node.",
     )
 
 
 class UpstreamConfig(Model):
-    """An address on the far side of a segment that answers echo requests: a router, or a host that
-    is always there. A node that it does not answer ranks below one that it does, and hands its
-    group over to such a one; if nobody is answered, nothing moves."""
+    """A ping check of a router or always-on host behind a segment. A gateway that gets no replies
+    ranks below one that does, and hands its group over to it. If no gateway gets replies, nothing
+    moves.
+    """
 
-    address: Address = Field(description="Asked from each gateway's own address there.")
-    interval_ms: int = Field(200, ge=50, le=10_000, description="Between two asks.")
+    address: Address = Field(
+        description="The address that each gateway pings from its own address on the segment."
+    )
+    interval_ms: int = Field(200, ge=50, le=10_000, description="The interval between pings.")
     count: int = Field(
-        3, ge=1, le=20, description="Asks in a row without answer that make a failure, and back."
+        3,
+        ge=1,
+        le=20,
+        description="The number of consecutive lost pings that fail the check, and of replies "
+        "that restore it.",
     )
 
 
 class DeviceConfig(Model):
-    """A device that carries flows and is on no segment: a tunnel, PPP, a management port. The
-    system makes it; it may come and go. Zones of policy.yaml name it as they name segments."""
+    """An interface that carries flows but is on no segment, such as a tunnel, PPP or a management
+    port. The system creates it, and it may come and go. Zones in policy.yaml name it like a
+    segment.
+    """
 
-    device: DeviceNames = Field(description="Its name; `ppp*` is every device that begins so.")
+    device: DeviceNames = Field(
+        description="The interface name. `ppp*` matches every name with that prefix."
+    )
     device_on: dict[Name, DeviceNames] = Field(
-        default_factory=dict, description="Its name on gateways that name it otherwise."
+        default_factory=dict,
+        description="The interface name on gateways where it differs, by gateway.",
     )
     group: Name | None = Field(
         None,
-        description="It forwards on the node that is ACTIVE for this group, and its flows go on "
-        "after a move. Without a group it forwards on each node by itself, and flows that "
-        "begin there are not replicated.",
+        description="The group whose ACTIVE node forwards on this interface; its flows survive a "
+        "move. Without a group, every node forwards on it independently, and flows "
+        "that start there are not replicated.",
     )
     vip_port: int | None = Field(
         None,
         ge=1,
         le=65535,
-        description="UDP port of a tunnel that cannot be bound to an address (WireGuard): what it "
-        "sends has the group's first VIP of the segment as its source.",
+        description="The UDP port of a tunnel that cannot be bound to an address (WireGuard). Its "
+        "packets get the group's first VIP on the segment as their source.",
     )
 
     def on(self, node_name: str) -> str:
-        """Name, or beginning and ``*``, on one gateway."""
+        """Return the interface's name, or its pattern ending in ``*``, on one gateway."""
         return self.device_on.get(node_name, self.device)
 
 
 class GroupConfig(Model):
     """A virtual gateway: one VRID, one virtual MAC, its VIPs on each segment, one ACTIVE node."""
 
-    index: int = Field(ge=1, le=15, description="Group index in the ct mark.")
-    vrid: int = Field(ge=1, le=255, description="Last byte of the virtual MAC 00:00:5e:00:01:xx.")
-    order: list[Name] = Field(min_length=1, max_length=62, description="Candidates, best first.")
+    index: int = Field(ge=1, le=15, description="The group's index in the ct mark.")
+    vrid: int = Field(
+        ge=1, le=255, description="The last byte of the virtual MAC 00:00:5e:00:01:xx."
+    )
+    order: list[Name] = Field(
+        min_length=1,
+        max_length=62,
+        description="The gateways that may hold the group, best first.",
+    )
     vips: dict[SegmentName, Annotated[list[Vip], Field(min_length=1, max_length=VIPS_MAX)]] = (
-        Field(min_length=1, description="VIPs by segment, both families.")
+        Field(min_length=1, description="The IPv4 and IPv6 VIPs, by segment.")
     )
     own_next_hop: list[SegmentName] = Field(
         default=[],
         description="Segments where a router may send to the ACTIVE node's own address instead of "
-        "a VIP. Elsewhere only what comes to the virtual MAC is forwarded.",
+        "a VIP. On other segments, only frames for the virtual MAC are forwarded.",
     )
     upstream: dict[SegmentName, UpstreamConfig] = Field(
-        default_factory=dict, description="Checks of what lies behind a segment, by segment."
+        default_factory=dict, description="Ping checks of a host behind a segment, by segment."
     )
     balance: Literal["off", "syn-owner"] = Field(
         "off",
-        description="`syn-owner`: the ACTIVE node treats first packets, and hands flows to the "
-        "other candidates to forward.",
+        description="With `syn-owner`, the ACTIVE node filters first packets and hands flows to "
+        "the other candidates to forward.",
     )
     weights: dict[Name, Annotated[int, Field(ge=0, le=WEIGHT_MAX)]] = Field(
         default={},
-        description=f"With `balance`: shares of the flows, by candidate; {WEIGHT} for one that is "
-        "not named. `hafwctl group weights` changes them at run time.",
+        description=f"With `balance`: each candidate's share of the flows. The default is "
+        f"{WEIGHT}. `hafwctl group weights` changes the shares at run time.",
     )
     handoff_packets: int = Field(
         200,
         ge=1,
         le=1_000_000_000,
-        description="With `balance`: a flow is handed off after so many packets, unless its rule "
-        "says otherwise. Shorter ones are not worth it.",
+        description="With `balance`: the number of packets after which a flow is handed off, "
+        "unless its rule says otherwise. Handing off shorter flows does not pay.",
     )
     addresses: list[ActiveAddress] = Field(
         default=[],
         max_length=ROUTES_MAX,
-        description="Addresses beside the VIPs that only the ACTIVE node has.",
+        description="Addresses other than VIPs that only the ACTIVE node has.",
         exclude_if=operator.not_,
     )
     routes: list[ActiveRoute] = Field(
@@ -614,13 +654,13 @@ class GroupConfig(Model):
     )
     systemd_target: bool = Field(
         False,
-        description="`hafw-active@NAME.target` runs on the ACTIVE node, and only there.",
+        description="Run `hafw-active@NAME.target` on the ACTIVE node, and only there.",
         exclude_if=operator.not_,
     )
     on_role: list[RoleCommand] = Field(
         default=[],
         max_length=COMMANDS_MAX,
-        description="Commands that are told the node's role, one after the other.",
+        description="Commands that run, in order, when the node's role changes.",
         exclude_if=operator.not_,
     )
 
@@ -629,16 +669,17 @@ class GroupConfig(Model):
         return self.balance != "off"
 
     def weight(self, candidate: str) -> int:
+        """Return a candidate's configured weight, or the default weight."""
         return self.weights.get(candidate, WEIGHT)
 
     @property
     def segments(self) -> list[str]:
-        """Where its flows come in, to a VIP's MAC or to a node's own."""
+        """The segments on which the group receives traffic: those with VIPs or `own_next_hop`."""
         return sorted({*self.vips, *self.own_next_hop})
 
     @property
     def families(self) -> frozenset[int]:
-        """Of its VIPs."""
+        """The address families (4, 6) of the group's VIPs."""
         return frozenset(vip.version for vips in self.vips.values() for vip in vips)
 
     @property
@@ -646,28 +687,37 @@ class GroupConfig(Model):
         return f"00:00:5e:00:01:{self.vrid:02x}"
 
     def device(self, segment: str) -> str:
-        """Name of the virtual MAC device (macvlan) on a segment; at most 15 characters."""
+        """Return the name of the group's macvlan device on a segment."""
         return f"hv{self.vrid}-{segment}"
 
 
 class LeaseConfig(Model):
-    """Heartbeats and leases. 20/100 ms by default; 10/40 is the fast profile; 5/20 is an
-    experiment."""
+    """The timers and addresses of heartbeats and leases. The default is 20/100 ms, the fast
+    profile is 10/40 ms, and 5/20 ms is experimental.
+    """
 
-    heartbeat_ms: int = Field(20, ge=1, le=300, description="Between heartbeats.")
+    heartbeat_ms: int = Field(20, ge=1, le=300, description="The interval between heartbeats.")
     lease_ms: int = Field(
-        100, ge=5, le=LEASE_MS_MAX, description="How long a lease lasts: the outage is about this."
+        100,
+        ge=5,
+        le=LEASE_MS_MAX,
+        description="The duration of a lease. A failover takes about this long.",
     )
-    port: Port = Field(7410, description="UDP port of heartbeats and lease messages.")
+    port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
     multicast: IPv4Address = Field(
-        IPv4Address("224.0.0.141"), description="Where heartbeats go, in 224.0.0.0/24."
+        IPv4Address("224.0.0.141"),
+        description="The multicast address of heartbeats, in 224.0.0.0/24.",
     )
     announce_interval_s: float = Field(
-        10.0, ge=0.1, le=60, description="Slow announcement of the virtual MAC, for ever."
+        10.0,
+        ge=0.1,
+        le=60,
+        description="The interval at which the ACTIVE node announces the virtual MAC.",
     )
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that a lease spans three heartbeats, and that the multicast address is valid."""
         if self.heartbeat_ms * 3 > self.lease_ms:
             raise ValueError(
                 "heartbeat_ms: heartbeat_ms * 3 must be <= lease_ms "
@@ -681,94 +731,133 @@ class LeaseConfig(Model):
 
 
 class SyncConfig(Model):
-    """ct_sync: replication of conntrack entries."""
+    """Settings for the replication of conntrack entries."""
 
-    port: Port = Field(7411, description="UDP port of deltas and beacons.")
-    snapshot_port: Port = Field(7412, description="TCP port of snapshots.")
+    port: Port = Field(7411, description="The UDP port of deltas and beacons.")
+    snapshot_port: Port = Field(7412, description="The TCP port of snapshots.")
     multicast: IPv4Address = Field(
-        IPv4Address("239.192.74.11"), description="Where deltas and beacons go, in 239.0.0.0/8."
+        IPv4Address("239.192.74.11"),
+        description="The multicast address of deltas and beacons, in 239.0.0.0/8.",
     )
     transport: Literal["auto", "unicast"] = Field(
         "auto",
-        description="unicast sends no multicast; auto sends to a peer by unicast where its "
-        "multicast is not heard.",
+        description="`auto` uses multicast, and unicast to peers that multicast does not reach. "
+        "`unicast` never uses multicast.",
     )
     segments: list[SegmentName] | None = Field(
         None,
         max_length=8,
-        description="Segments that carry replication to a peer while all links to it are cut, the "
-        "best first; an empty list forbids it. Default: all.",
+        description="The segments that carry replication to a peer while all links to it are "
+        "down, best first. The default is all segments, and an empty list allows "
+        "none.",
     )
-    beacon_ms: int = Field(20, ge=5, le=1000, description="Between beacons.")
-    ring_datagrams: int = Field(8192, ge=64, le=1 << 20, description="Kept for repair by NACK.")
+    beacon_ms: int = Field(20, ge=5, le=1000, description="The interval between beacons.")
+    ring_datagrams: int = Field(
+        8192,
+        ge=64,
+        le=1 << 20,
+        description="The number of sent datagrams that are kept for retransmission.",
+    )
     hold_s: int = Field(
-        900, ge=60, le=86400, description="Least timeout of a replica; it dies by DESTROY."
+        900,
+        ge=60,
+        le=86400,
+        description="The minimum timeout of a replica. It is normally deleted earlier, when its "
+        "flow ends.",
     )
     refresh_s: int = Field(
-        300, ge=10, le=43200, description="Every published flow is re-announced this often."
+        300,
+        ge=10,
+        le=43200,
+        description="The interval at which every replicated flow is sent again.",
     )
     delay_s: int = Field(
-        5, ge=1, le=3600, description="Age at which flows of `sync: delayed` rules are published."
+        5,
+        ge=1,
+        le=3600,
+        description="The age at which flows of `sync: delayed` rules are replicated.",
     )
-    enabled: bool = Field(True, description="false only in drills that must fail.")
+    enabled: bool = Field(
+        True,
+        description="Replicate flows. Set it to `false` only for drills that are meant to fail.",
+    )
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that replicas outlive a missed refresh, and that the multicast address is
+        valid.
+        """
         if self.refresh_s * 2 > self.hold_s:
             raise ValueError(
                 "refresh_s: refresh_s * 2 must be <= hold_s "
                 f"({self.refresh_s} * 2 > {self.hold_s}), or replicas expire in between"
             )
         if self.multicast not in SYNC_MULTICAST:
-            raise ValueError(f"multicast: must be in {SYNC_MULTICAST}, multicast of one site")
+            raise ValueError(f"multicast: must be in {SYNC_MULTICAST}, the site-local range")
         return self
 
 
 class RaftConfig(Model):
-    """hafw-raftd: members, orders, the history of moves."""
+    """Settings of hafw-raftd, which replicates members, orders and the history of moves."""
 
     port: Port = Field(
         7413,
-        description="UDP port of Raft, and TCP port by which gateways share policies; on links "
-        "only.",
+        description="The UDP port of Raft, and the TCP port over which gateways share policies. "
+        "Both are used on links only.",
     )
 
 
 class CpuConfig(Model):
-    """Which CPU the lease loop has and which the policy worker must keep to. An nft load is not
-    preemptible and would hold a lease loop on the same CPU for tens of milliseconds."""
+    """The CPUs of the lease loop and of the policy worker. Loading an nftables ruleset is not
+    preemptible, and would block a lease loop on the same CPU for tens of milliseconds.
+    """
 
     lease: int | None = Field(
-        None, ge=0, description="Default: the last CPU online that is not the policy's."
+        None,
+        ge=0,
+        description="The lease loop's CPU. The default is the last online CPU other than "
+        "`policy`.",
     )
     policy: int | None = Field(
-        None, ge=0, description="Default: the first CPU online that is not the lease's."
+        None,
+        ge=0,
+        description="The policy worker's CPU. The default is the first online CPU other than "
+        "`lease`.",
     )
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that the lease loop and the policy worker have different CPUs."""
         if self.lease is not None and self.lease == self.policy:
             raise ValueError("policy: lease and policy must be different CPUs")
         return self
 
 
 class DampingConfig(Model):
-    """A node that comes and goes ranks behind the others, and no group goes back to it, until it
-    has been quiet: fit for the group without a break. Each further loss doubles the wait."""
+    """Flap damping. A node that fails repeatedly ranks behind the others, and no group fails back
+    to it, until it has been fit without a break for some time. Each further loss doubles the wait.
+    """
 
     losses: int = Field(
-        3, ge=0, le=1000, description="Losses that damp a node; 0: no node is ever damped."
+        3,
+        ge=0,
+        le=1000,
+        description="The number of failures after which a node is damped. 0 disables damping.",
     )
-    quiet_s: int = Field(60, ge=1, le=86400, description="The first wait.")
+    quiet_s: int = Field(
+        60, ge=1, le=86400, description="How long a newly damped node must stay fit."
+    )
     quiet_s_max: int = Field(
         3600,
         ge=1,
         le=86400,
-        description="The longest wait; so long without a loss takes one away again.",
+        description="The longest wait. This much time without a failure also removes one from the "
+        "count.",
     )
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that the first wait does not exceed the longest wait."""
         if self.quiet_s > self.quiet_s_max:
             raise ValueError(
                 f"quiet_s: quiet_s must be <= quiet_s_max ({self.quiet_s} > {self.quiet_s_max})"
@@ -787,46 +876,54 @@ Comparable = Literal[
     "net.ipv4.neigh.default.gc_thresh3",
     "net.ipv6.neigh.default.gc_thresh3",
 ]
-"""How much a gateway can carry, and for how long: what fits on one must fit on the next. What hafw
-sets by itself is not among them (`hafw.kernel.sysctl`)."""
+"""The capacity and timeout sysctls that are compared between gateways, because one gateway's flows
+must fit on the next. Those that hafw sets itself are not included (`hafw.kernel.sysctl`).
+"""
 
 
 class MayDifferConfig(Model):
-    """What each gateway has for itself on purpose. Everything else that is not alike is said by
-    `hafwctl status`, and asked about before a group is moved. Routes that a routing daemon made
-    are never compared."""
+    """Settings that differ between the gateways on purpose. `hafwctl status` reports any other
+    difference, and a group move asks for confirmation. Routes from a routing daemon are never
+    compared.
+    """
 
     routes: list[Network] = Field(
         [],
         max_length=1024,
-        description="Routes to these networks and to parts of them. `0.0.0.0/0` and `::/0` are "
-        "the default route alone. A rule of `ip rule` counts as a route to the network that it is "
-        "for, or else from.",
+        description="Routes to these networks and their subnets. `0.0.0.0/0` and `::/0` match "
+        "only the default route. An `ip rule` counts as a route to its destination "
+        "network, or else to its source network.",
     )
-    sysctls: list[Comparable] = Field([], description="Sizes and timeouts.")
+    sysctls: list[Comparable] = Field(
+        [], description="The table sizes and timeouts that may differ."
+    )
 
 
 class VoterSet(Model):
-    """Who votes. Named in every lease message by id and hash; voters refuse any other set."""
+    """A numbered set of the nodes that vote on leases.
+
+    Every lease message names its set by id and hash, and voters refuse any other set.
+    """
 
     id: int
     members: tuple[int, ...]
 
     @property
     def majority(self) -> int:
+        """The number of votes that make a majority of this set."""
         return len(self.members) // 2 + 1
 
     @property
     def hash(self) -> str:
-        """First 16 hex digits of SHA-256 over the id and the sorted member ids."""
+        """The first 16 hex digits of SHA-256 over the id and the sorted member ids."""
         text = f"{self.id}:" + ",".join(str(member) for member in sorted(self.members))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 class ClusterConfig(Model):
-    """The whole file, the same on every node."""
+    """The whole of cluster.yaml, which is the same on every node."""
 
-    name: Name = Field(description="Cluster name; datagrams of other clusters are refused.")
+    name: Name = Field(description="The cluster's name. Datagrams of other clusters are refused.")
     nodes: dict[Name, NodeConfig] = Field(
         min_length=1, max_length=62, description="The members, by name."
     )
@@ -836,21 +933,23 @@ class ClusterConfig(Model):
     devices: dict[SegmentName, DeviceConfig] = Field(
         default_factory=dict,
         max_length=64,
-        description="Devices beside the segments that carry flows, by name.",
+        description="Interfaces that carry flows but are on no segment, by name.",
     )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
-    sync: SyncConfig = Field(SyncConfig(), description="Replication.")
+    sync: SyncConfig = Field(SyncConfig(), description="Replication of conntrack entries.")
     raft: RaftConfig = Field(RaftConfig(), description="Membership and assignment.")
-    cpus: CpuConfig = Field(CpuConfig(), description="Which CPUs are used for what.")
+    cpus: CpuConfig = Field(
+        CpuConfig(), description="The CPUs of the lease loop and the policy worker."
+    )
     damping: DampingConfig = Field(
-        DampingConfig(), description="What becomes of nodes that come and go."
+        DampingConfig(), description="Flap damping of nodes that fail repeatedly."
     )
     may_differ: MayDifferConfig = Field(
-        MayDifferConfig(), description="What is not compared between the gateways."
+        MayDifferConfig(), description="Settings that are not compared between the gateways."
     )
     metrics: MetricsConfig = Field(
         MetricsConfig(),
-        description="Figures for Prometheus and Graphite.",
+        description="Metrics for Prometheus and Graphite.",
         exclude_if=MetricsConfig().__eq__,
     )
     accounting: AccountingConfig | None = Field(
@@ -858,29 +957,30 @@ class ClusterConfig(Model):
     )
     quorum: Literal["majority", "two-node"] = Field(
         "majority",
-        description="`two-node`: two gateways without a witness, of which one goes on alone. If "
-        "all links and segments between them are cut, both forward.",
+        description="`two-node` is for two gateways without a witness, either of which continues "
+        "alone. If all links and segments between them are cut, both forward (split "
+        "brain).",
     )
-    policy: str = Field("policy.yaml", description="Policy file, relative to this one.")
+    policy: str = Field("policy.yaml", description="The policy file, relative to this file.")
     repair_policy: bool = Field(
         True,
-        description="Load the policy again when somebody else has changed hafw's tables. Without, "
-        "that is only an alarm; tables that were removed always come back.",
+        description="Reload the policy when another program changes hafw's tables. With `false`, "
+        "a change only raises an alarm. Deleted tables are always restored.",
         exclude_if=bool,
     )
 
     @property
     def cluster_id(self) -> int:
-        """32 bits of SHA-256 of the name; in every datagram's header."""
+        """The cluster's id in datagram headers: 32 bits of the SHA-256 of its name."""
         return int.from_bytes(hashlib.sha256(self.name.encode()).digest()[:4], "big")
 
     @property
     def voters(self) -> VoterSet:
-        """The nodes of the file, until Raft holds the set."""
+        """The founding voter set: all nodes of this file."""
         return VoterSet(id=1, members=tuple(sorted(node.id for node in self.nodes.values())))
 
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
-        """Those in which something of a node's system follows its role."""
+        """Return the node's groups with addresses, routes, a target or commands for its role."""
         return {
             name: group
             for name, group in self.groups.items()
@@ -889,7 +989,7 @@ class ClusterConfig(Model):
         }
 
     def node_name(self, node_id: int) -> str:
-        """Name of a node id; ``-`` for 0, ``node<id>`` for an id that is not in the file."""
+        """Return the name of a node id: ``-`` for 0, and ``node<id>`` for an unknown one."""
         if node_id == 0:
             return "-"
         for name, node in self.nodes.items():
@@ -898,7 +998,8 @@ class ClusterConfig(Model):
         return f"node{node_id}"
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
-        # Messages begin with the dotted path they are about; the loader splits it off.
+    def _check_constraints(self) -> Self:
+        """Check the constraints between the sections of the file."""
+        # Each message starts with its dotted path, which the loader splits off.
         refuse(cluster_problems(self))
         return self

@@ -1,7 +1,7 @@
-"""What the models of the configuration files are made of: pydantic.
+"""Provide pydantic to the configuration models, or a lightweight stand-in for it.
 
-A process that is given its cluster (`hafw.config.given`) never checks one. There the same models
-are plain classes that hold the values, and pydantic is not imported.
+A process that inherits its configuration from hafwd (`hafw.config.given`) never validates one.
+There the same models are plain classes that hold the values, and pydantic is not imported.
 """
 
 from __future__ import annotations
@@ -22,21 +22,22 @@ __all__ = [
 
 _GIVEN = "HAFW_CLUSTER_GIVEN"
 GIVEN = {_GIVEN: "stdin"}
-"""The environment of a process that has its cluster on its standard input."""
+"""The environment of a child that inherits the configuration on its standard input."""
 
 
 def given_at(fd: int) -> dict[str, str]:
-    """The environment of one that has it there."""
+    """Return the environment of a child that inherits the configuration on descriptor `fd`."""
     return {_GIVEN: str(fd)}
 
 
 def given_fd() -> int | None:
-    """Where this process has its cluster; None if it must read the file."""
+    """Return the descriptor of the inherited configuration, or None if there is none."""
     where = os.environ.get(_GIVEN, "")
     return 0 if where == "stdin" else int(where) if where.isdecimal() else None
 
 
 def is_given() -> bool:
+    """Return True if this process inherits its configuration instead of reading the file."""
     return given_fd() is not None
 
 
@@ -54,7 +55,7 @@ if TYPE_CHECKING or not is_given():
 else:
 
     class BaseModel:
-        """The values; a default is the attribute of the class."""
+        """A stand-in for pydantic's BaseModel that holds values without validating them."""
 
         def __init__(self, **values: Any) -> None:
             vars(self).update(values)
@@ -69,12 +70,15 @@ else:
             return f"{type(self).__name__}({vars(self)})"
 
         def model_copy(self, *, update: dict[str, Any]) -> Self:
+            """Return a copy with the fields in `update` replaced."""
             return type(self)(**vars(self) | update)
 
     def Field(default: Any = None, **_: Any) -> Any:  # noqa: N802  # pydantic's name
+        """Stand in for pydantic's `Field` by returning only the default value."""
         return default
 
     def _nothing(*_: Any, **__: Any) -> Any:
+        """Stand in for pydantic's validators and decorators, with no effect."""
         return lambda method: method
 
     BeforeValidator = ConfigDict = PlainSerializer = PlainValidator = _nothing

@@ -12,11 +12,12 @@ from hafw.config.model import ClusterConfig
 
 
 def has_commands(config: ClusterConfig) -> bool:
+    """Return True if any group has `on_role` commands."""
     return any(group.on_role for group in config.groups.values())
 
 
 def without_commands(config: ClusterConfig) -> ClusterConfig:
-    """Return the configuration that `hafwctl setup` gives to a witness."""
+    """Return a copy of the configuration without `on_role` commands, for a witness."""
     groups = {
         name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
     }
@@ -24,7 +25,7 @@ def without_commands(config: ClusterConfig) -> ClusterConfig:
 
 
 def write_access_problem(file: Path, config: ClusterConfig) -> str:
-    """Say who other than root could change the commands. Return an empty text if nobody could."""
+    """Return an error if a user other than root could change the `on_role` commands, or ""."""
     if not (has_commands(config) and file.is_file()):
         return ""
     found = file.stat()
@@ -38,7 +39,7 @@ def write_access_problem(file: Path, config: ClusterConfig) -> str:
 
 
 def read_access_note(file: Path, config: ClusterConfig) -> str:
-    """Say that every user can read the commands. Return an empty text if that is not so."""
+    """Return a warning if every user can read the `on_role` commands, or ""."""
     if not (has_commands(config) and file.is_file() and file.stat().st_mode & stat.S_IROTH):
         return ""
     return f"every user can read its on_role commands; if they hold a secret: chmod 600 {file}"

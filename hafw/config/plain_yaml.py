@@ -1,11 +1,10 @@
-"""Plain YAML, fast: what people and scripts write into a policy, thirty times faster than a whole
-YAML reader, which needs ten seconds for a megabyte. Pure.
+"""A fast parser for the subset of YAML that policies normally use. Pure.
 
-Theory of operation: this reads block mappings and lists with one entry a line, flow collections
-(over several lines, too), quoted text without escapes, and plain words. `read_plain` gives up
-(None) on anything else, on whatever could be read in two ways, and on every mistake; the whole
-reader (`hafw.config.document`) then has the word. A test holds the two equal on whatever this one
-takes.
+It is thirty times faster than the full parser, which needs ten seconds per megabyte. It reads
+block mappings and lists with one entry per line, flow collections (also over several lines),
+quoted text without escapes, and plain scalars. `read_plain` returns None for anything else, for
+anything ambiguous and for every error, and `hafw.config.document` then uses the full parser. A
+test checks that both parsers agree on whatever this one accepts.
 """
 
 from __future__ import annotations
@@ -20,10 +19,12 @@ Path_ = tuple[str | int, ...]
 Mark = Callable[[Path_, int, str | None], None]
 DEPTH_MAX = 32
 Line = tuple[int, str, int]
-"""Column, text without comment, number in the file."""
+"""A logical line: its column, its text without a comment, and its number in the file."""
 
-_STRANGE = re.compile(r"[\0-\t\x0b-\x1f\x7f-\xa0\u2028-\u202f\ud800-\U0010ffff]")
-"""Other line breaks, tabs and what YAML forbids: not even in a comment."""
+_UNSUPPORTED = re.compile(r"[\0-\t\x0b-\x1f\x7f-\xa0\u2028-\u202f\ud800-\U0010ffff]")
+"""Unusual line breaks, tabs and characters that YAML forbids, which are refused even in
+comments.
+"""
 _KEY = r"[A-Za-z_][A-Za-z0-9_.-]*"
 _ENTRY = re.compile(rf"({_KEY}):(?: +(.+))?", re.DOTALL)
 _FIRST = r"(?:[A-Za-z0-9_/]|::|-(?=[0-9]))"
@@ -46,25 +47,28 @@ _WORD_VALUES = {
 
 
 class _NotPlainError(Exception):
-    """For the whole reader."""
+    """The text is outside the supported subset, and needs the full YAML parser."""
 
 
 def read_plain(text: str, mark: Mark | None = None) -> dict[str, Any] | None:
-    """The document, or None if it is not plain. `mark` is told of every value: its path, the line
-    of its key or list item, and its text if it is a scalar."""
+    """Parse a simple YAML mapping. Return None if the text needs the full parser.
+
+    `mark` is called for every value with its path, the line of its key or list item, and its text
+    if it is a scalar.
+    """
     try:
         lines = _lines(text)
-        value, end = _Block(lines, mark).value(0, (), lines[0][2])
+        value, end = _BlockParser(lines, mark).value(0, (), lines[0][2])
     except (_NotPlainError, RecursionError):
         return None
     return value if isinstance(value, dict) and end == len(lines) else None
 
 
 def _lines(text: str) -> list[Line]:
-    """A flow collection over several lines becomes one, with its breaks."""
+    """Split the text into logical lines, dropping comments and joining flow collections."""
     lines: list[Line] = []
     text = text.replace("\r\n", "\n")
-    if _STRANGE.search(text):
+    if _UNSUPPORTED.search(text):
         raise _NotPlainError
     flow: list[str] = []
     depth = 0
@@ -94,19 +98,20 @@ def _lines(text: str) -> list[Line]:
     return lines
 
 
-class _Block:
-    """Recursive descent over the lines. Each method returns the value and the next line."""
+class _BlockParser:
+    """A recursive-descent parser for block YAML, over logical lines."""
 
     def __init__(self, lines: list[Line], mark: Mark | None) -> None:
         self._lines = lines
         self._mark = mark
         self._depth = 0
         self._first = 0
-        """Line in which the flow collection begins that is read now."""
+        """The line on which the current flow collection starts."""
         self._breaks: list[int] = []
-        """Places of its line breaks."""
+        """The offsets of the line breaks in the current flow collection."""
 
     def value(self, at: int, path: Path_, number: int) -> tuple[Any, int]:
+        """Parse the block list or mapping at line index `at`. Return it and the next index."""
         column, words, _ = self._lines[at]
         self._begin(path, number)
         found = (self._list if words[:2] == "- " else self._mapping)(at, column, path)
@@ -114,7 +119,7 @@ class _Block:
         return found
 
     def _begin(self, path: Path_, number: int) -> None:
-        """A collection."""
+        """Enter a collection: check the nesting depth and report its position."""
         self._depth += 1
         if self._depth > DEPTH_MAX:
             raise _NotPlainError
@@ -122,6 +127,7 @@ class _Block:
             self._mark(path, number, None)
 
     def _mapping(self, at: int, column: int, path: Path_) -> tuple[dict[str, Any], int]:
+        """Parse a block mapping at `column`. Return it and the index of the next line."""
         made: dict[str, Any] = {}
         lines = self._lines
         while at < len(lines) and lines[at][0] >= column:
@@ -133,7 +139,7 @@ class _Block:
             inner = (*path, key) if self._mark else path
             at += 1
             if rest is not None:
-                made[key] = self._one(rest, inner, number)
+                made[key] = self._inline_value(rest, inner, number)
             elif at < len(lines) and (
                 lines[at][0] > column or (lines[at][0] == column and lines[at][1][:2] == "- ")
             ):
@@ -145,6 +151,7 @@ class _Block:
         return made, at
 
     def _list(self, at: int, column: int, path: Path_) -> tuple[list[Any], int]:
+        """Parse a block list at `column`. Return it and the index of the next line."""
         made: list[Any] = []
         lines = self._lines
         while at < len(lines) and lines[at][0] >= column:
@@ -152,19 +159,19 @@ class _Block:
             if here != column:
                 raise _NotPlainError
             if words[:2] != "- ":
-                break  # The next key of the mapping that this list is in.
+                break  # The next key of the enclosing mapping.
             rest = words[2:].lstrip(" ")
             inner = (*path, len(made)) if self._mark else path
             if rest[:2] == "- " or _ENTRY.fullmatch(rest):
                 lines[at] = (column + len(words) - len(rest), rest, number)
                 value, at = self.value(at, inner, number)
             else:
-                value, at = self._one(rest, inner, number), at + 1
+                value, at = self._inline_value(rest, inner, number), at + 1
             made.append(value)
         return made, at
 
-    def _one(self, words: str, path: Path_, number: int) -> Any:
-        """A value that is whole in its line."""
+    def _inline_value(self, words: str, path: Path_, number: int) -> Any:
+        """Parse a scalar or a flow collection that fills the rest of a logical line."""
         if words[0] in "[{":
             self._first = number
             self._breaks = [match.start() for match in re.finditer("\n", words)]
@@ -181,7 +188,7 @@ class _Block:
         return _scalar(words)
 
     def _flow(self, words: str, at: int, path: Path_, number: int) -> tuple[Any, int]:
-        """A collection from its bracket on, and where it ends."""
+        """Parse the ``[...]`` or ``{...}`` at offset `at`. Return it and its end offset."""
         self._begin(path, number)
         is_list = words[at] == "["
         made: Any = [] if is_list else {}
@@ -220,6 +227,7 @@ class _Block:
             at = token.end() if token["mark"] == "," else token.start("mark")
 
     def _flow_scalar(self, token: re.Match[str], path: Path_, number: int) -> Any:
+        """Return the value of a quoted or plain scalar token inside a flow collection."""
         quoted, plain = token["quoted"], token["plain"]
         if token["key"]:
             raise _NotPlainError
@@ -232,8 +240,10 @@ class _Block:
 
 @lru_cache(maxsize=65536)
 def _scalar(words: str) -> Any:
-    """As YAML 1.2 resolves it (section 10.3.2); what could be another kind of number is left to
-    the whole reader."""
+    """Resolve a plain scalar to null, bool, number or text, by YAML 1.2 section 10.3.2.
+
+    Unusual number formats are left to the full parser.
+    """
     if words in _WORD_VALUES:
         return _WORD_VALUES[words]
     if _INT.fullmatch(words):

@@ -1,9 +1,9 @@
-"""What pydantic says about a configuration, in an operator's words. Pure.
+"""Translate pydantic's validation errors into messages for an operator. Pure.
 
-`problems_of` turns a ValidationError into (path, message, hint): branch names of unions are cut
-from the path, the errors of a union's branches become one, ranges and formats are worded from the
-model's JSON Schema, an unknown key gets its nearest known one, and the relations that a model
-refuses (lines that begin with a dotted path, `hafw.config.fields.refuse`) are split.
+`problems_of` turns a ValidationError into (path, message, hint) triples. The names of union
+branches are removed from the path, and the errors of a union's branches are merged. Ranges and
+formats are described from the model's JSON Schema, and an unknown key gets a suggestion. Violated
+constraints (`hafw.config.fields.refuse`) are split into one problem per line.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from hafw.config.fields import PATTERN_WORDS
 
 Path_ = tuple[str | int, ...]
 Problem = tuple[Path_, str, str | None]
-"""Path, message, hint. A message about the key itself begins with ``the key``: its value is not
-what is wrong."""
+"""A path, a message and a hint. A message that starts with ``the key`` is about the key rather
+than its value.
+"""
 
 _RELATION = re.compile(r"^([A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*): (.+)$")
 _FORMATS = {
@@ -43,18 +44,19 @@ _TYPES = {
     "list_type": "must be a list",
     "dict_type": "must be a mapping",
     "model_type": "must be a mapping",
-    "json_invalid": "has an escape that is no character",
+    "json_invalid": "has an invalid escape sequence",
 }
 _RANGES = {"greater_than", "greater_than_equal", "less_than", "less_than_equal"}
 
 
 @cache
 def _schema(model: type[BaseModel]) -> dict[str, Any]:
+    """Return the model's JSON Schema, cached."""
     return model.model_json_schema(by_alias=True)
 
 
 def schema_at(model: type[BaseModel], path: Path_) -> dict[str, Any]:
-    """The JSON Schema of what belongs at a path; {} if nothing does."""
+    """Return the JSON Schema of the value at `path` in the model, or {} if there is none."""
     root = _schema(model)
     found = _resolve(root, root)
     for part in path:
@@ -63,6 +65,7 @@ def schema_at(model: type[BaseModel], path: Path_) -> dict[str, Any]:
 
 
 def _step(schema: dict[str, Any], part: str | int) -> dict[str, Any]:
+    """Return the schema of a list item or a key, one level below `schema`."""
     if isinstance(part, int):
         return _dict(schema.get("items"))
     if part in schema.get("properties", {}):
@@ -73,11 +76,12 @@ def _step(schema: dict[str, Any], part: str | int) -> dict[str, Any]:
 
 
 def _dict(value: Any) -> dict[str, Any]:
+    """Return `value` if it is a dict, else an empty dict."""
     return value if isinstance(value, dict) else {}
 
 
 def _resolve(root: dict[str, Any], schema: dict[str, Any]) -> dict[str, Any]:
-    """Follow references; of alternatives take the one with structure (the rest is null)."""
+    """Follow a schema's references, and pick the structured alternative of an optional value."""
     while "$ref" in schema:
         target = root["$defs"][schema["$ref"].rsplit("/", 1)[1]]
         schema = {**target, **{k: v for k, v in schema.items() if k != "$ref"}}
@@ -89,22 +93,22 @@ def _resolve(root: dict[str, Any], schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def problems_of(error: ValidationError, model: type[BaseModel], value: Any) -> Iterator[Problem]:
-    """Each (path, message, hint), one a path for errors of a union's branches."""
+    """Yield (path, message, hint) for each validation error, merging a union's branches."""
     seen: set[tuple[Path_, str]] = set()
-    told: set[Path_] = set()
+    reported: set[Path_] = set()
     for item in error.errors(include_url=False, include_input=False):
         path, in_branch = _real_path(item, value)
-        for at, message, hint in _word(item, path, model, value):
-            if (at, message) in seen or (in_branch and at in told):
+        for at, message, hint in _describe(item, path, model, value):
+            if (at, message) in seen or (in_branch and at in reported):
                 continue
             seen.add((at, message))
             if in_branch:
-                told.add(at)
+                reported.add(at)
             yield at, message, hint
 
 
 def _real_path(item: Any, value: Any) -> tuple[Path_, bool]:
-    """The error's path without names of union branches, and whether there was one."""
+    """Return an error's path without the names of union branches, and whether it had any."""
     path: list[str | int] = []
     here = value
     loc = item["loc"]
@@ -121,7 +125,8 @@ def _real_path(item: Any, value: Any) -> tuple[Path_, bool]:
     return tuple(path), False
 
 
-def _word(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Iterator[Problem]:
+def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Iterator[Problem]:
+    """Yield the operator's message and hint for one pydantic error."""
     kind = item["type"]
     schema = _item_schema(schema_at(model, path), _value_at(value, path))
     if kind == "value_error" and (words := format_words(schema)) and _is_address_error(item):
@@ -131,7 +136,7 @@ def _word(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Iterato
     elif kind == "missing":
         yield path, "is required", None
     elif kind == "extra_forbidden":
-        yield path, "the key is not known", _nearest(str(path[-1]), schema_at(model, path[:-1]))
+        yield path, "the key is not known", _key_hint(str(path[-1]), schema_at(model, path[:-1]))
     elif kind == "string_pattern_mismatch":
         pattern = item["ctx"]["pattern"]
         message = "the key is not a valid name" if item["loc"][-1] == "[key]" else "is not valid"
@@ -152,7 +157,7 @@ def _word(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Iterato
 
 
 def _value_at(value: Any, path: Path_) -> Any:
-    """None where nothing is written."""
+    """Return the document's value at `path`, or None if a key is missing."""
     for part in path:
         if isinstance(value, dict) and part not in value:
             return None
@@ -161,13 +166,13 @@ def _value_at(value: Any, path: Path_) -> Any:
 
 
 def _item_schema(schema: dict[str, Any], value: Any) -> dict[str, Any]:
-    """Where one item stands for a list, the item's schema says what it must be."""
+    """Return the item schema if a single scalar stands in for a list, else `schema`."""
     items = schema.get("items")
     return items if isinstance(items, dict) and isinstance(value, str | int | float) else schema
 
 
 def _address_hint(words: str, value: Any) -> str | None:
-    """For who wrote a network where one address belongs."""
+    """Return a hint if a network or range was written where one address belongs."""
     if "prefix" in words or not isinstance(value, str):
         return None
     if "/" in value:
@@ -176,6 +181,7 @@ def _address_hint(words: str, value: Any) -> str | None:
 
 
 def _is_address_error(item: Any) -> bool:
+    """Return True if a pydantic error comes from parsing an IP address."""
     error = item.get("ctx", {}).get("error")
     return type(error).__name__ in ("AddressValueError", "NetmaskValueError") or (
         isinstance(error, ValueError) and "does not appear to be an IP" in str(error)
@@ -183,7 +189,7 @@ def _is_address_error(item: Any) -> bool:
 
 
 def relation_problems(message: str, path: Path_, model: type[BaseModel]) -> Iterator[Problem]:
-    """Split a model's relation errors: each line begins with a path relative to `path`."""
+    """Split violated constraints into problems. Each line starts with a path below `path`."""
     for line in message.split("\n"):
         match = _RELATION.match(line)
         if match is None:
@@ -196,7 +202,8 @@ def relation_problems(message: str, path: Path_, model: type[BaseModel]) -> Iter
             yield path, line, None
 
 
-def _nearest(key: str, schema: dict[str, Any]) -> str | None:
+def _key_hint(key: str, schema: dict[str, Any]) -> str | None:
+    """Return a hint for an unknown key: the closest known key, or a list of all."""
     known = sorted(schema.get("properties", {}))
     if close := get_close_matches(key, known, n=1, cutoff=0.6):
         return f"did you mean {close[0]}?"
@@ -204,6 +211,7 @@ def _nearest(key: str, schema: dict[str, Any]) -> str | None:
 
 
 def _choice(item: Any, path: Path_, value: Any) -> tuple[str, str | None]:
+    """Return the message and hint for a value that is not one of the allowed words."""
     expected = [word.strip("'") for word in re.findall(r"'[^']*'", item["ctx"]["expected"])]
     here = _value_at(value, path)
     given = str(path[-1]) if item["loc"][-1] == "[key]" else here
@@ -212,7 +220,7 @@ def _choice(item: Any, path: Path_, value: Any) -> tuple[str, str | None]:
 
 
 def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
-    """A spelling that is right, or nothing."""
+    """Return a hint on how to write a value that has the wrong type, or None."""
     if here is None and kind in ("list_type", "dict_type", "model_type"):
         return "nothing is written here; take the key out"
     if isinstance(here, bool) or not isinstance(here, str | int | float):
@@ -223,12 +231,12 @@ def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
         return f"write [{here}]"
     if kind == "string_type":
         words = PATTERN_WORDS.get(pattern, f"text like {pattern}")
-        return f'write "{here}" if it is meant' if fits else f"must be {words}"
+        return f'write "{here}" if you mean text' if fits else f"must be {words}"
     return None
 
 
 def format_words(schema: dict[str, Any]) -> str | None:
-    """An address type in words; None if the schema is not one."""
+    """Describe the address type that a schema requires, or return None if it is no address."""
     options = [schema, *schema.get("anyOf", [])]
     formats = [option["format"] for option in options if option.get("format") in _FORMATS]
     if formats == ["ipv4", "ipv6"]:
@@ -239,7 +247,7 @@ def format_words(schema: dict[str, Any]) -> str | None:
 
 
 def range_words(schema: dict[str, Any]) -> str | None:
-    """``between 1 and 62``, ``at least 1``, ``at most 9``; None without bounds."""
+    """Describe a schema's bounds, such as ``between 1 and 62``. Return None if it has none."""
     options = [schema, *schema.get("anyOf", [])]
     low = next((o["minimum"] for o in options if "minimum" in o), None)
     high = next((o["maximum"] for o in options if "maximum" in o), None)

@@ -1,4 +1,4 @@
-"""The keys of a group in cluster.yaml by which the system follows its ACTIVE node."""
+"""The schema of a group's addresses, routes and commands that follow its ACTIVE node."""
 
 from __future__ import annotations
 
@@ -8,42 +8,54 @@ from hafw.config.fields import Address, Device, Interface, Model, Network, refus
 from hafw.config.modelling import Field, model_validator
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
-"""Of a group."""
+"""The limits per group."""
 
 
 class ActiveAddress(Model):
-    """An address that only the ACTIVE node has, and that others reach by a route. One that
-    neighbours ask for by ARP or ND is a VIP."""
+    """An address that only the ACTIVE node has, and that others reach by a route. If neighbours
+    resolve the address by ARP or ND, make it a VIP instead.
+    """
 
-    address: Interface = Field(description="With its prefix length.")
-    device: Device = Field("lo", description="A segment, one of `devices`, or a device's name.")
+    address: Interface = Field(description="The address with its prefix length.")
+    device: Device = Field(
+        "lo", description="A segment, an entry of `devices`, or an interface name."
+    )
 
 
 class ActiveRoute(Model):
-    """A route that only the ACTIVE node has. Without `via` and `device` it drops what no longer
-    prefix takes: a network for a routing daemon to announce."""
+    """A route that only the ACTIVE node has. Without `via` and `device` it is a blackhole route,
+    which a routing daemon can announce.
+    """
 
-    to: Network = Field(description="`0.0.0.0/0` and `::/0` are the default routes.")
-    via: Address | None = Field(None, description="The next router.")
-    device: Device | None = Field(
-        None, description="A segment, one of `devices`, or a device's name."
+    to: Network = Field(
+        description="The destination. `0.0.0.0/0` and `::/0` are the default routes."
     )
-    source: Address | None = Field(None, description="Of the node's own packets; may be a VIP.")
+    via: Address | None = Field(None, description="The next hop.")
+    device: Device | None = Field(
+        None, description="A segment, an entry of `devices`, or an interface name."
+    )
+    source: Address | None = Field(
+        None, description="The source address of the node's own packets. It may be a VIP."
+    )
     metric: int | None = Field(
         None,
         ge=0,
         le=0xFFFFFFFF,
-        description="Default: 0, in IPv6 512; so it goes before a route of the system.",
+        description="The metric. The default, 0 for IPv4 and 512 for IPv6, takes precedence over "
+        "the system's routes.",
     )
-    table: int = Field(254, ge=1, le=0xFFFFFFFF, description="254 is the main one.")
+    table: int = Field(
+        254, ge=1, le=0xFFFFFFFF, description="The routing table. 254 is the main table."
+    )
 
     @property
     def is_default(self) -> bool:
-        """2000::/3 and the halves of all addresses serve as one, too."""
+        """True for a default route of the main table, or one as wide as 2000::/3 or 0.0.0.0/1."""
         return self.to.prefixlen <= 3 and self.table == 254 and bool(self.via or self.device)
 
     @model_validator(mode="after")
-    def _relations(self) -> Self:
+    def _check_constraints(self) -> Self:
+        """Check that `via` and `source` match the family, and a link-local `via` has a device."""
         problems = [
             f"{key}: {address} is not of the family of {self.to}"
             for key, address in (("via", self.via), ("source", self.source))
@@ -56,14 +68,20 @@ class ActiveRoute(Model):
 
 
 class RoleCommand(Model):
-    """Run when the node's role in the group changes, and at its start."""
+    """A command that runs when the node starts and whenever its role in the group changes."""
 
     run: str = Field(
         min_length=1,
         max_length=4096,
-        description="For `sh -c`, with `$HAFW_GROUP`, `$HAFW_ROLE` (`ACTIVE` or `BACKUP`), "
-        "`$HAFW_EPOCH` and `$HAFW_NODE`.",
+        description="The command, run by `sh -c` with `$HAFW_GROUP`, `$HAFW_ROLE` (`ACTIVE` or "
+        "`BACKUP`), `$HAFW_EPOCH` and `$HAFW_NODE`.",
     )
-    when: Literal["active", "backup", "both"] = Field("both", description="For which role.")
-    timeout_s: float = Field(10.0, ge=0.1, le=3600, description="Then it is killed.")
-    user: str = Field("root", min_length=1, max_length=32, description="As whom it runs.")
+    when: Literal["active", "backup", "both"] = Field(
+        "both", description="The role for which the command runs."
+    )
+    timeout_s: float = Field(
+        10.0, ge=0.1, le=3600, description="The time after which the command is killed."
+    )
+    user: str = Field(
+        "root", min_length=1, max_length=32, description="The user that runs the command."
+    )

@@ -1,8 +1,8 @@
-"""Which segments may carry replication where all links to a peer are cut. Pure.
+"""Choose the segments that may carry replication while all links to a peer are down. Pure.
 
-The nodes' firewalls and syncds must agree on the addresses, so both ask here. A segment is one way
-of one family for all gateways on it: IPv4 where each of them has such an address there, else IPv6,
-never link-local (it would need a scope). A witness is on no segment.
+The ruleset and hafw-syncd must agree on the addresses, so both use this module. All gateways on a
+segment use one family: IPv4 if each has such an address there, and otherwise IPv6. Link-local
+addresses are never used, because they need a scope. A witness is on no segment.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from ipaddress import IPv4Address, IPv6Address
 from hafw.config.model import ClusterConfig, SegmentPort
 
 SEGMENTS_MAX = 8
-"""Ways over segments of one node; of more the first are taken."""
+"""The most segments that one node uses for replication. The first ones are taken."""
 
 _Address = IPv4Address | IPv6Address
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentWay:
-    """A segment as one gateway sees it: its device and address there, and the peers'."""
+    """A segment as a fallback path for replication: our interface and address, and the peers'."""
 
     segment: str
     device: str
@@ -29,7 +29,7 @@ class SegmentWay:
 
 
 def segment_ways(cluster: ClusterConfig, node_name: str) -> list[SegmentWay]:
-    """In the order in which they are preferred."""
+    """Return the segments over which a node may replicate, in order of preference."""
     node = cluster.nodes[node_name]
     allowed = cluster.sync.segments
     names = sorted(node.segments) if allowed is None else allowed
@@ -46,6 +46,7 @@ def segment_ways(cluster: ClusterConfig, node_name: str) -> list[SegmentWay]:
 
 
 def _of_one_family(ports: dict[int, SegmentPort]) -> dict[int, _Address]:
+    """Return one address per node id, in the first family that all have, or {} if none."""
     for version in (4, 6):
         found = {
             node_id: next(

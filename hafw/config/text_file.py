@@ -1,6 +1,6 @@
-"""A configuration file as text, refused early if it cannot be one. Shell.
+"""Read a configuration file as text. Shell.
 
-What counts is looked at before the work: the kind of the file, then its size, then its encoding.
+The file's type, size and encoding are checked in that order, before any parsing.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from hafw.errors import ConfigError, ConfigProblem
 FILE_BYTES_MAX = 32 << 20
 """Twice what 100,000 rules need."""
 PIPE_WAIT_S = 1.0
-"""For somebody who writes into a named pipe. A shell's `<(command)` may take its time."""
+"""How long to wait for data from a named pipe. A shell's `<(command)` has no limit."""
 
 
 def read_text(file: Path, *, bytes_max: int = FILE_BYTES_MAX, fallback: str | None = None) -> str:
-    """Raises ConfigError: missing, unreadable, no file, too large, no text. `fallback` is the
-    encoding of what is not UTF-8."""
+    """Read a text file, using the encoding `fallback` if it is not UTF-8.
+
+    Raises ConfigError if it is missing, unreadable, a device, too large or not text.
+    """
     name = str(file)
     try:
         data = _read(file, bytes_max)
@@ -40,7 +42,7 @@ def text_of(name: str, data: bytes, *, bytes_max: int, fallback: str | None = No
 
 
 def _read(file: Path, bytes_max: int) -> bytes:
-    """At most one byte more than `bytes_max`. Raises OSError, also for what never ends."""
+    """Read up to `bytes_max` + 1 bytes. Raises OSError, also for devices and silent pipes."""
     fd = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(fd, "rb", buffering=0) as stream:
         kind = os.fstat(fd)
@@ -52,7 +54,7 @@ def _read(file: Path, bytes_max: int) -> bytes:
         data = bytearray()
         while len(data) <= bytes_max:
             if not select.select([fd], [], [], wait_s)[0]:
-                raise OSError(f"it is a pipe, and nothing came for {PIPE_WAIT_S:g} s")
+                raise OSError(f"it is a pipe, and no data arrived for {PIPE_WAIT_S:g} s")
             part = stream.read(min(1 << 20, bytes_max + 1 - len(data)))
             if not part:
                 break
@@ -61,7 +63,7 @@ def _read(file: Path, bytes_max: int) -> bytes:
 
 
 def _decode(name: str, data: bytes, fallback: str | None) -> str:
-    """UTF-8, or UTF-16 that begins with its mark, as Windows' editors write it."""
+    """Decode UTF-8, UTF-16 with a byte order mark, or else `fallback`. Raises ConfigError."""
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
@@ -73,6 +75,6 @@ def _decode(name: str, data: bytes, fallback: str | None) -> str:
         message = f"is not {kind} text (byte 0x{data[error.start]:02x})"
         raise ConfigError(name, [ConfigProblem("", message, line)]) from None
     if "\0" in text[:1000]:
-        message = "is not text, or UTF-16 without its mark: save it as UTF-8"
+        message = "is binary, or UTF-16 without a byte order mark: save it as UTF-8"
         raise ConfigError(name, [ConfigProblem("", message)])
     return text

@@ -1,9 +1,8 @@
-"""What virtual MAC devices a node must have, by cluster.yaml. Pure.
+"""Derive from cluster.yaml the virtual MAC devices that a node must have. Pure.
 
-One a group and segment: a macvlan on the segment's device, with the MAC 00:00:5e:00:01:VRID. Its
-VIPs are /32 and /128, so no route of it can catch a packet that is to be forwarded; the virtual
-link-local is a /64, as every link-local is, and matters only for packets sent from the device
-itself.
+Each group has one on each of its segments: a macvlan on the segment's interface, with the MAC
+00:00:5e:00:01:VRID. Its VIPs are /32 and /128, so none of its routes can attract a forwarded
+packet. The virtual link-local address is a /64, but only affects packets sent from the device.
 """
 
 from __future__ import annotations
@@ -16,8 +15,7 @@ from hafw.config.model import ClusterConfig
 
 
 def virtual_link_local(mac: str) -> IPv6Address:
-    """fe80::/64 with the modified EUI-64 of the MAC (RFC 4291, appendix A), e.g.
-    fe80::200:5eff:fe00:101 for 00:00:5e:00:01:01."""
+    """Return the IPv6 link-local address of a MAC, by modified EUI-64 (RFC 4291, appendix A)."""
     octets = bytes.fromhex(mac.replace(":", ""))
     interface = bytes([octets[0] ^ 2]) + octets[1:3] + b"\xff\xfe" + octets[3:]
     return IPv6Address(b"\xfe\x80" + bytes(6) + interface)
@@ -25,7 +23,7 @@ def virtual_link_local(mac: str) -> IPv6Address:
 
 @dataclass(frozen=True, slots=True)
 class VirtualDevice:
-    """A virtual MAC device as it must be."""
+    """The desired state of a group's macvlan device on one segment."""
 
     name: str
     group: str
@@ -37,18 +35,20 @@ class VirtualDevice:
 
     @property
     def link_local(self) -> IPv6Address:
+        """The IPv6 link-local address derived from the virtual MAC."""
         return virtual_link_local(self.mac)
 
     @property
     def addresses(self) -> frozenset[str]:
-        """``address/prefix``: the VIPs, and the virtual link-local if one is IPv6."""
+        """The VIPs as ``address/prefix``, plus the link-local address if any VIP is IPv6."""
         return _with_prefixes(self.vips, self.link_local)
 
 
-@lru_cache(maxsize=4096)  # Asked of each device every second.
+@lru_cache(maxsize=4096)  # Called for each device every second.
 def _with_prefixes(
     vips: tuple[IPv4Address | IPv6Address, ...], link_local: IPv6Address
 ) -> frozenset[str]:
+    """Format the VIPs with host prefixes, and add the /64 link-local if any VIP is IPv6."""
     addresses = {str(ip_interface(vip)) for vip in vips}
     if any(vip.version == 6 for vip in vips):
         addresses.add(str(IPv6Interface((link_local, 64))))
@@ -56,7 +56,7 @@ def _with_prefixes(
 
 
 def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice]:
-    """The devices of a node: one for each segment of each group it is a candidate for."""
+    """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
     node = config.nodes[node_name]
     return [
         VirtualDevice(

@@ -1,7 +1,7 @@
-"""YAML 1.2 to plain values with the line of each, by ruamel.yaml. Pure.
+"""Parse any YAML 1.2 into plain values with line numbers, using ruamel.yaml. Pure.
 
-The text is composed to nodes, which know their lines; these are turned into plain dicts, lists,
-strings, numbers and booleans, duplicate keys being noted on the way.
+The text is composed into nodes, which know their lines. These are converted to plain dicts, lists,
+strings, numbers and booleans, and duplicate keys are noted.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class Composer:
         self._open: set[int] = set()
 
     def compose(self, text: str) -> ParsedYaml:
+        """Parse a YAML mapping into plain values, their positions, and problems with keys."""
         root = self._nodes(text)
         if root is None:
             raise self._error("is empty")
@@ -40,16 +41,18 @@ class Composer:
         return ParsedYaml(value, self._marks, self._problems)
 
     def _error(self, message: str, line: int | None = None) -> ConfigError:
+        """Build a ConfigError about the file as a whole."""
         return ConfigError(self._file, [ConfigProblem("", message, line)])
 
     def _nodes(self, text: str) -> Node | None:
+        """Compose the text into a YAML node tree, turning syntax errors into ConfigError."""
         try:
             node: Node | None = self._yaml.compose(text)
         except MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
             line = None if mark is None else mark.line + 1
             words = " ".join(part for part in (error.problem, error.context) if part)
-            words += _unseen(text, line)
+            words += _whitespace_hint(text, line)
             raise self._error(f"is not valid YAML: {words}", line) from None
         except ReaderError as error:
             line = text.count("\n", 0, error.position) + 1
@@ -62,7 +65,7 @@ class Composer:
         return node
 
     def _count(self, node: Node, known: dict[int, int]) -> int:
-        """Values that a node stands for; an alias inside of what it stands for is found later."""
+        """Count the values under a node with aliases expanded. Cycles are detected later."""
         if isinstance(node, ScalarNode):
             return 1
         if id(node) not in known:
@@ -73,13 +76,14 @@ class Composer:
         return known[id(node)]
 
     def _value(self, node: Node, path: Path_, line: int) -> Any:
+        """Convert a YAML node to plain Python, recording the line of every value."""
         if len(path) > DEPTH_MAX:
             raise self._error(f"is nested deeper than {DEPTH_MAX} levels", line)
         if isinstance(node, ScalarNode):
             return self._scalar(node, path, line)
         self._marks[path] = Mark(line)
         if id(node) in self._open:
-            raise self._error("has an alias inside of what it stands for", line)
+            raise self._error("has a recursive alias", line)
         self._open.add(id(node))
         if isinstance(node, SequenceNode):
             value: Any = [
@@ -92,6 +96,7 @@ class Composer:
         return value
 
     def _mapping(self, node: Node, path: Path_) -> dict[str, Any]:
+        """Convert a mapping node to a dict, noting duplicate and non-scalar keys as problems."""
         made: dict[str, Any] = {}
         for key_node, value_node in node.value:
             line = key_node.start_mark.line + 1
@@ -107,6 +112,7 @@ class Composer:
         return made
 
     def _scalar(self, node: ScalarNode, path: Path_, line: int) -> Any:
+        """Convert a scalar node to None, bool, int, float or str, and record its position."""
         text = str(node.value)
         quoted = node.style in ("'", '"')
         self._marks[path] = Mark(line, f'"{text}"' if quoted else text)
@@ -122,16 +128,17 @@ class Composer:
                 case "float":
                     return float(construct.construct_yaml_float(node))
         except (ValueError, KeyError, OverflowError):
-            pass  # Not what its tag claims: the model judges the text.
+            pass  # The text does not fit its tag, so the model validates it as text.
         return text
 
     def _problem(self, path: Path_, message: str, line: int) -> None:
+        """Record a problem at `path`, and let parsing continue."""
         dotted = ".".join(str(part) for part in path)
         self._problems.append(ConfigProblem(dotted, message, line))
 
 
-def _unseen(text: str, line: int | None) -> str:
-    """What cannot be seen in a line that is wrong, or in the one before."""
+def _whitespace_hint(text: str, line: int | None) -> str:
+    """Return a hint if the faulty line, or the one before, has a tab or a no-break space."""
     here = "" if line is None else "".join(text.split("\n", line)[max(0, line - 2) : line])
     if "\u00a0" in here:
         return "; there is a no-break space: write a plain one"
@@ -139,4 +146,5 @@ def _unseen(text: str, line: int | None) -> str:
 
 
 def _code(character: str | int) -> int:
+    """Return the code point of a character, which may already be a number."""
     return character if isinstance(character, int) else ord(character)

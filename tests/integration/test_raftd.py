@@ -171,15 +171,13 @@ def without_the_last_record(data):
 @pytest.mark.parametrize(
     ("file", "harm", "said"),
     [
-        ("journal", lambda _: os.urandom(3000), "do not begin as a journal"),
+        ("journal", lambda _: os.urandom(3000), "lack the journal header"),
         ("journal", lambda data: data[:-5], "cut short in the record"),
         pytest.param("journal", flipped, "the record at byte", marks=pytest.mark.long),
         ("journal", without_the_last_record, "was committed"),
         pytest.param("journal", lambda _: b"", "do not begin", marks=pytest.mark.long),
-        ("vote", lambda _: os.urandom(30), "do not have their checksum"),
-        pytest.param(
-            "dump", lambda _: b"x" * 99, "do not have their checksum", marks=pytest.mark.long
-        ),
+        ("vote", lambda _: os.urandom(30), "fail the checksum"),
+        pytest.param("dump", lambda _: b"x" * 99, "fail the checksum", marks=pytest.mark.long),
     ],
     ids=["garbage", "cut short", "one bit", "a record less", "empty", "vote", "dump"],
 )

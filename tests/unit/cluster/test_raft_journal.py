@@ -92,8 +92,8 @@ CONTENT = bytearray()
     [
         (lambda data: data[:-3], "cut short in the record at byte"),
         (lambda data: data + b"\0\0", "cut short in a record's head"),
-        (lambda data: os.urandom(len(data)), "do not begin as a journal"),
-        (lambda data: data[:-1] + bytes([data[-1] ^ 1]), "does not have its checksum"),
+        (lambda data: os.urandom(len(data)), "lack the journal header"),
+        (lambda data: data[:-1] + bytes([data[-1] ^ 1]), "fails its checksum"),
         (lambda data: data + b"\xff" * 24, "impossible length"),
     ],
 )

@@ -34,7 +34,7 @@ def refused(file):
         (b"a: 1\n\tb: 2\n", "FILE:2: is not valid YAML: "),
         (b"a: [1, 2\nb: 3\n", "FILE:2: is not valid YAML: "),
         (b"a: 1\n---\nb: 2\n", "FILE:2: is not valid YAML: "),
-        (b"a: &x [*x]\n", "FILE:1: has an alias inside of what it stands for"),
+        (b"a: &x [*x]\n", "FILE:1: has a recursive alias"),
         (b"a: *nowhere\n", "FILE:1: is not valid YAML: "),
         (b"a: " + b"[" * 70 + b"]" * 70, "FILE:1: is nested deeper than 64 levels"),
     ],
@@ -137,7 +137,7 @@ def test_flow_yaml_that_is_not_json_is_read_as_yaml():
 
 
 def test_half_a_character_is_refused():
-    with pytest.raises(ConfigError, match="has an escape that is no character"):
+    with pytest.raises(ConfigError, match="has an invalid escape sequence"):
         validate(parse_document("x", '{"size": "\\ud800"}'), Box)
 
 

@@ -37,11 +37,11 @@ def test_the_lab_file_is_right():
         ("{dmz: {address: 192.0.2.10}}", ".dmz: the group has no VIP on segment dmz"),
         (
             "{wan: {address: 198.51.100.2}}",
-            ".wan.address: 198.51.100.2 is an own address of gw2: it says nothing of the far side",
+            ".wan.address: 198.51.100.2 is an own address of gw2; ping a host outside the cluster",
         ),
         (
             "{wan: {address: 198.51.100.254}}",
-            ".wan.address: 198.51.100.254 is a VIP of the group: it says nothing of the far side",
+            ".wan.address: 198.51.100.254 is a VIP of the group; ping a host outside the cluster",
         ),
         (
             "{wan: {address: 198.51.100.10, interval_ms: 49}}",
@@ -60,7 +60,7 @@ def test_an_upstream_check_needs_an_own_address_of_its_family(tmp_path):
                                                               "198.51.100.254")  # fmt: skip
     text = text.rstrip() + '\n    upstream: {wan: {address: "2001:db8:2::10"}}\n'
     [problem] = problems(tmp_path, text)
-    assert "wan.address: gw2 has no IPv6 address of its own on wan to ask from" in problem
+    assert "wan.address: gw2 has no IPv6 address of its own on wan to ping from" in problem
 
 
 def test_the_lab_file_is_right_through_its_own_json():
@@ -186,7 +186,7 @@ def test_a_wrong_value(tmp_path, old, new, said):
         (
             '"2001:db8:2::fe"]',
             '"fe80::1"]',
-            "groups.main.vips.wan.1: the virtual link-local address is made by hafw "
+            "groups.main.vips.wan.1: the virtual link-local address is created by hafw "
             '(got "fe80::1")',
         ),
         (

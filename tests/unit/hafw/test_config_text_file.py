@@ -49,7 +49,7 @@ def test_a_size_counts_before_the_content(tmp_path):
 
 
 def test_a_log_is_refused_without_being_parsed(tmp_path, monkeypatch):
-    monkeypatch.setattr("hafw.config.document._read_whole", None)
+    monkeypatch.setattr("hafw.config.document._parse_full_yaml", None)
     file = tmp_path / "messages"
     file.write_text(LOG * (2 * SHORT_CHARACTERS // len(LOG)))
     with pytest.raises(ConfigError, match="must be a mapping of keys to values"):
@@ -74,7 +74,7 @@ def test_what_windows_saves_is_read(encoding, tmp_path):
 def test_utf_16_without_its_mark_is_named(tmp_path):
     file = tmp_path / "cluster.yaml"
     file.write_bytes(CLUSTER.read_text().encode("utf-16-le"))
-    with pytest.raises(ConfigError, match="UTF-16 without its mark: save it as UTF-8"):
+    with pytest.raises(ConfigError, match="UTF-16 without a byte order mark: save it as UTF-8"):
         read_text(file)
 
 

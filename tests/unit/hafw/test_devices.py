@@ -54,18 +54,18 @@ def elements(node, name):
         ("wan: {device: wg0}", "devices.wan: wan is a segment already, and zones"),
         (
             "vpn: {device: wan0}",
-            "devices.vpn.device: wan0 cannot be taken: this is the device of n",
+            "devices.vpn.device: wan0 cannot be used: this is the device of n",
         ),
         (
             "vpn: {device: 'wa*'}",
-            "wa* cannot be taken: wan0 is the device of nodes.gw1.segments.w",
+            "wa* cannot be used: wan0 is the device of nodes.gw1.segments.w",
         ),
         (
             "vpn: {device: sync0}",
-            "devices.vpn.device: sync0 cannot be taken: this is the device of",
+            "devices.vpn.device: sync0 cannot be used: this is the device of",
         ),
-        ("vpn: {device: hv1-lan}", "hv1-lan cannot be taken: this is made by hafw"),
-        ("vpn: {device: lo}", "lo cannot be taken: this is the node itself"),
+        ("vpn: {device: hv1-lan}", "hv1-lan cannot be used: this is created by hafw"),
+        ("vpn: {device: lo}", "lo cannot be used: this is the node itself"),
         ("vpn: {device: 'w*g'}", "devices.vpn.device: is not valid"),
         (
             "vpn: {device: wg0, group: mian}",
@@ -75,7 +75,7 @@ def elements(node, name):
         ("vpn: {device: wg0, vip_port: 51820}", "vip_port: a device without a group has no VIP"),
         (
             "vpn: {device: wg0}, ppp: {device: 'wg*'}",
-            "wg* cannot be taken: wg0 is the device of d",
+            "wg* cannot be used: wg0 is the device of d",
         ),
         ("vpn: {device: wg0, on: gw1}", "devices.vpn.on: the key is not known"),
     ],

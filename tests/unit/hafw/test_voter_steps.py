@@ -164,7 +164,7 @@ def test_one_is_added_before_another_is_taken_out():
 def test_somebody_is_always_to_vote(last):
     others = [m.name for m in FOUNDED.members if m.name != last]
     state = agreed(FOUNDED, *(SetVotes(name, "no") for name in others))
-    assert apply(state, SetVotes(last, "no"))[1] == f"{last} is the last that votes"
+    assert apply(state, SetVotes(last, "no"))[1] == f"{last} is the last voter"
 
 
 def test_members_and_status_say_who_votes_by_the_set_in_force():

@@ -208,7 +208,7 @@ def test_who_is_not_named_keeps_its_weight(typed):
     [
         ("other", "no group is named other"),
         ("main wit=1", "wit is no candidate"),
-        ("main gw1=0,gw2=0", "somebody has to forward"),
+        ("main gw1=0,gw2=0", "some gateway must forward"),
         ("main gw1=1001", "0 to 1000"),
         ("main gw1 50", "NODE=WEIGHT"),
         ("main gw1=1 gw1=2", "named twice"),
