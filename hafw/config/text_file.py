@@ -75,6 +75,6 @@ def _decode(name: str, data: bytes, fallback: str | None) -> str:
         message = f"is not {kind} text (byte 0x{data[error.start]:02x})"
         raise ConfigError(name, [ConfigProblem("", message, line)]) from None
     if "\0" in text[:1000]:
-        message = "is binary, or UTF-16 without a byte order mark: save it as UTF-8"
+        message = "is not text, or is UTF-16 without a byte order mark: save it as UTF-8"
         raise ConfigError(name, [ConfigProblem("", message)])
     return text

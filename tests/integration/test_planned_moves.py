@@ -176,7 +176,7 @@ def test_with_preempt_and_an_order_the_group_goes_where_it_should(cluster):
         ["gw1", "gw2"], "cluster.yaml", False,
     )  # fmt: skip
     refused = hafwctl("group", "order", "main", "gw1")
-    assert "names each of its candidates once: gw1, gw2" in refused.stderr
+    assert "must name each candidate once: gw1, gw2" in refused.stderr
 
 
 def lossless(lab, drill, times):

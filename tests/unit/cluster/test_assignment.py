@@ -126,8 +126,8 @@ def check(state):
         (SetGroup("dmz", True), "no group dmz"),
         (Leave("gw3"), "no member gw3"),
         (SetOrder("dmz", ()), "no group dmz"),
-        (SetOrder("main", ("gw1",)), "each of its candidates once: gw1, gw2"),
-        (SetOrder("main", ("gw2", "gw2")), "each of its candidates once"),
+        (SetOrder("main", ("gw1",)), "each candidate once: gw1, gw2"),
+        (SetOrder("main", ("gw2", "gw2")), "each candidate once"),
         (SetMemberState("wit", "draining"), "wit is a witness"),
         (Join("gw1", "a", 1.0), "member already"),
         (Join("gw3", "a", 1.0), "not in the cluster's cluster.yaml"),
@@ -176,7 +176,7 @@ def test_a_token_is_used_once_and_expires():
 def test_tokens_are_bounded_and_the_expired_make_room():
     state = after(*(AddToken(str(n), 10.0, 0.0) for n in range(TOKENS_MAX)))
     _, full = apply(state, AddToken("more", 20.0, 0.0))
-    assert "not expired yet" in full
+    assert "still valid" in full
     state, refusal = apply(state, AddToken("more", 20.0, 10.0))
     assert (refusal, len(state.tokens)) == ("", 1)
 

@@ -24,7 +24,7 @@ def test_a_device_is_no_file():
 def test_a_named_pipe_without_a_writer_is_not_waited_for(tmp_path):
     pipe = tmp_path / "pipe.yaml"
     os.mkfifo(pipe)
-    with pytest.raises(ConfigError, match="it is a pipe, and nothing came"):
+    with pytest.raises(ConfigError, match="it is a pipe, and no data arrived"):
         read_text(pipe)
 
 
