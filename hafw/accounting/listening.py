@@ -108,7 +108,7 @@ class LogGroup:
     def __init__(self, group: int, queue_bytes: int = LOG_QUEUE_BYTES) -> None:
         self.socket = netfilter_socket(queue_bytes)
         self._next = self._lost = 0
-        settings = {
+        settings: dict[int, bytes | int] = {
             uapi.NFULA_CFG_TIMEOUT: _LOG_DELAY_CENTISECONDS,
             uapi.NFULA_CFG_FLAGS: uapi.NFULNL_CFG_F_SEQ.to_bytes(2),
         }
