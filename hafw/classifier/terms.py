@@ -77,7 +77,7 @@ def wish_of(owner: str | None, handoff: str | int | None, candidates: Mapping[st
     if owner is not None:
         if owner not in candidates:
             known = ", ".join([DIRECTOR, *candidates])
-            raise ValueError(f"owner: {owner} is no candidate of a group; there are {known}")
+            raise ValueError(f"owner: {owner} is not a candidate of any group; there are {known}")
         if candidates[owner] > PINNED_ID_MAX:
             raise ValueError(f"owner: only a node with an id up to {PINNED_ID_MAX} can be named")
         if packets not in (None, 1):

@@ -37,7 +37,7 @@ def load(order: Order) -> Callable[[Packet], object]:
     exec(compile(order.code, order.file, "exec", dont_inherit=True), vars(module))
     function: Callable[[Packet], object] = getattr(module, order.function)
     if not callable(function):
-        raise TypeError(f"{order.function} is no function")
+        raise TypeError(f"{order.function} is not a function")
     return function
 
 

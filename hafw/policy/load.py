@@ -88,7 +88,9 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
         names = compile(code, file, "exec", dont_inherit=True).co_names
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         words, line = getattr(error, "msg", error), getattr(error, "lineno", None)
-        raise ConfigError(file, [ConfigProblem("", f"is no Python: {words}", line)]) from None
+        raise ConfigError(
+            file, [ConfigProblem("", f"is not valid Python: {words}", line)]
+        ) from None
     if classifier.function not in names:
         raise ConfigError(file, [ConfigProblem("", f"has no function {classifier.function}")])
     return classifier.with_code(code)

@@ -96,7 +96,7 @@ class Sources:
                 self._includes += 1
                 if other in (*within, name) or self._includes > INCLUDES_MAX:
                     raise line.error(
-                        1, f"includes go in a circle, or are more than {INCLUDES_MAX}"
+                        1, f"includes form a cycle, or there are more than {INCLUDES_MAX}"
                     )
                 yield from self.nft_lines(other, (*within, name))
 

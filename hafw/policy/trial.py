@@ -164,6 +164,7 @@ def _only(policy: Policy, parts: set[str]) -> Policy:
     """Return a copy of the policy that has only the given helpers, rules, NAT rules and marks."""
 
     def kept(path: str, items: list[Any]) -> list[Any]:
+        """Return the items of a policy section whose paths are among the chosen parts."""
         return [item for number, item in enumerate(items) if f"{path}.{number}" in parts]
 
     nat = policy.nat.model_copy(update={k: kept(f"nat.{k}", items) for k, items in policy.nat})

@@ -75,6 +75,7 @@ def changed_flows(
     related: dict[FlowKey, list[FlowEntry]] = {}
 
     def masters() -> Iterator[FlowEntry]:
+        """Yield the flows that have no master, and index the others by their master."""
         for entry in flows:
             if entry.master is None:
                 yield entry
@@ -150,7 +151,7 @@ class _FlowTester:
             tail = _OURS + number.to_bytes(4) + slots
             self._twin.send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
-        for report in self._twin.heard(self._log):
+        for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
                 tags, left = reports[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]

@@ -38,14 +38,14 @@ DROPS = {
     "forward_refused": "no rule accepts it",
     "input_refused": "no rule with `to: self` accepts it",
     "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
-    "spoofed": "its source belongs to another segment than the one that it comes by",
+    "spoofed": "its source belongs to another segment than the one it arrives on",
     "blocked": "its source is blocked: hafwctl set list blocked, or if nft has put it there, "
     "nft list table inet hafw_state",
     "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
     "MAC is forwarded, unless the segment is in the group's own_next_hop",
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
     "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
-    "untracked": "it is kept from connection tracking, and no `notrack` lets it pass",
+    "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
     "held_elsewhere": "its packet mark says that its device's group is not ACTIVE here",
     "handover": "its packet mark says that the group is being handed over",
 }
@@ -104,7 +104,7 @@ def follow(
         )
     listener, journey = twin.listener(_TRACE_GROUPS), Journey(tuple_of(packet))
     refused = twin.send(way, journey.left, packet, mac)
-    for event in twin.heard(listener):
+    for event in twin.drain(listener):
         _record_event(journey, event, places, twin, way)
     with RequestSocket() as table:
         journey.entry = next((entry for chunk in table.dump() for entry in chunk), None)
@@ -194,7 +194,7 @@ def _why_passed(journey: Journey) -> str:
         asked = any(step.place.comment == QUEUED for step in journey.steps)
         return f"accepted by {written[-1].name}" + ", if the program that is asked agrees" * asked
     if journey.verdict == "sent":
-        return "what a gateway sends passes, unless a rule stops it"
+        return "traffic from the gateway passes unless a rule stops it"
     return f"hafw accepts what a gateway needs: {rest[-1].place.rule}"
 
 
@@ -204,7 +204,7 @@ def _why_lost(twin: Twin, journey: Journey, packet: bytes) -> str:
     if not journey.steps:
         return "its device is down, or the kernel takes no packet of such addresses or length"
     if packet[8 if left.family == AF_INET else 7] <= 1:
-        return "its TTL ends here"
+        return "its TTL expires here"
     if twin.route_to(left.dst) is None:
         return f"{twin.node} has no route to its destination"
     return (

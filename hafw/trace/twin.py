@@ -1,9 +1,10 @@
-"""A gateway's twin: a network namespace with its devices, addresses, routes and their rules, that
-is ACTIVE for all groups and has no wire. Shell.
+"""A sandbox copy of a gateway: a network namespace with its interfaces, addresses and routes.
+Shell.
 
-Each device is a veth of the same name, and rtnetlink's messages about the gateway are taken nearly
-as they are. The other ends lie in a second namespace, where packets are put in. Nothing
-else is connected, and both namespaces end with the process.
+The sandbox acts as ACTIVE for all groups. Each interface is a veth of the same name, and the
+gateway's rtnetlink dump is replayed almost unchanged. The veth peers are in a second namespace,
+from which packets are injected. Nothing else is connected, and both namespaces end with the
+process.
 """
 
 from __future__ import annotations
@@ -58,13 +59,13 @@ from hafw.policy.loaded import send_ruleset
 from hafw.policy.tables.judged_devices import GATE_OPEN_MARK
 
 TABLE = "twin"
-"""Its own nft table, before and behind all others."""
+"""The sandbox's own nft table, whose chains run before and after all others."""
 FIRST, LAST = -(2**31) + 1, 2**31 - 2
 SELF = "self"
-"""The way in of what the gateway sends itself."""
+"""The pseudo-interface for packets that the gateway sends itself."""
 SOME_MAC = bytes.fromhex("02005e005301")
 FAMILY = 0
-"""Among the attributes of what is `heard`, the family in its header."""
+"""The key under which `Sandbox.drain` puts a message's address family among its attributes."""
 WAIT_S_MAX = 10.0
 
 _LINK, _ADDRESS = uapi.RTM_NEWLINK, uapi.RTM_NEWADDR
@@ -84,8 +85,10 @@ _FENCE_DEVICE = "twin-fence"
 
 @contextmanager
 def twin_of(cluster: ClusterConfig, node: str, network: Iterable[bytes]) -> Iterator[Twin]:
-    """The calling thread is inside. `network`: as `sync.conntrack.table.Table` gives it. Raises
-    KernelError."""
+    """Create a sandbox copy of a gateway's network, and run the calling thread inside it.
+
+    `network` is the rtnetlink dump from `sync.conntrack.table.Table`. Raises KernelError.
+    """
     said: dict[int, list[bytes]] = {_LINK: [], _ADDRESS: [], _ROUTE: [], _RULE: []}
     for kind, body in (each for chunk in network for each in messages(chunk)):
         if kind in said and (kind == _LINK or body[0] in (AF_INET, AF_INET6)):
@@ -95,8 +98,12 @@ def twin_of(cluster: ClusterConfig, node: str, network: Iterable[bytes]) -> Iter
 
 
 class Twin:
-    """`own`: the gateway's addresses, and the device of each. `left_out`: how many addresses,
-    routes and rules could not be copied."""
+    """An isolated copy of a gateway's network, in which a policy can be loaded and sent test
+    packets.
+
+    `own` maps the gateway's addresses to their interfaces. `left_out` counts the addresses, routes
+    and routing rules that could not be copied.
+    """
 
     def __init__(
         self, cluster: ClusterConfig, node: str, said: dict[int, list[bytes]], far: Path,
@@ -108,10 +115,10 @@ class Twin:
             if sysctl.has_ipv6():
                 sysctl.write("net/ipv6/conf/default/disable_ipv6", "1")
             self._far_netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
-            _make_room(self._far_netlink)
+            _rename_fallback_devices(self._far_netlink)
             self._wire = self._socket(socket.AF_PACKET)
         self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
-        _make_room(self._netlink)
+        _rename_fallback_devices(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
         self.virtual = {device.name: device for device in virtual_devices(cluster, node)}
         self.devices: dict[str, DeviceState] = {}
@@ -127,12 +134,15 @@ class Twin:
         for device, body in sorted(links, key=lambda link: link[0].name in self.virtual):
             self._add(device, attributes(body[rtnetlink.IFINFOMSG.size :]))
         self.add_device(_FENCE_DEVICE)
-        had = {ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses}
-        self.own = {address.packed: name for address, name in had.items()}
-        self._broadcasts = {a.network[-1].packed for a in had if a.network.prefixlen < 31}
+        original = {
+            ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses
+        }
+        self.own = {address.packed: name for address, name in original.items()}
+        self._broadcasts = {a.network[-1].packed for a in original if a.network.prefixlen < 31}
         self.left_out = self._copy(said)
 
     def _socket(self, family: int, protocol: int = 0) -> socket.socket:
+        """Open a raw socket with a timeout, which is closed with the sandbox."""
         made = self._stack.enter_context(socket.socket(family, socket.SOCK_RAW, protocol))
         made.settimeout(WAIT_S_MAX)
         return made
@@ -143,24 +153,24 @@ class Twin:
         self._stack.enter_context(sock).bind((0, groups))
         return sock
 
-    # -- the machine
+    # -- interfaces and routes
 
     def add_device(self, name: str) -> None:
-        """One that the gateway does not have just now."""
+        """Add an interface that the real gateway does not currently have."""
         self._add(DeviceState(name, max(self.names) + 1, True, "", "", "", 0), {})
 
-    def _add(self, device: DeviceState, had: Attributes) -> None:
+    def _add(self, device: DeviceState, original: Attributes) -> None:
         """Create the copy of an interface, given the attributes of the original's link message."""
-        name, mac = device.name, had.get(uapi.IFLA_ADDRESS, b"")
+        name, mac = device.name, original.get(uapi.IFLA_ADDRESS, b"")
         if len(mac) != 6 or not any(mac):
             mac = b"\2\0" + device.ifindex.to_bytes(4)
         index = _index(device.ifindex)
         self.devices[name], self.names[index], self._macs[name] = device, name, mac
         named = string(uapi.IFLA_IFNAME, name)
-        mtu = min(max(host_number(had.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
+        mtu = min(max(host_number(original.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
         link = link_header(index, uapi.IFF_NOARP | uapi.IFF_UP * device.up) + named
         link += u32(uapi.IFLA_MTU, mtu) + attribute(uapi.IFLA_ADDRESS, mac)
-        link += u32(uapi.IFLA_GROUP, host_number(had.get(uapi.IFLA_GROUP)))
+        link += u32(uapi.IFLA_GROUP, host_number(original.get(uapi.IFLA_GROUP)))
         if name == "lo":
             code = ask(self._netlink, _LINK, link_header(1, uapi.IFF_UP))
         elif name in self.virtual:
@@ -174,7 +184,7 @@ class Twin:
             code = code or ask(self._far_netlink, _LINK, link_header(0, uapi.IFF_UP) + named)
         if code:
             raise KernelError(code, "a copy", f"device {name}", "the kernel needs veth")
-        of_ipv4 = attributes(had.get(uapi.IFLA_AF_SPEC, b"")).get(AF_INET, b"")
+        of_ipv4 = attributes(original.get(uapi.IFLA_AF_SPEC, b"")).get(AF_INET, b"")
         settings = attributes(of_ipv4).get(uapi.IFLA_INET_CONF, b"")
         for key, at in _DEVICE_SETTINGS.items():
             if value := host_number(settings[4 * at - 4 : 4 * at]):
@@ -197,8 +207,12 @@ class Twin:
     # -- rules
 
     def watch(self, at_the_end: str, more: str = "") -> None:
-        """Plays the gate. `at_the_end`: the rule of the chains `input` and `postrouting`, which a
-        packet meets that has passed all others. `more`: in nft's words."""
+        """Install the sandbox's own nft table, which simulates an open gate and observes passing
+        packets.
+
+        `at_the_end` is the rule for packets that have passed all other input or postrouting
+        chains. `more` is further nft text to load.
+        """
         judged = judged_devices(self.cluster, self.node)
         gate = "".join(f'iifname "{name}" meta mark set {GATE_OPEN_MARK};' for name in judged)
         chains = chain("prerouting", FIRST, gate)
@@ -207,7 +221,9 @@ class Twin:
             nft.text_cmd(f"table inet {TABLE} {{\n{chains}}}\n{more}", "a copy of the gateway")
 
     def load(self, batch: bytes, lists: Iterable[bytes]) -> None:
-        """A prepared policy, and of `live_elements` those that it has sets for."""
+        """Load a prepared ruleset into the sandbox, with its uplink routes and the live list
+        elements that it has sets for.
+        """
         send_ruleset(batch)
         for elements in lists:
             try:
@@ -221,7 +237,9 @@ class Twin:
     # -- packets
 
     def route_to(self, address: bytes) -> str | None:
-        """The device."""
+        """Return the interface through which an address is routed, or None if there is no
+        route.
+        """
         if address not in self._routed:
             try:
                 self._routed[address] = self.names.get(
@@ -232,12 +250,16 @@ class Twin:
         return self._routed[address]
 
     def carrier(self, device: str) -> str:
-        """What a virtual MAC device is on; any other one itself."""
+        """Return the parent of a virtual MAC interface, or any other interface itself."""
         return self.virtual[device].parent if device in self.virtual else device
 
     def ways_in(self, of: Tuple, group: str | None = None) -> list[str]:
-        """By which devices such a packet may come, the likeliest first: where its source is
-        routed; if that is the default route, also where its destination is: a second uplink."""
+        """Return the interfaces on which a packet with this tuple may arrive, the most likely
+        first.
+
+        That is where its source is routed. If this is the default route, the interface of its
+        destination counts too, because it may be a second uplink.
+        """
         if of.src in self.own or (of.family == AF_INET and of.src[0] == 127):
             return [SELF]
         found = filter(None, (self.route_to(of.src), self.own.get(of.dst)))
@@ -247,18 +269,26 @@ class Twin:
         return [way for name in carriers for way in self.ways_on(name, of, group)]
 
     def ways_on(self, carrier: str, of: Tuple, group: str | None) -> list[str]:
-        """Hosts send to a virtual MAC, but for what is to a neighbour or to many."""
+        """Return the interfaces on one physical interface that may receive a packet with this
+        tuple.
+
+        Hosts send to a virtual MAC, except to the gateway's own address, multicast or broadcast.
+        """
         to = self.own.get(of.dst)
         if to is not None and self.carrier(to) == carrier:
             return [to]
-        to_many = _is_to_many(of) or of.dst in self._broadcasts
-        there = [
+        is_multicast = _is_multicast(of) or of.dst in self._broadcasts
+        virtual = [
             v for v in self.virtual.values() if v.parent == carrier and v.name in self.devices
         ]
-        return [v.name for v in there if group in (None, v.group) and not to_many] or [carrier]
+        return [v.name for v in virtual if group in (None, v.group) and not is_multicast] or [
+            carrier
+        ]
 
     def send(self, way: str, of: Tuple, packet: bytes, mac: bytes = SOME_MAC) -> int:
-        """The errno if the gateway's own packet is refused, or a device does not take it."""
+        """Inject a packet on interface `way`, or send it from the gateway itself; return 0 or an
+        errno.
+        """
         try:
             if way == SELF:
                 with socket.socket(of.family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
@@ -267,19 +297,19 @@ class Twin:
                     raw.sendto(packet, (socket.inet_ntop(of.family, of.dst), 0))
             else:
                 kind = 0x0800 if of.family == AF_INET else 0x86DD
-                if _is_to_many(of):
+                if _is_multicast(of):
                     self._join(way, of)
-                self._frame(way, mac, kind, packet)
+                self._send_frame(way, mac, kind, packet)
         except OSError as error:
             return error.errno or errno.EIO
         return 0
 
     def _join(self, way: str, of: Tuple) -> None:
-        """As the program would that listens to this multicast group."""
+        """Join the packet's multicast group on an interface, as a listening program would."""
         if of.family not in self._members:
             self._members[of.family] = self._socket(of.family, socket.IPPROTO_RAW)
         member, index = self._members[of.family], struct.pack("=I", socket.if_nametoindex(way))
-        with suppress(OSError):  # It is a broadcast, or joined already.
+        with suppress(OSError):  # It is a broadcast, or already joined.
             if of.family == AF_INET:
                 member.setsockopt(
                     socket.SOL_IP, socket.IP_ADD_MEMBERSHIP, of.dst + bytes(4) + index
@@ -287,14 +317,18 @@ class Twin:
             else:
                 member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, of.dst + index)
 
-    def _frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
+    def _send_frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
+        """Send an Ethernet frame to one of the sandbox's interfaces from its veth peer."""
         frame = self._macs[way] + mac + kind.to_bytes(2) + content
         self._wire.sendto(frame, (self.carrier(way), kind))
 
-    def heard(self, listener: socket.socket) -> Iterator[dict[int, bytes]]:
-        """The attributes of what a listener was told of the packets so far. A frame that is sent
-        after them shows that the kernel is through."""
-        self._frame(_FENCE_DEVICE, SOME_MAC, _FENCE, bytes(46))
+    def drain(self, listener: socket.socket) -> Iterator[dict[int, bytes]]:
+        """Yield the attributes of all netfilter messages that a listener received for the packets
+        sent so far.
+
+        A final marker frame shows when the kernel has processed them all.
+        """
+        self._send_frame(_FENCE_DEVICE, SOME_MAC, _FENCE, bytes(46))
         self._fence.recv(64)
         with suppress(BlockingIOError):
             while True:
@@ -304,6 +338,7 @@ class Twin:
 
 
 def chain(hook: str, priority: int, rules: str) -> str:
+    """Return the nft text of a filter base chain with the given hook, priority and rules."""
     return f"chain {hook.split()[0]} {{ type filter hook {hook} priority {priority}; {rules}\n}}\n"
 
 
@@ -317,8 +352,10 @@ def ask(netlink: socket.socket, kind: int, body: bytes, flags: int = _CREATE_APP
 
 
 def live_elements() -> list[bytes]:
-    """What was added at run time to live lists and blocked addresses, in the calling thread's
-    network namespace: a transaction for each set. Raises KernelError."""
+    """Return netlink transactions that recreate the current elements of the live and blocked sets.
+
+    There is one per set, read in the calling thread's network namespace. Raises KernelError.
+    """
     found = []
     for family, content in dump_nftables(uapi.NFT_MSG_GETSET):
         fields = attributes(content)
@@ -375,17 +412,22 @@ def _copy_route(body: bytes) -> bytes | None:
     return rtnetlink.RTMSG.pack(*header, flags & uapi.RTNH_F_ONLINK) + pack_attributes(fields)
 
 
-def _is_to_many(of: Tuple) -> bool:
+def _is_multicast(of: Tuple) -> bool:
+    """Return True if the destination is a multicast or limited broadcast address."""
     return of.dst[0] >= (224 if of.family == AF_INET else 255)
 
 
-def _make_room(netlink: socket.socket) -> None:
-    """Where a tunnel's module is loaded, each namespace begins with its device (gre0, sit0), which
-    cannot be removed. It gets another name, and the copies get indices beyond it."""
+def _rename_fallback_devices(netlink: socket.socket) -> None:
+    """Rename the fallback tunnel interfaces (gre0, sit0) of a new namespace, so that copies can
+    take their names.
+
+    They cannot be removed. The copies get higher indexes.
+    """
     for index, name in socket.if_nameindex():
         if name != "lo":
             ask(netlink, _LINK, link_header(index) + string(uapi.IFLA_IFNAME, f"twin-{index}"), 0)
 
 
 def _index(real: int) -> int:
+    """Return the index of an interface's copy in the sandbox."""
     return real + 100 if real > 1 else real

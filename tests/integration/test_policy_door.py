@@ -109,7 +109,7 @@ REFUSED = [
         "2: column 1: this chain",
     ),
     ("table ip t { flags dormant; }", "1: column 14: a policy's tables and chains have no flags"),
-    ('include "*.nft"', "1: column 1: includes go in a circle"),
+    ('include "*.nft"', "1: column 1: includes form a cycle"),
 ]
 
 

@@ -144,7 +144,7 @@ def test_it_says_why(gateway, family):
         "tcp {c} {s} 80 --flags ack": "dropped: it belongs to no known flow",
         "tcp {c} {s} 80 --in wan": "dropped: its source belongs to another segment",
         "tcp {c} {s} 80 --in lan0": "dropped: it comes to the gateway's own MAC",
-        "tcp {c} {s} 80 --ttl 1": "dropped: its TTL ends",
+        "tcp {c} {s} 80 --ttl 1": "dropped: its TTL expires",
         "tcp {c} {far} 80": "dropped: gw1 has no route",
         "tcp {ruled} {far} 80": "forwarded",
         "tcp {c} {own} 22": "delivered: accepted by rules.4 (policy.yaml:12)",
@@ -153,7 +153,7 @@ def test_it_says_why(gateway, family):
         "ah {c} {s}": "dropped: no rule accepts it",
         "tcp {s} {vip} 23": "dropped: it is for a VIP",
         "tcp {own} {s} 25": "dropped: by rules.5 (policy.yaml:13)",
-        "tcp {own} {s} 26": "sent: what a gateway sends passes",
+        "tcp {own} {s} 26": "sent: traffic from the gateway passes",
     }.items():
         assert traced(gateway, packet.format(**names)).startswith(words), packet
 

@@ -69,10 +69,9 @@ def _warning(place: int, rule: Rule, path: str, target: TargetAddress) -> str:
     """Return the warning text for a rule that blocks a DNAT target."""
     verb = {"drop": "drops", "reject": "rejects"}[rule.action]
     return (
-        f"rules.{place} {verb} what {path} translates to {target}: accept it in a rule "
-        "before, or take this one out, which opens all published ports "
-        "(what no rule accepts is dropped, and `log_refused: true` "
-        "logs it)"
+        f"rules.{place} {verb} what {path} translates to {target}: accept it in an earlier rule, "
+        "or remove this one, which opens all port forwards (what no rule accepts is dropped, "
+        "and `log_refused: true` logs it)"
     )
 
 

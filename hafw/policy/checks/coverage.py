@@ -33,7 +33,7 @@ from hafw.policy.file.nat import Pool
 from hafw.policy.tables.nat import SourcePart, destination_parts, source_parts
 from hafw.policy.tables.site import Site
 
-_UNSERVED_ZONE = "no group has a VIP or a device in zone {}: nothing comes from there for one"
+_UNSERVED_ZONE = "no group has a VIP or a device in zone {}, so nothing is forwarded from there"
 
 
 def disagreements(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -131,7 +131,8 @@ def _shared_between_groups(routed: list[_OutsidePool]) -> Iterator[str]:
         if farthest and farthest.group != use.group and use.pool.first in farthest.pool:
             yield (
                 f"{use.path}: groups {farthest.group} and {use.group} both translate to "
-                f"{use.pool.first}, and its answers reach one of them: give each a VIP of its own"
+                f"{use.pool.first}, and replies reach only one of them: give each a VIP of its "
+                "own"
             )
         if farthest is None or use.pool.last not in farthest.pool:
             farthest = use
@@ -151,8 +152,8 @@ def _untranslated_uplinks(site: Site) -> Iterator[str]:
                 place = policy.uplinks[name].segment
                 if place in site.segments and place not in translated:
                     yield (
-                        f"marks.{number}: what takes uplink {name} is not translated: name the "
-                        f"zone of {place} in a masquerade"
+                        f"marks.{number}: traffic through uplink {name} is not translated: name "
+                        f"the zone of {place} in a masquerade"
                     )
 
 
@@ -191,7 +192,7 @@ def _unmatched_families(policy: Policy, site: Site) -> Iterator[str]:
             continue
         for key, entries in conditions.items():
             if not families[key]:
-                yield f"{path}.{key}: the list is empty: this is nobody"
+                yield (f"{path}.{key}: the list is empty, so it matches nothing")
                 continue
             written = {e.version for e in entries if not isinstance(e, str) and e.prefixlen}
             for family in sorted(written - possible):
@@ -211,7 +212,10 @@ def _unserved_segments(path: str, places: list[str], sites: list[Site]) -> Itera
     """Yield an error for each segment in a NAT rule's `on` where no group receives traffic."""
     for number, place in enumerate(places):
         if not any(site.ingress_devices([place]) for site in sites):
-            yield f"{path}.on.{number}: no group has a VIP on segment {place}: nobody asks there"
+            yield (
+                f"{path}.on.{number}: no group has a VIP on segment {place}, so no traffic "
+                "arrives there"
+            )
 
 
 def _dnat_errors(path: str, rule: Dnat | Redirect, sites: list[Site]) -> Iterator[str]:
@@ -230,7 +234,10 @@ def _one_family(policy: Policy) -> Iterator[str]:
     for path, rule in policy.nat.destinations:
         families = {target.address.version for target in rule.to}
         if isinstance(rule, Redirect) and len(families) == 1:
-            yield f"{path}: only IPv{min(families)} is redirected; `to` may have one a family"
+            yield (
+                f"{path}: only IPv{min(families)} is redirected; `to` may have one target per "
+                "address family"
+            )
 
 
 def _snat_errors(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str]:
@@ -244,11 +251,11 @@ def _snat_errors(path: str, rule: Masquerade, sites: list[Site]) -> Iterator[str
         if not any(site.ingress_devices(site.zone_places(zone)) for site in sites):
             yield f"{path}.from.{place}: {_UNSERVED_ZONE.format(zone)}"
         elif parts and not any(part.zone == zone for part in parts):
-            yield f"{path}.from.{place}: what comes from {zone} is not translated: the VIPs differ"
+            yield (f"{path}.from.{place}: traffic from {zone} is not translated: the VIPs differ")
     for place, zone in enumerate(rule.to if parts else []):
         ways = {segment for site in sites for segment in site.zone_places(zone)}
         if not any(part.segment in ways for part in parts):
-            yield f"{path}.to.{place}: what leaves by {zone} is not translated: the VIPs differ"
+            yield (f"{path}.to.{place}: traffic to {zone} is not translated: the VIPs differ")
 
 
 def _why_unused(rule: Snat, place: int, sites: list[Site]) -> str:

@@ -31,8 +31,8 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for line in files.lines if files.says("masquerade") else ():
         if _masquerades_on_a_segment(line, cluster):
             yield (
-                f"{line.file}:{line.number}: masquerade takes the device's own address, which "
-                "dies with its node; on a segment write snat ip to $SEGMENT_vip4"
+                f"{line.file}:{line.number}: masquerade takes the device's own address, which is "
+                "lost in a failover; on a segment write snat ip to $SEGMENT_vip4"
             )
             break
     for pattern, words in kinds.items():
@@ -60,8 +60,8 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
         for line, words in uncommented:
             if incoming.search(words) and virtual not in words:
                 yield (
-                    f"{line.file}:{line.number}: what is forwarded or for a VIP comes in by "
-                    f"{virtual}, not {device}; write iifname ${segment}_in"
+                    f"{line.file}:{line.number}: forwarded traffic and traffic to a VIP comes in "
+                    f"by {virtual}, not {device}; write iifname ${segment}_in"
                 )
                 break
 

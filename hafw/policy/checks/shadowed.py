@@ -50,7 +50,10 @@ def late_parts(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     """Yield a warning for each filter, NAT or mark rule that an earlier one shadows."""
     for summaries in (_rules(policy), _snat_rules(policy, cluster), _marks(policy)):
         for late, first in _shadowed(summaries):
-            yield f"{late.path} does nothing: {first.path} comes first and takes all that it says"
+            yield (
+                f"{late.path} does nothing: {first.path} comes first and matches all of its "
+                "traffic"
+            )
     for late, first in _shadowed(_dnat_rules(policy, cluster)):
         yield f"{late.path} does nothing for {late.ports}: {first.path} comes first"
 

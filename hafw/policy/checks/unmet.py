@@ -124,7 +124,10 @@ def _source_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> 
     segment = index.segment(net)
     if segment is None or (zones := index.zone_segments(rule.from_)) is None or segment in zones:
         return None
-    return f"{net} is on segment {segment}: what says so and comes from elsewhere is spoofed"
+    return (
+        f"{net} is on segment {segment}: packets with this source from elsewhere are dropped as "
+        "spoofed"
+    )
 
 
 def _destination_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
@@ -135,8 +138,8 @@ def _destination_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net
         return warning
     if net.prefixlen == net.max_prefixlen and net.network_address in index.vips:
         if isinstance(rule, Masquerade):
-            return "what is for a VIP is not forwarded"
-        return None if "self" in rule.to else "this is a VIP: what is for it is `to: self`"
+            return "traffic to a VIP is not forwarded"
+        return None if "self" in rule.to else ("this is a VIP: traffic to it needs `to: self`")
     segment, zones = index.segment(net), index.zone_segments(rule.to)
     if segment is None:
         return None
@@ -156,4 +159,4 @@ def _udp_warnings(path: str, rule: Dnat | Redirect) -> Iterator[str]:
     for first, last in rule.ports if rule.ports and "udp" not in rule.protocol else ():
         if first == last and first in _BY_UDP:
             name, wanted = _BY_UDP[first], "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"
-            yield f"{path}: {name} asks port {first} by UDP; write protocol: {wanted}"
+            yield (f"{path}: {name} uses port {first} over UDP; write protocol: {wanted}")

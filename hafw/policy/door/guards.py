@@ -59,6 +59,7 @@ def check_ours(
     def ours(
         found: list[bytes], names: Collection[str], at: int = uapi.NFTA_SET_NAME
     ) -> list[bytes]:
+        """Return the items that have one of hafw's own names or lie outside table hafw_policy."""
         return [
             m
             for m in found

@@ -260,19 +260,19 @@ NamedAddresses = Annotated[
                 {"type": "array", "items": {"type": "string", "format": "network"}},
                 {
                     "title": "AddressFile",
-                    "description": "Addresses in a file of their own: one address, network or "
-                    "range (192.0.2.10-192.0.2.19) a line. Further columns are ignored, and `#` "
+                    "description": "Addresses in a separate file: one address, network or range "
+                    "(192.0.2.10-192.0.2.19) per line. Further columns are ignored, and `#` "
                     "and `;` begin a comment.",
                     "type": "object",
                     "properties": {
                         "file": {
                             "type": "string",
-                            "description": "Its name, relative to policy.yaml.",
+                            "description": "The file's name, relative to policy.yaml.",
                         },
                         "live": {
                             "type": "boolean",
                             "default": False,
-                            "description": "`hafwctl set` adds to the list at run time.",
+                            "description": "Allow `hafwctl set` to add to the list at run time.",
                         },
                     },
                     "minProperties": 1,

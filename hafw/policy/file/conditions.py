@@ -81,10 +81,10 @@ class Service(Model):
     udp: AnyPorts = Field(default=[], description="Destination ports.")
     sctp: AnyPorts = Field(default=[], description="Destination ports.")
     icmp: Annotated[list[IcmpType], *OneOrMany] = Field(
-        default=[], description="Types by nft's names (echo-request); `any` is all."
+        default=[], description="ICMP types by their nft names (echo-request); `any` matches all."
     )
     icmpv6: Annotated[list[Icmpv6Type], *OneOrMany] = Field(
-        default=[], description="Types by nft's names; `any` is all."
+        default=[], description="ICMPv6 types by their nft names; `any` matches all."
     )
     protocols: Annotated[list[IpProtocol], *OneOrMany] = Field(
         default=[], description="Whole IP protocols, by name or number."
@@ -115,9 +115,15 @@ def later(description: str, default: Any = None) -> Any:
 class Conditions(Model):
     """Conditions on addresses and services. A packet must meet all that are given."""
 
-    source: Only = Field(None, description="Addresses, networks, ranges and lists; both families.")
-    except_source: Only = later("None of these.")
-    destination: Only = Field(None, description="As source; after dnat.")
-    except_destination: Only = later("None of these.")
-    services: OnlyServices = Field(None, description="Services; all of them if left out.")
-    source_ports: Annotated[Ports | None, *IfGiven] = later("Of TCP, UDP and SCTP alone.")
+    source: Only = Field(
+        None, description="Source addresses, networks, ranges and list names, IPv4 or IPv6."
+    )
+    except_source: Only = later("Addresses to exclude.")
+    destination: Only = Field(
+        None, description="Destination addresses, written as for `source` and matched after DNAT."
+    )
+    except_destination: Only = later("Addresses to exclude.")
+    services: OnlyServices = Field(None, description="Services to match; all if omitted.")
+    source_ports: Annotated[Ports | None, *IfGiven] = later(
+        "Source ports; for TCP, UDP and SCTP only."
+    )

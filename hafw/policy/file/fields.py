@@ -167,7 +167,7 @@ class _IcmpTypeValidator:
             if text == str(number):
                 raise ValueError(f"must be the type's name; write {name}")
         if close := get_close_matches(text, self.known, n=1, cutoff=0.6):
-            raise ValueError(f"is no type that nft knows; did you mean {close[0]}?")
+            raise ValueError(f"is not a type that nft knows; did you mean {close[0]}?")
         raise ValueError(f"must be any or one of {', '.join(self.known)}")
 
 
@@ -404,6 +404,7 @@ class OrTrue:
 
     def __get_pydantic_core_schema__(self, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         def read(value: Any, as_model: Any) -> Any:
+            """Return a boolean as it is, and validate a mapping as the model."""
             if not isinstance(value, bool | dict | self.model):
                 raise ValueError("must be true or false, or a mapping")
             return value if isinstance(value, bool) else as_model(value)

@@ -31,12 +31,13 @@ class Uplink(Model):
     uplink that the request arrived on.
     """
 
-    segment: SegmentName = Field(description="The segment or device that leads there.")
+    segment: SegmentName = Field(description="The segment or device that the uplink is on.")
     via: OnlyAddresses = Field(
-        None, description="Its router, one a family. A tunnel or PPP needs none."
+        None,
+        description="The uplink's router, one per address family. A tunnel or PPP needs none.",
     )
     id: Annotated[Annotated[int, Field(ge=1, le=UPLINK_ID_MAX)] | None, *ValueIfGiven] = Field(
-        None, description="Its number in the marks of flows; made from its name if left out."
+        None, description="The uplink's number in the ct mark; derived from its name if omitted."
     )
 
 
@@ -62,13 +63,13 @@ class Mark(Conditions):
     from_: Names = Field(default=["any"], alias="from", description="Zones the packet comes from.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = Field(
         None,
-        description="For `mark` of rules, and on each packet for tc and `ip rule`. Up to 255 if "
-        "there are uplinks.",
+        description="The value that a rule's `mark` matches. It is also set on each packet, for "
+        "tc and `ip rule`. At most 255 if there are uplinks.",
     )
     uplink: Annotated[Shares | None, *ValueIfGiven] = Field(
         None,
-        description="A name, several, or names with their shares of new flows. One with 0 only "
-        "stands in for those that are down.",
+        description="One uplink, a list, or uplinks with weights for new flows. An uplink with "
+        "weight 0 is used only when the others are down.",
     )
     sticky: bool = Field(False, description="All flows of a source take the same uplink.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
@@ -107,14 +108,17 @@ def marks_problems(policy: _WithMarks) -> Iterator[str]:
         if (other := taken.setdefault(number, name)) != name:
             yield f"uplinks.{name}: has id {number}, as {other} has; give the newer one an `id`"
         if uplink.via and len({router.version for router in uplink.via}) < len(uplink.via):
-            yield f"uplinks.{name}.via: one router a family; a second one is another uplink"
+            yield (
+                f"uplinks.{name}.via: only one router per address family is allowed; declare a "
+                "second uplink"
+            )
     for number, item in enumerate(policy.marks):
         path = f"marks.{number}"
         if item.mark is None and item.uplink is None:
-            yield f"{path}: says nothing; give `mark`, `uplink` or both"
+            yield (f"{path}: has no effect; give `mark`, `uplink` or both")
         yield from mark_problems(path, item.mark, policy)
         if item.uplink is not None and not any(item.uplink.values()):
-            yield f"{path}.uplink: none has a share; one must take the flows"
+            yield (f"{path}.uplink: all weights are 0; at least one must be higher")
         for name in item.uplink or ():
             if not policy.uplinks:
                 yield f"{path}.uplink: no uplink is named {name}; declare it under uplinks"

@@ -67,21 +67,23 @@ RELATIONS = (
     "Zones, services and lists of addresses that a rule names exist, declared or built in.",
     "The source, destination and services of a rule have an address family in common.",
     "The node's own packets are not translated.",
-    "Only a rule that accepts forwarded packets has a class of replication (`sync`); only a rule "
-    "that accepts has `limit_per_source`.",
+    "Only a rule that accepts forwarded packets can have `sync`; only a rule that accepts can "
+    "have `limit_per_source`.",
     "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
     "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
     "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
-    "No translation leads to a node's own address. An snat has one address or pool a family.",
-    "Of a pool or a netmap's `outside`, all addresses are VIPs of one group, or none is.",
-    "`inside` and `outside` have one family and one length. `weights` are as many as `to`.",
-    "An uplink's routers are on its segment, one a family. Uplinks have different ids.",
+    "No NAT rule uses a node's own address. An snat has one address or pool per address family.",
+    "In a pool or a netmap's `outside`, either all addresses are VIPs of one group, or none is "
+    "a VIP.",
+    "`inside` and `outside` have the same family and prefix length. `weights` has one number "
+    "per entry of `to`.",
+    "An uplink's routers are on its segment, one per address family. Uplinks have different ids.",
     "With a port in `to`, a dnat or redirect has a single port.",
-    "Segments exist in cluster.yaml. Where masquerade leads, a group has a VIP.",
-    "A dnat's VIPs are the cluster's, one of each family it leads to; those of its segments if "
-    "`vip` is left out.",
-    "Each segment, zone and address of a translation has an effect on some gateway: packets come "
-    "from there by a group, and a new source is a VIP of that group or nobody's.",
+    "Segments exist in cluster.yaml. A group has a VIP on each outgoing segment of a masquerade.",
+    "A dnat's VIPs belong to the cluster and cover each address family of its targets. Without "
+    "`vip`, they are the VIPs of its segments.",
+    "Each segment, zone and address of a NAT rule has an effect on some gateway: a group "
+    "receives packets from there, and a new source is a VIP of that group or no VIP at all.",
 )
 """The checks of `policy_problems`, `site_problems` and `hafw.policy.checks.coverage`, as listed on
 the reference page.
@@ -136,7 +138,7 @@ def _list_problems(policy: Policy) -> Iterator[str]:
     """Yield errors for address lists that have a reserved name, or are used but not declared."""
     for name in policy.addresses:
         if name in TAKEN:
-            yield f"addresses.{name}: the name is taken for everybody"
+            yield (f"addresses.{name}: this name is reserved; choose another")
     for path, entries in conditions(policy):
         for entry in entries:
             if isinstance(entry, str) and entry not in policy.addresses:
@@ -184,7 +186,10 @@ def _rule_problems(policy: Policy) -> Iterator[str]:
         path = f"notrack.{number}"
         yield from _name_problems(path, item, policy, [*policy.zones, "any"], services)
         if {"icmp", "icmpv6"} & _protocols(policy, services.intersection(item.services or ())):
-            yield f"{path}.services: an ICMP type does not tell its answers; track it"
+            yield (
+                f"{path}.services: replies to an ICMP type cannot be matched without tracking; "
+                "use a rule instead"
+            )
 
 
 def _snat_and_mark_problems(policy: Policy) -> Iterator[str]:
@@ -242,7 +247,7 @@ def _accept_key_problems(path: str, rule: Rule) -> Iterator[str]:
             yield f"{path}.synproxy: is for forwarded flows; the node itself has SYN cookies"
         for key in ("owner", "handoff", "ask", "helper", "connections_per_source", "sync"):
             if getattr(rule, key) not in (None, "always"):
-                yield f"{path}.{key}: a flow that synproxy begins cannot have it; take one key out"
+                yield (f"{path}.{key}: cannot be combined with synproxy; remove one of the keys")
 
 
 def _sync_problems(path: str, rule: Rule) -> Iterator[str]:
@@ -266,9 +271,11 @@ def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
     elif rule.ask not in policy.classifiers:
         yield unknown_name(path, "classifier", rule.ask, list(policy.classifiers))
     if rule.action != "accept":
-        yield f"{path}: only a rule that accepts asks; the classifier may still drop"
+        yield (
+            f"{path}: only a rule that accepts can use a classifier; the classifier may still drop"
+        )
     if "self" in (*rule.from_, *rule.to):
-        yield f"{path}: only forwarded packets are asked about; give self a rule of its own"
+        yield (f"{path}: only forwarded packets can be classified; give self a rule of its own")
 
 
 def _hint_problems(policy: Policy) -> Iterator[str]:
@@ -325,13 +332,17 @@ class Classifier(Model):
     ([classifiers](classifier.md)).
     """
 
-    file: str = Field(min_length=1, description="Its source, relative to policy.yaml.")
-    function: str = Field("classify", description="Its name in that file.")
+    file: str = Field(min_length=1, description="The Python file, relative to policy.yaml.")
+    function: str = Field("classify", description="The name of the function in that file.")
     fail: Literal["drop", "accept"] = Field(
-        "drop", description="What becomes of a packet that it does not judge in time."
+        "drop", description="The verdict for a packet that the classifier does not answer in time."
     )
-    timeout_ms: int = Field(100, ge=2, le=1000, description="The longest that a packet waits.")
-    queue_packets: int = Field(256, ge=1, le=4096, description="The most packets that wait.")
+    timeout_ms: int = Field(
+        100, ge=2, le=1000, description="The maximum time that a packet waits."
+    )
+    queue_packets: int = Field(
+        256, ge=1, le=4096, description="The maximum number of waiting packets."
+    )
     _code: str = ""
 
     @property
@@ -350,18 +361,22 @@ class Log(Model):
     """Settings for logging the first packet of a flow. `true` selects these defaults."""
 
     prefix: Comment | None = Field(
-        None, description="Else `hafw` and the rule's comment or place."
+        None, description="The log prefix; by default `hafw` and the rule's comment or position."
     )
     level: Literal["emerg", "alert", "crit", "err", "warn", "notice", "info", "debug"] | None = (
-        Field(None, description="In the kernel log; `warn` if left out.")
+        Field(None, description="The level in the kernel log; `warn` if omitted.")
     )
     group: int | None = Field(
         None,
         ge=0,
         le=65535,
-        description="To this NFLOG group (ulogd, `tcpdump -i nflog:2`) instead of the kernel log.",
+        description="Log to this NFLOG group (ulogd, `tcpdump -i nflog:2`) instead of the kernel "
+        "log.",
     )
-    rate: RateLimit = Field(Rate(10, "second"), description="At most; twice as many at once.")
+    rate: RateLimit = Field(
+        Rate(10, "second"),
+        description="The maximum rate of log entries; a burst may be twice as large.",
+    )
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
@@ -377,7 +392,7 @@ class Synproxy(Model):
     `true` selects these defaults.
     """
 
-    mss: int = Field(1440, ge=536, le=65535, description="Largest segment.")
+    mss: int = Field(1440, ge=536, le=65535, description="Maximum segment size.")
     wscale: int = Field(7, ge=0, le=14, description="Window scale.")
 
 
@@ -386,8 +401,8 @@ class Notrack(Conditions):
     the reverse direction, anything that looks like a reply is accepted.
     """
 
-    from_: Names = Field(alias="from", description="Zones of those who ask.")
-    to: Names = Field(description="Zones of those who answer.")
+    from_: Names = Field(alias="from", description="Zones of the clients.")
+    to: Names = Field(description="Zones of the servers.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 
@@ -404,72 +419,74 @@ class Rule(Conditions):
     )
     to: Names = Field(
         default=["any"],
-        description="Zones it leaves to; `any` is every segment and device, but not the node, "
-        "which is `self` (its own addresses and its VIPs).",
+        description="Zones the packet goes to. `any` is every segment and device, but not the "
+        "node, which is `self` (its own addresses and its VIPs).",
     )
-    except_services: OnlyServices = later("None of these.")
+    except_services: OnlyServices = later("Services to exclude.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = later(
-        "Only flows with this mark."
+        "Match only flows with this mark."
     )
     limit: Annotated[RateLimit | None, *LimitIfGiven] = later(
-        "Only so many first packets; the others meet the next rules."
+        "Match first packets only up to this rate; the others continue to the next rule."
     )
     action: Literal["accept", "drop", "reject", "continue"] = Field(
         description="`reject` answers with a TCP reset or an ICMP error; never from a VIP. "
         "`continue` counts, logs or jumps, and goes on to the next rule."
     )
     jump: Annotated[Annotated[str, Field(pattern=CHAIN_PATTERN)] | None, *ValueIfGiven] = later(
-        "A chain of an [nft file](nft.md) that is asked first. What it leaves open gets `action`."
+        "A chain of an [nft file](nft.md) to evaluate first. `action` applies if the chain "
+        "gives no verdict."
     )
     log: Annotated[Log | bool, OrTrue(Log)] = Field(False, description="Log first packets.")
     counter: bool = Field(True, description="Count packets and bytes.")
     sync: SyncClass = Field(
         "always",
-        description="Of accepted flows: `always` replicated, `never`, or `delayed`: once they are "
-        "older than `sync.delay_s` of cluster.yaml.",
+        description="When accepted flows are replicated: `always`, `never`, or `delayed` until "
+        "they are older than `sync.delay_s` in cluster.yaml.",
     )
     comment: Comment | None = Field(None, description="Shown in `nft list` and in error messages.")
     limit_per_source: Annotated[RateLimit | None, *LimitIfGiven] = Field(
         None,
-        description="Of a rule that accepts: new flows from each source address (of IPv6 each "
-        "/64). What is more is dropped.",
+        description="With `action: accept`: the maximum rate of new flows per source address "
+        "(per /64 for IPv6). The excess is dropped.",
         exclude_if=operator.not_,
     )
     owner: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, who forwards these flows: `director`, or a gateway, "
-        "which gets them at once.",
+        description="In a balanced group, the node that forwards these flows: `director`, or a "
+        "gateway, which gets them at once.",
         exclude_if=operator.not_,
     )
     handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, when these flows are handed off, in the place of its "
-        "`handoff_packets`. Packets are rounded up to 1, 2, 5, 10, 20, 50 and so on.",
+        description="In a balanced group, when these flows are handed off; overrides the group's "
+        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on.",
         exclude_if=operator.not_,
     )
     ask: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
-        description="Of a rule that accepts: the classifier that has the last word.",
+        description="With `action: accept`: the classifier that makes the final decision.",
         exclude_if=operator.not_,
     )
     connections_per_source: Annotated[
         Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
     ] = later(
-        "Of a rule that accepts: open flows of each source address (of IPv6 each /64). What is "
-        "more is dropped. A load or a move begins to count anew."
+        "With `action: accept`: the maximum number of open flows per source address (per /64 "
+        "for IPv6). The excess is dropped. A policy load or a group move resets the count."
     )
     helper: Annotated[HelperName | None, *ValueIfGiven] = later(
-        "Of a rule that accepts: the conntrack helper that looks into these flows."
+        "With `action: accept`: the conntrack helper for these flows."
     )
     synproxy: Annotated[Synproxy | bool, OrTrue(Synproxy)] = later(
-        "Of a rule that accepts: the gateway shakes hands first, so that a SYN flood reaches "
-        "neither the servers nor the table. For forwarded TCP that no dnat translates.",
+        "With `action: accept`: the gateway completes the TCP handshake first, so that a SYN "
+        "flood reaches neither the servers nor the conntrack table. For forwarded TCP without "
+        "dnat.",
         default=False,
     )
     nft: Snippets = Field(
         default_factory=list,
-        description="Further conditions, where this model ends: in [nft's words](nft.md), or "
-        "`match` and `limit` of libnftables-json(5).",
+        description="Further conditions, in [nft syntax](nft.md) or as `match` and `limit` of "
+        "libnftables-json(5).",
     )
 
     @property
@@ -492,44 +509,52 @@ class Policy(Model):
         description="Zones and their segments and devices. `any` and `self` are built in.",
     )
     services: dict[Name, Service] = Field(
-        default={}, description="Services beside the built-in ones; may replace those."
+        default={}, description="Additional services; they can override the built-in ones."
     )
     addresses: dict[Name, NamedAddresses] = Field(
         default={},
-        description="Lists of addresses, networks and ranges, of any length, to be named wherever "
-        "addresses are. An empty list is nobody.",
+        description="Named lists of addresses, networks and ranges, of any length, usable "
+        "wherever addresses are. An empty list matches nothing.",
         exclude_if=operator.not_,
     )
     rules: list[Rule] = Field(
-        default=[], max_length=200_000, description="In order; what none accepts is dropped."
+        default=[],
+        max_length=200_000,
+        description="Filter rules, in order. Traffic that none accepts is dropped.",
     )
     log_refused: Annotated[Log | bool, OrTrue(Log)] = later(
-        "Log first packets that no rule accepts, forwarded or to the node; as a rule's `log`.",
+        "Log first packets that no rule accepts, forwarded or to the node. Takes the same "
+        "values as a rule's `log`.",
         default=False,
     )
-    notrack: list[Notrack] = later("What passes without connection tracking.", [])
+    notrack: list[Notrack] = later("Traffic that is forwarded without connection tracking.", [])
     nft: Annotated[list[str], *OneOrMany] = later(
-        "Files in [nftables' own language](nft.md), relative to policy.yaml.", []
+        "Files in [nft syntax](nft.md), relative to policy.yaml.", []
     )
     clamp_mss: bool = Field(
         False,
-        description="Lower the segment size that forwarded TCP connections ask for to what the "
-        "way's MTU allows: for PPPoE and tunnels, where errors about large packets get lost.",
+        description="Clamp the MSS of forwarded TCP connections to the route's MTU. Useful for "
+        "PPPoE and tunnels, where ICMP errors about large packets get lost.",
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
-    uplinks: dict[Name, Uplink] = later("Ways to the Internet that `marks` chooses from.", {})
-    marks: list[Mark] = later("In order; marks and uplinks of flows.", [])
+    uplinks: dict[Name, Uplink] = later(
+        "Connections to the Internet that `marks` chooses from.", {}
+    )
+    marks: list[Mark] = later("Entries that set the mark and uplink of flows, in order.", [])
     helpers: dict[HelperName, Ports] = Field(
-        default={}, description="Conntrack helpers and the destination ports they look at."
+        default={}, description="Conntrack helpers and the destination ports they are assigned to."
     )
     ssh_from: Annotated[list[AddressEntry], *OneOrMany, AfterValidator(flattened)] = Field(
         default=[],
-        description="From here the node's own addresses answer ssh (TCP port 22) on every "
-        "device, whatever the rules say.",
+        description="Sources that may reach ssh (TCP port 22) at the node's own addresses on "
+        "every interface, whatever the rules say.",
     )
     classifiers: dict[Name, Classifier] = Field(
-        default={}, max_length=16, description="Whom rules may `ask`.", exclude_if=operator.not_
+        default={},
+        max_length=16,
+        description="The classifiers that rules can `ask`.",
+        exclude_if=operator.not_,
     )
 
     _nft_text: NftText = NftText()

@@ -45,10 +45,12 @@ class Pool:
 
     @property
     def version(self) -> int:
+        """The IP version of the pool's addresses."""
         return self.first.version
 
     @property
     def size(self) -> int:
+        """The number of addresses in the pool."""
         return int(self.last) - int(self.first) + 1
 
     def __contains__(self, address: Address) -> bool:
@@ -90,10 +92,11 @@ class Masquerade(Conditions):
     """
 
     from_: Names = Field(alias="from", description="Zones the packet comes from.")
-    to: Names = Field(description="Zones it leaves to.")
-    services: OnlyServices = later("Services; all of them if left out.")
+    to: Names = Field(description="Zones the packet goes to.")
+    services: OnlyServices = later("Services to match; all if omitted.")
     ports: Annotated[PortRange | None, *ValueIfGiven] = later(
-        "New source ports and ICMP ids are from this range; else a free port is kept."
+        "The range for translated source ports and ICMP ids. By default a port is kept if it is "
+        "free."
     )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
@@ -104,8 +107,8 @@ class Snat(Masquerade):
     """
 
     address: Annotated[list[AddressPool], *OneOrMore] = Field(
-        description="One a family: a VIP, an address that is routed to one, or a range or network "
-        "of either, of which a host always gets the same."
+        description="One per address family: a VIP, an address routed to a VIP, or a range or "
+        "network of either. A host always gets the same address from a range."
     )
 
 
@@ -114,22 +117,26 @@ class _ToServers(Model):
 
     on: Segments = Field(description="Segments or devices the packet comes from.")
     source: Only = Field(None, description="Only these sources.")
-    except_source: Only = later("None of these.")
+    except_source: Only = later("Sources to exclude.")
     protocol: Annotated[list[Protocol], *OneOrMore] = Field(
-        default=["tcp"], description="Protocols of these ports; without ports, whole protocols."
+        default=["tcp"],
+        description="The protocols of `ports`. Without `ports`, all traffic of these protocols "
+        "matches.",
     )
     ports: Annotated[Ports | None, *IfGiven] = Field(
         None, description="Destination ports. If left out, `protocol` must be given."
     )
     to: Annotated[list[Target], *OneOrMore] = Field(
-        description="Address, or address:port. Those of one family share the flows. A VIP is a "
-        "service of the gateway."
+        description="Targets, as address or address:port. Targets of one address family share "
+        "the flows. A VIP means a service on the gateway."
     )
     weights: Annotated[list[Weight] | None, *ValueIfGiven] = later(
-        "Shares of new flows, one for each of `to`; equal if left out."
+        "Weights for new flows, one per entry of `to`; equal if omitted."
     )
     sticky: bool = later("All flows of a source go to the same target.", default=False)
-    sync: SyncClass = Field("always", description="As of a rule.")
+    sync: SyncClass = Field(
+        "always", description="When these flows are replicated; see `sync` of a rule."
+    )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
     def shares(self, family: int) -> list[tuple[Target, int]]:
@@ -146,12 +153,14 @@ class Dnat(_ToServers):
     vip: OnlyAddresses = Field(
         None, description="VIPs on those segments; all of them if left out."
     )
-    destination: Only = later("In the place of `vip`: addresses that are routed to a VIP.")
+    destination: Only = later("Instead of `vip`: addresses that are routed to a VIP.")
     owner: Annotated[Name | None, *ValueIfGiven] = later(
-        "As of a rule. If a rule accepts the flow and has `owner`, `handoff` or `sync`, the "
-        "rule's keys count."
+        "See `owner` of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
+        "`sync`, the rule's keys apply."
     )
-    handoff: Annotated[Handoff | None, *ValueIfGiven] = later("The same.")
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = later(
+        "See `handoff` of a rule, and `owner` above."
+    )
 
 
 class Redirect(_ToServers):
@@ -160,7 +169,7 @@ class Redirect(_ToServers):
     itself.
     """
 
-    except_destination: Only = Field(None, description="None of these destinations.")
+    except_destination: Only = Field(None, description="Destinations to exclude.")
 
 
 class Netmap(Model):
@@ -170,21 +179,33 @@ class Netmap(Model):
 
     on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
     inside: Network = Field(description="The hosts' own addresses.")
-    outside: Network = Field(description="As many others: VIPs, or addresses routed to one.")
-    destination: Only = Field(None, description="Only for these far ends, both ways.")
-    except_destination: Only = Field(None, description="For none of these.")
+    outside: Network = Field(
+        description="A network of the same size: VIPs, or addresses routed to a VIP."
+    )
+    destination: Only = Field(
+        None, description="Translate only traffic with these remote addresses, in both directions."
+    )
+    except_destination: Only = Field(None, description="Remote addresses to exclude.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 
 class Nat(Model):
     """Address translation ([recipes](nat.md))."""
 
-    snat: list[Snat] = Field(default=[], description="Tried before masquerade.")
-    masquerade: list[Masquerade] = Field(default=[], description="Sources to VIPs.")
-    dnat: list[Dnat] = Field(default=[], description="Destinations, from VIPs.")
-    redirect: list[Redirect] = later("Destinations, from anywhere. Tried after dnat.", [])
-    netmap: list[Netmap] = later("Whole networks. Tried before snat, and after redirect.", [])
-    nptv6: list[Netmap] = later("The same for [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", [])
+    snat: list[Snat] = Field(
+        default=[], description="Source NAT to given addresses. Tried before masquerade."
+    )
+    masquerade: list[Masquerade] = Field(default=[], description="Source NAT to the group's VIP.")
+    dnat: list[Dnat] = Field(
+        default=[], description="Port forwards: destination NAT of traffic to a VIP."
+    )
+    redirect: list[Redirect] = later(
+        "Destination NAT of traffic to any address. Tried after dnat.", []
+    )
+    netmap: list[Netmap] = later(
+        "1:1 NAT of whole networks. Tried before snat, and after redirect.", []
+    )
+    nptv6: list[Netmap] = later("1:1 NAT of [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", [])
 
     def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
         """Return the rules under the given keys, each with its dotted path."""
@@ -235,7 +256,10 @@ def nat_problems(policy: _WithNat) -> Iterator[str]:
         yield from _netmap_problems(path, netmap)
         for on in () if netmap.destination or netmap.except_destination else netmap.on:
             if (first := taken.setdefault((on, netmap.outside), path)) != path:
-                yield f"{path}.outside: {first} has it on {on}; for many behind one, use snat"
+                yield (
+                    f"{path}.outside: {first} already uses it on {on}; to share an address "
+                    "between hosts, use snat"
+                )
 
 
 def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
@@ -255,7 +279,7 @@ def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
 def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
     """Yield errors in the targets, weights and destinations of a DNAT or redirect rule."""
     if isinstance(dnat, Dnat) and dnat.vip and dnat.destination:
-        yield f"{path}.destination: stands in the place of vip; write the VIPs here, too"
+        yield (f"{path}.destination: cannot be combined with vip; list the VIPs under destination")
     for number, target in enumerate(dnat.to):
         for key in ("source", "destination"):
             if target.address.version not in families_of(getattr(dnat, key, None)):
@@ -274,7 +298,10 @@ def _netmap_problems(path: str, netmap: Netmap) -> Iterator[str]:
     if path.startswith("nat.nptv6") and inside.version != 6:
         yield f"{path}.inside: must be an IPv6 prefix; netmap is for both families"
     elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):
-        yield f"{path}.outside: must be as inside is, an IPv{inside.version} /{inside.prefixlen}"
+        yield (
+            f"{path}.outside: must match inside, which is an IPv{inside.version} "
+            f"/{inside.prefixlen}"
+        )
     elif inside == outside:
         yield f"{path}.outside: is the same as inside, so nothing is translated"
     if inside.version not in families_of(netmap.destination):
@@ -343,7 +370,7 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]
             yield from _vip_problems(path, dnat, cluster)
 
 
-_NODE_ADDRESS = "'s own address and would die with it; use a VIP"
+_NODE_ADDRESS = "'s own address and would be lost in a failover; use a VIP"
 
 
 def _pool_problems(
@@ -365,7 +392,10 @@ def _pool_problems(
         yield f"{path}: {min(elsewhere, key=int)} is a VIP of another segment"
     elif vips and (len(vips) < pool.size or len(set(vips.values())) > 1):
         vip, group = next(iter(vips.items()))
-        yield f"{path}: {vip} in it is a VIP of group {group}; so must all be, or none"
+        yield (
+            f"{path}: {vip} in it is a VIP of group {group}; either all addresses must be VIPs "
+            "of one group, or none"
+        )
 
 
 def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:

@@ -37,7 +37,7 @@ def _validate(snippet: Any) -> dict[str, Any] | str:
             raise ValueError("must be conditions of one nft rule, without ; and #")
         return words
     if not isinstance(snippet, dict):
-        raise ValueError("must be a mapping, or conditions in nft's words")
+        raise ValueError("must be a mapping, or conditions in nft syntax")
     if len(snippet) != 1 or not snippet.keys() <= {"match", "limit"}:
         named = ", ".join(sorted(str(key) for key in snippet)) or "nothing"
         raise ValueError(f"must be one condition, match or limit, not {named}")
@@ -118,7 +118,7 @@ def _check_bounds(path: str, value: Any, depth: int) -> None:
         case dict():
             for key, item in value.items():
                 if not isinstance(key, str):
-                    raise ValueError(f"{path}: {key} is no name")
+                    raise ValueError(f"{path}: {key} is not a valid key")
                 _check_bounds(path, key, depth)
                 _check_bounds(f"{path}.{key}", item, depth + 1)
         case list():

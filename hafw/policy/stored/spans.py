@@ -61,6 +61,9 @@ def said(spans: list[Span], wanted: list[Span]) -> list[Span]:
     """
 
     def choose(old: Word, new: Word) -> Word:
+        """Return a stamp newer than `old` for the update, or none if it would shorten a
+        timeout.
+        """
         if new == _NOTHING or old[1] > new[1] != DELETED:
             return _NOTHING
         return max(new[0], old[0] + 1), new[1]
@@ -75,6 +78,9 @@ def replacement(spans: list[Span], wanted: list[Span], now_ms: int) -> list[Span
     """
 
     def choose(old: Word, new: Word) -> Word:
+        """Return the stamp that deletes, adds or extends an address, or none if it needs no
+        change.
+        """
         if new == _NOTHING:
             return _NOTHING if old == _NOTHING else (now_ms, DELETED)
         return _NOTHING if old[1] >= new[1] else new

@@ -125,10 +125,10 @@ class Ledger(msgspec.Struct, frozen=True):
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
-    """The base of the requests between gateways, tagged by class name on the wire."""
+    """The base of the requests between gateways, whose tags are part of the wire format."""
 
 
-class Tell(_Request, frozen=True):
+class Tell(_Request, frozen=True, tag="Tell"):
     """A request that announces the sender's newest decision. The answer has the receiver's, and
     whether it is loaded.
     """
@@ -138,13 +138,13 @@ class Tell(_Request, frozen=True):
     """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
 
 
-class Try(_Request, frozen=True):
+class Try(_Request, frozen=True, tag="Try"):
     """A request to compile a pack and dry-run it against the kernel. The answer has `facts`."""
 
     pack: PackName
 
 
-class Offer(_Request, frozen=True):
+class Offer(_Request, frozen=True, tag="Offer"):
     """A request to store a proposed decision and its packs on disk. It takes effect once Raft
     commits it.
     """
@@ -185,8 +185,8 @@ class Facts(msgspec.Struct, frozen=True):
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """A gateway's reply to any policy request.
 
-    `error` says why the request was refused or, for `Tell`, why the newest decision cannot be
-    loaded. `lists` is a hash of the live lists.
+    `error` says why the request was refused or, for an announcement, why the newest decision
+    cannot be loaded. `lists` is a hash of the live lists.
     """
 
     error: str = ""

@@ -260,10 +260,12 @@ def has_socket() -> Expression:
 
 
 def goto(chain: str) -> Expression:
+    """Return the nft verdict that goes to a chain without returning."""
     return {"goto": {"target": chain}}
 
 
 def jump(chain: str) -> Expression:
+    """Return the nft verdict that calls a chain and returns afterwards."""
     return {"jump": {"target": chain}}
 
 

@@ -132,6 +132,7 @@ def _add_uplink_rules(table: TableWriter, site: Site, name: str) -> None:
     """Add the rules that assign flows to one uplink and route their packets through it."""
 
     def rule(chain: str, *parts: Expression) -> None:
+        """Add a rule with this uplink's name as its comment."""
         table.rule(chain, *parts, comment=f"uplinks.{name}")
 
     number, place = uplink_id(site.policy, name), site.policy.uplinks[name].segment

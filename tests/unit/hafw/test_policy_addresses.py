@@ -108,7 +108,7 @@ def test_what_is_wrong_in_a_file_is_named_with_its_line(tmp_path):
             "addresses: {office: }",
             "policy.yaml:2: addresses.office: must be a list of addresses, or {file: NAME}",
         ),
-        ("addresses: {any: [192.0.2.7]}", "policy.yaml:2: addresses.any: the name is taken for"),
+        ("addresses: {any: [192.0.2.7]}", "policy.yaml:2: addresses.any: this name is reserved"),
     ],
 )
 def test_what_is_wrong_in_a_list(tmp_path, text, said):

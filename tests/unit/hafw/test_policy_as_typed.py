@@ -31,11 +31,11 @@ REFUSED = {
     ),
     "a server that is a gateway": (
         "nat: {dnat: [{on: wan, ports: 8443, to: '192.0.2.1:443'}]}",
-        ["nat.dnat.0.to.0: this is gw1's own address and would die with it; use a VIP"],
+        ["nat.dnat.0.to.0: this is gw1's own address and would be lost in a failover; use a VIP"],
     ),
     "iptables' word for an ICMP type": (
         "services: {slow: {icmp: [ttl-exceeded]}}",
-        ["services.slow.icmp.0: is no type that nft knows; did you mean time-exceeded?"],
+        ["services.slow.icmp.0: is not a type that nft knows; did you mean time-exceeded?"],
     ),
     "numbers and any": (
         "services: {p: {icmp: [8]}, every: {tcp: any}}\n"

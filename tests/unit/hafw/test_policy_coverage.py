@@ -96,7 +96,10 @@ def test_what_comes_out_of_a_tunnel_is_forwarded():
 def test_who_asks_in_the_other_family_is_told_not_to_be_redirected():
     text = ZONES + "nat: {redirect: [{on: lan, ports: 53, to: 192.0.2.20}]}"
     (gap,) = gaps(validate_policy(parse_document("p", text), BOTH), BOTH)
-    assert gap == "nat.redirect.0: only IPv4 is redirected; `to` may have one a family"
+    assert (
+        gap
+        == "nat.redirect.0: only IPv4 is redirected; `to` may have one target per address family"
+    )
 
 
 def test_what_only_one_group_has_is_told():
@@ -146,7 +149,7 @@ def test_a_zone_whose_group_does_not_have_the_new_source_is_named():
         {"dmz": ["10.3.0.253"]},
     )
     (line,) = refused("snat: [{from: [dmz, lan], to: wan, address: '2001:db8:2::fe'}]", site)
-    assert "nat.snat.0.from.0: what comes from dmz is not translated: the VIPs differ" in line
+    assert "nat.snat.0.from.0: traffic from dmz is not translated: the VIPs differ" in line
 
 
 VIPS = {

@@ -155,8 +155,8 @@ def test_a_policy_survives_its_own_json():
         ),
         (
             "nat: {snat: [{from: lan, to: wan, address: 198.51.100.1}]}",
-            "p.yaml:2: nat.snat.0.address.0: this is gw1's own address and would die with it; "
-            "use a VIP",
+            "p.yaml:2: nat.snat.0.address.0: this is gw1's own address and would be lost in "
+            "a failover; use a VIP",
         ),
         (
             "nat: {snat: [{from: lan, to: wan, address: 192.0.2.254}]}",

@@ -34,7 +34,9 @@ rules:
 - {from: lan, to: wan, action: accept}
 - {from: lan, to: wan, destination: [198.51.100.66, "2001:db8:2::66"], action: drop}
 """)  # fmt: skip
-    assert line.startswith("rules.1 does nothing: rules.0 comes first and takes all that it says")
+    assert line.startswith(
+        "rules.1 does nothing: rules.0 comes first and matches all of its traffic"
+    )
 
 
 @pytest.mark.parametrize(
@@ -92,7 +94,7 @@ def test_a_rule_with_something_left_to_say_is_not_late(rules):
         (
             "snat: [{from: lan, to: wan, address: [203.0.113.9, '2001:db8:9::9']}],"
             " masquerade: [{from: lan, to: wan}]",
-            "nat.masquerade.0 does nothing: nat.snat.0 comes first and takes all that it says",
+            "nat.masquerade.0 does nothing: nat.snat.0 comes first and matches all of its traffic",
         ),
     ],
 )
@@ -156,10 +158,10 @@ def test_addresses_that_packets_may_have_are_fine(rule):
 
 def test_a_port_that_is_asked_by_udp_is_not_published_by_tcp_alone():
     assert warned("nat: {redirect: [{on: lan, ports: [53, 80], to: 192.0.2.53}]}") == [
-        "nat.redirect.0: dns asks port 53 by UDP; write protocol: [udp, tcp]"
+        "nat.redirect.0: dns uses port 53 over UDP; write protocol: [udp, tcp]"
     ]
     assert warned("nat: {dnat: [{on: wan, ports: 51820, to: 192.0.2.20}]}") == [
-        "nat.dnat.0: wireguard asks port 51820 by UDP; write protocol: udp"
+        "nat.dnat.0: wireguard uses port 51820 over UDP; write protocol: udp"
     ]
     assert warned("nat: {dnat: [{on: wan, ports: 53, protocol: udp, to: 192.0.2.20}]}") == []
 
@@ -167,7 +169,7 @@ def test_a_port_that_is_asked_by_udp_is_not_published_by_tcp_alone():
 @pytest.mark.parametrize(
     ("rule", "said"),
     [
-        ("source: nobody", "rules.0.source: the list is empty: this is nobody"),
+        ("source: nobody", "rules.0.source: the list is empty, so it matches nothing"),
         (
             "source: [10.7.0.0/16, '2001:db8:7::/48'], destination: 198.51.100.10",
             "rules.0.source: nothing else in this rule is IPv6: its addresses are unused",
@@ -187,7 +189,7 @@ def test_a_family_that_only_one_condition_has_is_told(rule, said):
     [
         (
             "dnat: [{on: wan, ports: 80, source: nobody, to: 192.0.2.20}]",
-            "nat.dnat.0.source: the list is empty: this is nobody",
+            "nat.dnat.0.source: the list is empty, so it matches nothing",
         ),
         (
             "dnat: [{on: wan, ports: 80, source: office, to: '2001:db8:1::20'}]",
