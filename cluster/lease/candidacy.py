@@ -75,7 +75,7 @@ class Patience:
         elif self._since_ns is None:
             self._since_ns = now_ns
 
-    def ripe_ns(self) -> int | None:
+    def expires_ns(self) -> int | None:
         """Return when the timer expires, or None while the condition is false."""
         return None if self._since_ns is None else self._since_ns + self._wait_ns
 
@@ -88,8 +88,8 @@ class Candidacy:
         self._view = view
         self._acceptor = acceptor
         self._own = view.params.node_id
-        self._patience = Patience(UNSYNCED_LEASES * view.params.lease_ns)
-        self._despair = Patience(DESPAIR_LEASES * view.params.lease_ns)
+        self._unsynced_timer = Patience(UNSYNCED_LEASES * view.params.lease_ns)
+        self._last_resort_timer = Patience(DESPAIR_LEASES * view.params.lease_ns)
         self._free_since_ns: int | None = None
         self._forced_until_ns = 0
         self.at_ns: int | None = None
@@ -114,11 +114,11 @@ class Candidacy:
         self.at_ns = None
         if self._own not in self._group.order or busy:
             self._free_since_ns = None
-            self._despair.observe(False, now_ns)
+            self._last_resort_timer.observe(False, now_ns)
             return False
-        self._patience.observe(self._hopeless(now_ns), now_ns)
+        self._unsynced_timer.observe(self._nobody_synced(now_ns), now_ns)
         claimable = self._claimable(now_ns)
-        self._despair.observe(claimable, now_ns)
+        self._last_resort_timer.observe(claimable, now_ns)
         if not claimable:
             self._free_since_ns = None
             return False
@@ -150,22 +150,27 @@ class Candidacy:
         )  # fmt: skip
         assert place is not None
         given = self._acceptor.released and self._acceptor.released_to == self._own
-        if given or self._counted_for_us(now_ns):
+        if given or self._voters_count_our_lease(now_ns):
             place = 0
         at_ns = max(free_since_ns + place * view.params.heartbeat_ns, retry_ns)
         if now_ns < self._forced_until_ns:
             return max(free_since_ns, retry_ns)
-        if self._own in synced or (given and self._dead_for_all(alive, now_ns)):
+        if self._own in synced or (given and self._all_lack_carrier(alive, now_ns)):
             return at_ns
-        hopeless_ns, despair_ns = self._patience.ripe_ns(), self._despair.ripe_ns()
-        if hopeless_ns is not None:
+        unsynced_ns, last_resort_ns = (
+            self._unsynced_timer.expires_ns(),
+            self._last_resort_timer.expires_ns(),
+        )
+        if unsynced_ns is not None:
             # The nodes' waits can start a heartbeat or a disk write apart, so spacing them by one
             # heartbeat per rank would not preserve the order.
-            hopeless_ns += place * view.params.lease_ns
-        ripe_ns = min((due for due in (hopeless_ns, despair_ns) if due is not None), default=None)
-        return None if ripe_ns is None else max(at_ns, ripe_ns)
+            unsynced_ns += place * view.params.lease_ns
+        expires_ns = min(
+            (due for due in (unsynced_ns, last_resort_ns) if due is not None), default=None
+        )
+        return None if expires_ns is None else max(at_ns, expires_ns)
 
-    def _dead_for_all(self, alive: list[int], now_ns: int) -> bool:
+    def _all_lack_carrier(self, alive: list[int], now_ns: int) -> bool:
         """Return True if we are synced but lack a carrier, and no other node can forward either.
 
         That indicates a dead switch, and the other segments still need a gateway.
@@ -193,7 +198,7 @@ class Candidacy:
             return False
         return view.voters_ready(self._group.index, now_ns)
 
-    def _counted_for_us(self, now_ns: int) -> bool:
+    def _voters_count_our_lease(self, now_ns: int) -> bool:
         """Return True if a voter still counts a lease of an earlier process of this node."""
         return any(
             peer.groups[self._group.index].holder == self._own
@@ -201,7 +206,7 @@ class Candidacy:
             if self._group.index in peer.groups
         )
 
-    def _hopeless(self, now_ns: int) -> bool:
+    def _nobody_synced(self, now_ns: int) -> bool:
         """Return True if a majority of voters reports no holder and no synced candidate."""
         view, index = self._view, self._group.index
         reports = 0

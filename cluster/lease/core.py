@@ -172,14 +172,14 @@ class LeaseCore:
             case MoveAsked(token, request):
                 effects += self._asks.on_move(token, request, now_ns)
             case OwnFaults() | BlockedSaid():
-                self.view.take_faults(event, now_ns)
+                self.view.on_faults(event, now_ns)
                 for group in self.groups.values():
-                    effects += group.heed_filter(now_ns)
+                    effects += group.on_policy_state(now_ns)
             case Unreadable():
                 self.view.doubt(now_ns)
             case StandingSaid(standing):
                 self.view.standing = standing
-                self.view.flaps.stand(standing.cleared)
+                self.view.flaps.apply_resets(standing.cleared)
             case HeavyUntil(until_ns):
                 self.view.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.
@@ -213,7 +213,7 @@ class LeaseCore:
 
     def deadline(self, *, now_ns: int) -> int:
         """Return when `tick` must be called next. Call this after carrying out all effects."""
-        first_ns = self.view.look_at_ns(now_ns, self.view.pace.next_ns)
+        first_ns = self.view.next_tick_ns(now_ns, self.view.pace.next_ns)
         change_ns = self.voters.deadline()
         if change_ns is not None and change_ns > now_ns:
             first_ns = min(first_ns, change_ns)
@@ -258,13 +258,13 @@ class LeaseCore:
         view.compare_routes(now_ns)
         if view.flaps.watches:
             running = {n: group.acceptor.running_for(now_ns) for n, group in self.groups.items()}
-            view.flaps.look(running, now_ns)
-        view.look_for_peers(now_ns)
-        current, follows = self.voters.told()
+            view.flaps.check(running, now_ns)
+        view.choose_paths(now_ns)
+        current, follows = self.voters.advertised()
         beat = Beat(
             voters=current,
             next=follows,
-            era=view.era_told(),
+            era=view.advertised_era(),
             votes=view.may_vote(now_ns),
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
@@ -288,7 +288,7 @@ class LeaseCore:
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
             return
-        view.flaps.hear(peer, now_ns)
+        view.flaps.on_heartbeat(peer, now_ns)
         view.want_era(beat.era)
         self.voters.on_beat(beat)
         for node, echoed_seq, held_ns in beat.echoes:
@@ -302,7 +302,7 @@ class LeaseCore:
         """Check an envelope's sender, session and voter set, then handle its messages."""
         view = self.view
         if sender not in view.peers:
-            self._on_stranger(sender, envelope.session, now_ns)
+            self._on_unknown_sender(sender, envelope.session, now_ns)
             return []
         if envelope.to not in (0, self.params.node_id):
             view.counters["not_for_us"] += 1
@@ -310,14 +310,14 @@ class LeaseCore:
         verdict, soon = view.sessions.receive(sender, envelope, now_ns=now_ns)
         view.counters["sessions_redrawn"] = view.sessions.redrawn
         view.beat_soon = view.beat_soon or soon
-        view.hear_any(verdict, envelope, now_ns)
+        view.on_peer_envelope(verdict, envelope, now_ns)
         if verdict is not Verdict.ACT:
             view.counters["unproven" if verdict is Verdict.HELLO else verdict.value] += 1
             return []
         peer = view.peers[sender]
         effects: list[Effect] = []
         if peer.session != envelope.session:
-            view.flaps.hear_anew(sender, now_ns)
+            view.flaps.on_restart(sender, now_ns)
             peer.forget(envelope.session)
             for group in self.groups.values():
                 group.answered.pop(sender, None)  # A new process restarts its request numbers.
@@ -332,7 +332,7 @@ class LeaseCore:
             effects += self._on_message(sender, message, envelope.seq, now_ns)
         return effects
 
-    def _on_stranger(self, sender: int, session: int, now_ns: int) -> None:
+    def _on_unknown_sender(self, sender: int, session: int, now_ns: int) -> None:
         """Count an authenticated envelope whose sender is not a peer.
 
         The sender is a node that cluster.yaml does not list, this process itself, or another
@@ -440,7 +440,7 @@ class LeaseCore:
     ) -> list[Effect]:
         match message:
             case SyncBeacon():
-                self.view.take_beacon(message, now_ns)
+                self.view.on_beacon(message, now_ns)
                 return []
             case PositionReply():
                 group = self.groups.get(message.group)

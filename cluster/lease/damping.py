@@ -89,7 +89,7 @@ class Damping:
             return False
         if was != "":
             return False  # It was already unfit, or its state was unknown.
-        self._forgive(record, now_ns)
+        self._decay(record, now_ns)
         record.losses = min(record.losses + 1, self._losses_max)
         record.why = fault
         return record.losses >= self._params.losses
@@ -120,7 +120,7 @@ class Damping:
                 found[node] = Damped(record.losses, record.why, left_ns)
         return found
 
-    def _forgive(self, record: _Record, now_ns: int) -> None:
+    def _decay(self, record: _Record, now_ns: int) -> None:
         """Remove one loss for each full `quiet_ns_max` that the node has been fit."""
         while record.losses:
             until_ns = record.counted_ns + self._params.quiet_ns_max

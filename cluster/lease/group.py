@@ -149,7 +149,7 @@ class GroupCore:
         self.moves = 0
         self.renewals = 0
         self._candidacy = Candidacy(params, view, self.acceptor)
-        self._heir = Heir(view.params, self.role)
+        self._takeover = Heir(view.params, self.role)
         self._lost: _Lost | None = None
         self._announces = AnnouncePlan(view.params.announce_interval_ns)
 
@@ -223,7 +223,7 @@ class GroupCore:
         """Record a holder's release, and allow an immediate claim if it is addressed to us."""
         if not self.acceptor.release(sender, release):
             self._view.counters["releases_stale"] += 1
-        self._heir.take(release)
+        self._takeover.take(release)
         if release.to == self._own:
             self.proposer.retry_ns = 0
         return []
@@ -233,7 +233,7 @@ class GroupCore:
         if promise.last_opened:
             self.role.opened(promise.last_epoch)
         if promise.given is not None:
-            self._heir.take(promise.given)
+            self._takeover.take(promise.given)
 
     def force(self, until_ns: int) -> None:
         """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync."""
@@ -267,12 +267,12 @@ class GroupCore:
         if claim.opened:
             self.renewals += 1
             return [] if self.handover.gate_frozen else self.store_gate(claim.deadline_ns)
-        self._heir.instruct(claim, now_ns)
+        self._takeover.apply_release(claim, now_ns)
         if claim.await_position is not None and not self._view.applied(claim.await_position):
             return []
         return self._open(claim, now_ns)
 
-    def heed_filter(self, now_ns: int) -> list[Effect]:
+    def on_policy_state(self, now_ns: int) -> list[Effect]:
         """Close the gate when the policy is gone, and reopen it when the policy is back.
 
         Without a policy, packets would pass unfiltered and untranslated, and the kernel would
@@ -300,7 +300,7 @@ class GroupCore:
         view, index = self._view, self.params.index
         self.proposer.mark_opened(claim)
         self._lost = None
-        self._heir.settle()
+        self._takeover.settle()
         self.moves += 1
         view.beat_soon = True
         view.counters["takeovers"] += 1
@@ -316,32 +316,32 @@ class GroupCore:
             ("contiguous", claim.contiguous),
             ("synced", not claim.unsynced),
         )
-        return [*effects, *self.role.tell(now_ns), Note("lease_won", facts)]
+        return [*effects, *self.role.report(now_ns), Note("lease_won", facts)]
 
-    def let_go(self) -> None:
+    def drop_lease(self) -> None:
         """Drop the held lease and stop announcing, without changing the gate."""
         self.proposer.held = None
         self._announces.stop()
         self._candidacy.reset()
         self._view.beat_soon = True
 
-    def _shut(self, event: str, now_ns: int) -> list[Effect]:
+    def _close_gate(self, event: str, now_ns: int) -> list[Effect]:
         """Drop the held lease, close the gate, cancel any move, and log `event`."""
         held = self.proposer.held
         assert held is not None
-        self.let_go()
+        self.drop_lease()
         self.gate_ns = 0
         facts = (("group", self.params.index), ("epoch", held.epoch))
         effects: list[Effect] = [SetGate(self.params.index, 0, 0)]
         effects += self.handover.cancel("the lease ended during the move")
-        return [*effects, *self.role.tell(now_ns), Note(event, facts)]
+        return [*effects, *self.role.report(now_ns), Note(event, facts)]
 
     def stop(self, now_ns: int) -> list[Effect]:
         """Stop cleanly: close the gate and release the lease, so that a peer claims at once."""
         effects = self.handover.stop()
         held = self.proposer.held
         if held is not None:
-            effects += self._shut("lease_given_up", now_ns)
+            effects += self._close_gate("lease_given_up", now_ns)
             effects += self.proposer.give_up(held.epoch)
         if self.proposer.claim is not None:
             effects += self.proposer.drop(retry_ns=now_ns)
@@ -352,23 +352,23 @@ class GroupCore:
     def tick(self, now_ns: int) -> list[Effect]:
         """Expire the lease, advance claims and moves, and send what is due."""
         effects = self.expire(now_ns)
-        self.role.learn(now_ns)
+        self.role.update(now_ns)
         if not self._view.params.gateway:
             return effects  # A witness only votes.
         if self._view.pair is not None:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
-            effects += self._tend_claim(now_ns)
+            effects += self._advance_claim(now_ns)
         if self.proposer.held is not None:
-            effects += self._tend_takeover(now_ns)
+            effects += self._advance_takeover(now_ns)
         effects += self.handover.tick(now_ns)
         if self.proposer.held is not None:
-            effects += self._outbid(now_ns)
-        effects += self._consider(now_ns)
+            effects += self._reclaim_if_refused(now_ns)
+        effects += self._claim_if_due(now_ns)
         if self._announces.due(now_ns):
             effects.append(Announce(self.params.index))
         if self.role.due(now_ns):
-            effects += self.role.tell(now_ns)
+            effects += self.role.report(now_ns)
         return effects
 
     def repeat(self, now_ns: int) -> list[Message]:
@@ -431,7 +431,7 @@ class GroupCore:
             reason=reason,
             upstream=not view.fitness.upstream(index),
             carrier=not view.fitness.why_not(index),
-            damped=view.flaps.told(index, now_ns),
+            damped=view.flaps.advertised(index, now_ns),
         )
 
     def expire(self, now_ns: int) -> list[Effect]:
@@ -440,7 +440,7 @@ class GroupCore:
         if held is None:
             return []
         if self._view.outranked(self.params.index, held.epoch, now_ns):
-            effects = self._shut("lease_yielded", now_ns)
+            effects = self._close_gate("lease_yielded", now_ns)
             return [*effects, *self.proposer.give_up(held.epoch)]
         if now_ns < held.deadline_ns:
             return []
@@ -449,9 +449,9 @@ class GroupCore:
         # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.params.lease_ns, held.longest_ask_ns)
         self._lost = _Lost(held.epoch, now_ns + view.params.longer(longest_ns))
-        return self._shut("lease_lost", now_ns)
+        return self._close_gate("lease_lost", now_ns)
 
-    def _tend_claim(self, now_ns: int) -> list[Effect]:
+    def _advance_claim(self, now_ns: int) -> list[Effect]:
         """Abandon the pending claim if it is blocked, outbid or too old. Else repeat it."""
         view, claim = self._view, self.proposer.claim
         assert claim is not None
@@ -469,7 +469,7 @@ class GroupCore:
             return self.proposer.drop(retry_ns=now_ns + pause_ns)
         return self.proposer.resend(now_ns)
 
-    def _outbid(self, now_ns: int) -> list[Effect]:
+    def _reclaim_if_refused(self, now_ns: int) -> list[Effect]:
         """Claim a new epoch while holding the lease, if voters refuse its renewals."""
         held, busy = self.proposer.held, self.handover.busy or self.proposer.claim is not None
         if held is None or busy or not self.proposer.needs_epoch(now_ns):
@@ -478,7 +478,7 @@ class GroupCore:
         self._view.counters["reclaims"] += 1
         return self.proposer.start(now_ns)
 
-    def _consider(self, now_ns: int) -> list[Effect]:
+    def _claim_if_due(self, now_ns: int) -> list[Effect]:
         """Start a claim if the group is free and this node's turn has come."""
         busy = self.proposer.held is not None or self.proposer.claim is not None
         if not self._candidacy.due(now_ns, busy=busy, retry_ns=self.proposer.retry_ns):
@@ -487,7 +487,7 @@ class GroupCore:
         effects = self.proposer.start(now_ns, unsynced=not synced)
         return [*effects, *self.grant_alone(now_ns)]
 
-    def _tend_takeover(self, now_ns: int) -> list[Effect]:
+    def _advance_takeover(self, now_ns: int) -> list[Effect]:
         """Open the gate once the old holder's position is applied, or give up on a timeout."""
         held = self.proposer.held
         if held is None or held.opened or held.await_position is None:
@@ -497,7 +497,7 @@ class GroupCore:
         if now_ns < held.await_until_ns:
             return []
         self._view.counters["takeovers_abandoned"] += 1
-        self._heir.settle()
-        effects = self._shut("takeover_abandoned", now_ns)
+        self._takeover.settle()
+        effects = self._close_gate("takeover_abandoned", now_ns)
         self.proposer.retry_ns = now_ns + self._view.params.lease_ns
         return [*effects, *self.proposer.give_up(held.epoch)]

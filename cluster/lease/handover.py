@@ -73,20 +73,20 @@ class Heir:
         if self._given is not None:
             self._settled_epoch, self._given = self._given.epoch, None
 
-    def instruct(self, claim: Claim, now_ns: int) -> None:
+    def apply_release(self, claim: Claim, now_ns: int) -> None:
         """Make a granted claim wait for the old holder's stream position, if one applies.
 
         Until this node has opened its gate, any later claim must wait too.
         """
         if claim.await_position is not None or self._given is None:
             return
-        if self._stands(self._given, claim):
+        if self._is_latest(self._given, claim):
             claim.await_position = self._given.position
             claim.await_until_ns = now_ns + self._wait_ns
         else:
             self.settle()
 
-    def _stands(self, given: Release, claim: Claim) -> bool:
+    def _is_latest(self, given: Release, claim: Claim) -> bool:
         """Return True if no node is known to have opened its gate since the release.
 
         The releasing node was ACTIVE, even if nobody saw that, because only an ACTIVE node
@@ -155,7 +155,7 @@ class HeldGroup(Protocol):
     def store_gate(self, deadline_ns: int) -> list[Effect]:
         """Return the effects that keep the gate open until the deadline."""
 
-    def let_go(self) -> None:
+    def drop_lease(self) -> None:
         """Stop being the group's holder."""
 
 
@@ -324,12 +324,12 @@ class HandOver:
         move.epoch = held.epoch
         move.until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
         return [
-            self._silence(now_ns),
+            self._close_announce(now_ns),
             AskPosition(index, held.epoch),
             Note("move_began", (("group", index), ("target_id", move.target))),
         ]
 
-    def _silence(self, now_ns: int) -> SetGate:
+    def _close_announce(self, now_ns: int) -> SetGate:
         """Return the effect that closes the announce gate, and limits accept to a normal lease."""
         lease_ns = self._view.params.shorter(self._view.params.lease_ns)
         accept_ns = min(self._group.gate_ns, now_ns + lease_ns)
@@ -362,13 +362,13 @@ class HandOver:
         move.position = position
         move.repeat_until_ns = now_ns + lease_ns
         move.until_ns = now_ns + TARGET_LEASES * lease_ns + 5 * self._view.params.heartbeat_ns
-        self._group.let_go()
+        self._group.drop_lease()
         release = Release(index, move.epoch, move.target, move.position)
         self._group.acceptor.release(self._view.params.node_id, release)
         self._view.counters["moves_released"] += 1
         return [
             self._view.send(0, release),
-            *self._group.role.tell(now_ns),
+            *self._group.role.report(now_ns),
             Note("lease_released", (("group", index), ("epoch", move.epoch))),
         ]
 
@@ -425,7 +425,7 @@ class HandOver:
         if unfit and heirs:
             cause = "no_carrier" if view.fitness.carrier(index) else "cannot_forward"
             view.counters[f"moves_{cause}"] += 1
-            return self._give(heirs[0], held.epoch, fault, now_ns)
+            return self._start_fault_move(heirs[0], held.epoch, fault, now_ns)
         standing = view.standing
         stays = {*standing.last, *standing.out}
         if view.params.node_id in stays:
@@ -439,9 +439,9 @@ class HandOver:
         if now_ns - self._worse_since_ns < group.params.upstream_ns:
             return []
         view.counters["moves_no_upstream"] += 1
-        return self._give(sound[0], held.epoch, fault, now_ns)
+        return self._start_fault_move(sound[0], held.epoch, fault, now_ns)
 
-    def _give(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
+    def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""
         view, index = self._view, self._group.params.index
         until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
@@ -450,7 +450,7 @@ class HandOver:
         move = _Move(None, node, Step.POSITION, until_ns, epoch=epoch)
         self._move, self._worse_since_ns = move, None
         facts = (("group", index), ("target_id", node), ("why", fault))
-        shut: list[Effect] = [*waiting, self._silence(now_ns), Note("move_began", facts)]
+        shut: list[Effect] = [*waiting, self._close_announce(now_ns), Note("move_began", facts)]
         if view.syncd_silent_ns(now_ns):
             return [*shut, *self._release(move, None, now_ns)]
         return [*shut, AskPosition(index, epoch)]
@@ -474,6 +474,6 @@ class HandOver:
             view.counters["moves_syncd_silent"] += 1
             move = _Move(None, node, Step.POSITION, now_ns, epoch=held.epoch)
             self._move = move
-            shut = self._silence(now_ns)
+            shut = self._close_announce(now_ns)
             return [shut, *self._release(move, None, now_ns)]
         return []

@@ -162,7 +162,7 @@ class Proposer:
         """Send the claim's `Prepare` or `Propose` to all nodes, depending on its phase."""
         if claim.phase is Phase.PREPARE:
             effects: list[Effect] = [self._view.send(0, Prepare(self._group, claim.epoch))]
-            return effects + self._weigh_promises(claim, now_ns)
+            return effects + self._count_promises(claim, now_ns)
         return [self._view.send(0, self._propose(claim, now_ns))]
 
     def _propose(self, claim: Claim, now_ns: int) -> Propose:
@@ -190,7 +190,7 @@ class Proposer:
         if not self._view.counts(sender):
             return []
         claim.promises[sender] = promise
-        return self._weigh_promises(claim, now_ns)
+        return self._count_promises(claim, now_ns)
 
     def on_accepted(self, sender: int, accepted: Accepted, now_ns: int) -> Claim | None:
         """Record a grant. Return the claim if a majority has now extended its deadline."""
@@ -200,7 +200,7 @@ class Proposer:
                 if request is None or not self._view.counts(sender):
                     return None
                 request.voters.add(sender)
-                return self._weigh_grants(claim, accepted.request, request, now_ns)
+                return self._count_grants(claim, accepted.request, request, now_ns)
         return None
 
     def grant_alone(self, now_ns: int) -> Claim | None:
@@ -210,7 +210,7 @@ class Proposer:
         for claim in (self.claim, self.held):
             if claim is not None and claim.requests:
                 number = next(reversed(claim.requests))
-                granted = self._weigh_grants(claim, number, claim.requests[number], now_ns)
+                granted = self._count_grants(claim, number, claim.requests[number], now_ns)
                 if granted is not None:
                     return granted
         return None
@@ -220,7 +220,7 @@ class Proposer:
         claim = self.claim
         if claim is None or claim.phase is not Phase.PREPARE or self._needed(now_ns) > 1:
             return []
-        return self._weigh_promises(claim, now_ns)
+        return self._count_promises(claim, now_ns)
 
     def on_nack(self, nack: Nack, now_ns: int) -> list[Effect]:
         """Handle a voter's refusal: raise our era, wait for the running lease, or retry later."""
@@ -249,7 +249,7 @@ class Proposer:
             return self.drop(retry_ns=now_ns + pause_ns)
         return []
 
-    def _weigh_promises(self, claim: Claim, now_ns: int) -> list[Effect]:
+    def _count_promises(self, claim: Claim, now_ns: int) -> list[Effect]:
         """Add our own promise if it completes a majority, and then start the propose phase."""
         view = self._view
         own = view.params.node_id
@@ -270,7 +270,7 @@ class Proposer:
         claim.phase = Phase.PROPOSE
         return self._ask(claim, now_ns)
 
-    def _weigh_grants(
+    def _count_grants(
         self, claim: Claim, number: int, request: Request, now_ns: int
     ) -> Claim | None:
         """Add our own grant if it completes a majority. Return the claim if its lease extends."""

@@ -25,10 +25,10 @@ class Role:
         self._view = view
         self._acceptor = acceptor
         self._proposer = proposer
-        self._told: RoleChange | None = None
-        self._told_ns = 0
+        self._reported: RoleChange | None = None
+        self._reported_ns = 0
 
-    def learn(self, now_ns: int) -> None:
+    def update(self, now_ns: int) -> None:
         """Update holder and epoch from the peers' heartbeats, our acceptor and our own lease."""
         held, acceptor = self._proposer.held, self._acceptor
         node, epoch = self._view.active_peer(self._group, now_ns)
@@ -52,18 +52,19 @@ class Role:
         """Return True if the role has changed, or its periodic report to hafw-syncd is due."""
         gateway = self._view.params.gateway
         return gateway and (
-            now_ns >= self._told_ns + REPEAT_MS * NS_PER_MS or self._told != self._now()
+            now_ns >= self._reported_ns + REPEAT_MS * NS_PER_MS
+            or self._reported != self._current()
         )
 
-    def tell(self, now_ns: int) -> list[TellSyncd]:
+    def report(self, now_ns: int) -> list[TellSyncd]:
         """Return the effect that reports the current role to hafw-syncd. A witness has none."""
         if not self._view.params.gateway:
             return []
-        self.learn(now_ns)
-        self._told, self._told_ns = self._now(), now_ns
-        return [TellSyncd(self._told)]
+        self.update(now_ns)
+        self._reported, self._reported_ns = self._current(), now_ns
+        return [TellSyncd(self._reported)]
 
-    def _now(self) -> RoleChange:
+    def _current(self) -> RoleChange:
         """Build the `RoleChange` message for the current state."""
         held = self._proposer.held
         return RoleChange(

@@ -73,7 +73,7 @@ class SessionTable:
         self.own = draw()
         self.redrawn = 0
         self._seq = 0
-        self._told: list[Heard] | None = None
+        self._heard_cache: list[Heard] | None = None
         """The cached result of `heard`. It is not cached while its order depends on time."""
 
     def next_seq(self) -> int:
@@ -86,8 +86,8 @@ class SessionTable:
 
     def heard(self) -> list[Heard]:
         """Return the peers' sessions to acknowledge in the next envelope."""
-        if self._told is not None:
-            return self._told
+        if self._heard_cache is not None:
+            return self._heard_cache
         entries: list[Heard] = []
         ordered_by_age = False
         for node in sorted(self._known):
@@ -102,7 +102,7 @@ class SessionTable:
                 for _, _, session_id in sorted(live)[:ECHO_MAX]
             ]
         if not ordered_by_age:
-            self._told = entries
+            self._heard_cache = entries
         return entries
 
     def receive(self, sender: int, envelope: Envelope, *, now_ns: int) -> tuple[Verdict, bool]:
@@ -119,7 +119,7 @@ class SessionTable:
             session = _Session()
             self._known.setdefault(sender, {})[envelope.session] = session
             self._count += 1
-            self._told = None
+            self._heard_cache = None
         if session.retired:
             return Verdict.RETIRED, False
         if not session.window.accept(envelope.seq):
@@ -132,7 +132,7 @@ class SessionTable:
             if entry.node == self._node_id and entry.session == self.own:
                 if not session.echoed_us:
                     session.echoed_us = changed = True
-                    self._told = None
+                    self._heard_cache = None
                 mutual = mutual or entry.mutual
         if not mutual:
             return Verdict.HELLO, changed
@@ -141,7 +141,7 @@ class SessionTable:
                 break  # Sessions first seen later are not its predecessors.
             other.retired = True
         self._proven[sender] = envelope.session
-        self._told = None
+        self._heard_cache = None
         return Verdict.ACT, True
 
     def _redraw(self) -> None:
@@ -150,5 +150,5 @@ class SessionTable:
         self.redrawn += 1
         self._known.clear()
         self._proven.clear()
-        self._told = None
+        self._heard_cache = None
         self._count = 0

@@ -60,9 +60,9 @@ class PairWatch:
 
     # ---- evidence -----------------------------------------------------------------------------
 
-    def hear(self, envelope: Envelope, now_ns: int) -> None:
+    def on_envelope(self, envelope: Envelope, now_ns: int) -> None:
         """Restart the silence timer for a fresh envelope, unless the peer is only a bystander."""
-        if not _bystands(envelope):
+        if not _is_bystander(envelope):
             self._silent_since_ns = now_ns
 
     def doubt(self, now_ns: int) -> None:
@@ -71,7 +71,7 @@ class PairWatch:
 
     def turn(self, now_ns: int, *, votes: bool) -> bool:
         """Start a loop iteration. If it is late, restart the silence timer and return True."""
-        late = now_ns - self._due_ns > self.late_ns or self._lingered(now_ns)
+        late = now_ns - self._due_ns > self.late_ns or self._iteration_overran(now_ns)
         if late:
             self._silent_since_ns = now_ns
         self._turned_ns = now_ns
@@ -88,7 +88,7 @@ class PairWatch:
 
     def wait(self, now_ns: int) -> int | None:
         """End a loop iteration. Return when the result of `alone` may next change, or None."""
-        if self._lingered(now_ns):
+        if self._iteration_overran(now_ns):
             self._silent_since_ns = now_ns
         self._turned_ns = None
         return self._next_ns()
@@ -100,7 +100,7 @@ class PairWatch:
         at_ns = self._hold_at_ns() if holding else self._claim_at_ns()
         return at_ns is not None and now_ns >= at_ns
 
-    def _lingered(self, now_ns: int) -> bool:
+    def _iteration_overran(self, now_ns: int) -> bool:
         """Return True if the current loop iteration has taken longer than `late_ns`."""
         return self._turned_ns is not None and now_ns - self._turned_ns > self.late_ns
 
@@ -124,7 +124,7 @@ class PairWatch:
         return max(silent_ns, self._voting_since_ns + self._voting_ns)
 
 
-def _bystands(envelope: Envelope) -> bool:
+def _is_bystander(envelope: Envelope) -> bool:
     """Return True if the envelope has only heartbeats of a non-voter with all gates closed."""
     messages = envelope.messages
     return bool(messages) and all(

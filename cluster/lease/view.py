@@ -145,7 +145,7 @@ class NodeView:
     def act_in(self, voters: VoterSet) -> None:
         """Make `voters` the current voter set, for requesting, counting and casting votes."""
         self.voters = voters
-        self.voters_told = Voters(voters.id, voters.members)
+        self.advertised_voters = Voters(voters.id, voters.members)
         self.voters_hash = voters.hash
         self.majority = voters.majority
         self.is_voter = self.params.node_id in voters.members and voters.id > NEWCOMER
@@ -163,7 +163,7 @@ class NodeView:
         if self.pair is not None:
             self.pair.ticked(now_ns, beat_ns)
 
-    def look_at_ns(self, now_ns: int, beat_ns: int) -> int:
+    def next_tick_ns(self, now_ns: int, beat_ns: int) -> int:
         """Return when to tick next: at the heartbeat, or earlier if this node may be alone then.
 
         Call this after all effects have been carried out.
@@ -171,10 +171,10 @@ class NodeView:
         at_ns = None if self.pair is None else self.pair.wait(now_ns)
         return beat_ns if at_ns is None else min(at_ns, beat_ns)
 
-    def hear_any(self, verdict: Verdict, envelope: Envelope, now_ns: int) -> None:
+    def on_peer_envelope(self, verdict: Verdict, envelope: Envelope, now_ns: int) -> None:
         """Record in two-node mode that the peer is alive, even if its session is unverified."""
         if self.pair is not None and verdict in (Verdict.ACT, Verdict.HELLO):
-            self.pair.hear(envelope, now_ns)
+            self.pair.on_envelope(envelope, now_ns)
 
     def doubt(self, now_ns: int) -> None:
         """Restart the two-node silence timer, because the peer may be alive after all."""
@@ -229,7 +229,7 @@ class NodeView:
         """Return True if enough reachable voters are ready to vote to grant the group's lease."""
         ready = int(self.may_vote(now_ns))
         for peer in self.peers.values():
-            if peer.beat is not None and peer.beat.votes and self._heard_lately(peer, now_ns):
+            if peer.beat is not None and peer.beat.votes and self._is_reachable(peer, now_ns):
                 ready += self.in_set(peer)
         return ready >= self.needed(group, now_ns, holding=False)
 
@@ -242,10 +242,10 @@ class NodeView:
         return (
             self.counts(peer.node_id)
             and peer.beat is not None
-            and peer.beat.voters == self.voters_told
+            and peer.beat.voters == self.advertised_voters
         )
 
-    def era_told(self) -> int:
+    def advertised_era(self) -> int:
         """Return the era to advertise. It is 0 until ours is on disk, so that no peer adopts
         it.
         """
@@ -310,9 +310,9 @@ class NodeView:
         if node == self.params.node_id:
             return True
         peer = self.peers.get(node)
-        return peer is not None and self._heard_lately(peer, now_ns)
+        return peer is not None and self._is_reachable(peer, now_ns)
 
-    def _heard_lately(self, peer: PeerView, now_ns: int) -> bool:
+    def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
         """Return True if the peer's verified session was active within `HEARD_BEATS`
         heartbeats.
         """
@@ -325,7 +325,7 @@ class NodeView:
         return peer.rtt_ns if peer is not None and peer.rtt_at_ns == now_ns else None
 
     def alive_peers(self, now_ns: int) -> list[PeerView]:
-        return [peer for peer in self.peers.values() if self._heard_lately(peer, now_ns)]
+        return [peer for peer in self.peers.values() if self._is_reachable(peer, now_ns)]
 
     def can_carry(self, node: int, now_ns: int) -> bool:
         """Return True if `node` is reachable and reports that it may hold groups."""
@@ -334,7 +334,7 @@ class NodeView:
         peer = self.peers.get(node)
         if peer is None or peer.beat is None or not peer.beat.able:
             return False
-        return self._heard_lately(peer, now_ns)
+        return self._is_reachable(peer, now_ns)
 
     def synced(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is reachable and could take the group without losing flows."""
@@ -350,7 +350,7 @@ class NodeView:
         found = 0, 0
         for peer in self.peers.values():
             beat = peer.groups.get(group)
-            if beat is not None and beat.active > found[1] and self._heard_lately(peer, now_ns):
+            if beat is not None and beat.active > found[1] and self._is_reachable(peer, now_ns):
                 found = peer.node_id, beat.active
         return found
 
@@ -362,13 +362,13 @@ class NodeView:
         late = self.beacon is None or age_ns > BEACONS_STALE * self.params.beacon_ns
         return max(1, age_ns) if late else 0
 
-    def take_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
+    def on_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
         """Store hafw-syncd's beacon, and send a heartbeat soon if the sync state has changed."""
         old, self.beacon, self.beacon_ns = self.beacon, beacon, now_ns
         if old is None or old.synced != beacon.synced:
             self.beat_soon = True
 
-    def take_faults(self, faults: OwnFaults | BlockedSaid, now_ns: int) -> None:
+    def on_faults(self, faults: OwnFaults | BlockedSaid, now_ns: int) -> None:
         """Update this node's fitness, and send a heartbeat soon.
 
         Only a change of carrier restarts the two-node silence timer. Otherwise a flapping upstream
@@ -418,7 +418,7 @@ class NodeView:
 
     # ---- sending ------------------------------------------------------------------------------
 
-    def look_for_peers(self, now_ns: int) -> None:
+    def choose_paths(self, now_ns: int) -> None:
         """Switch to sending over all paths if a peer has recently stopped acknowledging us.
 
         An acknowledgement normally arrives up to two heartbeats after the heartbeat it echoes.
@@ -471,7 +471,7 @@ class FlapWatch:
             if params.damping is not None and params.node_id in group.order
         }
         self._cleared: dict[int, int] = {}
-        self._looked_ns = self._listening_ns = 0
+        self._checked_ns = self._listening_ns = 0
 
     @property
     def watches(self) -> bool:
@@ -480,7 +480,7 @@ class FlapWatch:
 
     # ---- seeing -------------------------------------------------------------------------------
 
-    def hear(self, peer: PeerView, now_ns: int) -> None:
+    def on_heartbeat(self, peer: PeerView, now_ns: int) -> None:
         """Record the peer's fitness for each group from its latest heartbeat."""
         for index, (order, damping) in self._groups.items():
             beat = peer.groups.get(index)
@@ -490,13 +490,13 @@ class FlapWatch:
             fault = fault if beat.carrier else beat.reason
             self._observe(damping, peer.node_id, fault, now_ns)
 
-    def hear_anew(self, node: int, now_ns: int) -> None:
+    def on_restart(self, node: int, now_ns: int) -> None:
         """Count a restart of the peer's hafw-leased as a loss in each of its groups."""
         for order, damping in self._groups.values():
             if node in order:
                 self._observe(damping, node, STARTED_ANEW, now_ns)
 
-    def look(self, running: Mapping[int, int], now_ns: int) -> None:
+    def check(self, running: Mapping[int, int], now_ns: int) -> None:
         """Record this node's own fitness and the peers that are silent. Called at each heartbeat.
 
         Silence does not count while our own loop was stalled or all peers are silent, since the
@@ -504,9 +504,9 @@ class FlapWatch:
         group to that node.
         """
         view, params = self._view, self._view.params
-        if now_ns - self._looked_ns > 2 * params.heartbeat_ns:
+        if now_ns - self._checked_ns > 2 * params.heartbeat_ns:
             self._listening_ns = now_ns
-        self._looked_ns = now_ns
+        self._checked_ns = now_ns
         silent = [
             node
             for node, peer in view.peers.items()
@@ -521,7 +521,7 @@ class FlapWatch:
                 if node in order and not deaf and running.get(index) != node:
                     self._observe(damping, node, SILENT, now_ns)
 
-    def stand(self, cleared: dict[int, int]) -> None:
+    def apply_resets(self, cleared: dict[int, int]) -> None:
         """Reset the losses of each node whose reset counter in the Raft state has grown."""
         for node, times in cleared.items():
             if times > self._cleared.get(node, 0):
@@ -539,7 +539,7 @@ class FlapWatch:
 
     # ---- telling ------------------------------------------------------------------------------
 
-    def told(self, group: int, now_ns: int) -> list[int]:
+    def advertised(self, group: int, now_ns: int) -> list[int]:
         """Return the nodes that this node itself damps for the group, to list in a heartbeat."""
         return list(self.seen(group, now_ns))
 

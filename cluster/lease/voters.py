@@ -101,12 +101,14 @@ def first_set(view: NodeView) -> VoterSet:
 def founders_missing(view: NodeView, now_ns: int) -> list[int]:
     """Return the founders that keep a new node from founding: unreachable or disagreeing."""
     agree = {
-        peer.node_id for peer in view.alive_peers(now_ns) if _founds(peer, view.voters.members)
+        peer.node_id
+        for peer in view.alive_peers(now_ns)
+        if _agrees_to_found(peer, view.voters.members)
     }
     return sorted(set(view.voters.members) - agree - {view.params.node_id})
 
 
-def _founds(peer: PeerView, members: tuple[int, ...]) -> bool:
+def _agrees_to_found(peer: PeerView, members: tuple[int, ...]) -> bool:
     """Return True if the peer advertises set 0 or 1 with these members and no next set."""
     beat = peer.beat
     return (
@@ -153,7 +155,7 @@ def holder_is_held_up(
     switch. `tellers` are the peers that have stored `voters`.
     """
     least = max(era, view.era)
-    ready = {peer.node_id for peer in tellers if _may_follow(peer, least)}
+    ready = {peer.node_id for peer in tellers if _can_switch(peer, least)}
     if view.era_durable and view.era >= max(least, granted_era(acceptors) + 1):
         ready.add(view.params.node_id)
     holders = {_holder(view, acceptor, now_ns) for acceptor in acceptors}
@@ -162,7 +164,7 @@ def holder_is_held_up(
     return not (holders <= ready and len(ready.intersection(voters.members)) >= voters.majority)
 
 
-def _may_follow(peer: PeerView, era: int) -> bool:
+def _can_switch(peer: PeerView, era: int) -> bool:
     """Return True if the peer's stored era is at least `era` and above all its promises."""
     beat = peer.beat
     if beat is None or beat.era < era:
@@ -181,7 +183,7 @@ def _holder(view: NodeView, acceptor: Acceptor, now_ns: int) -> int:
 RETRY_MS = 1000
 
 
-class _Higher(msgspec.Struct, frozen=True):
+class _NewerSet(msgspec.Struct, frozen=True):
     """A newer voter set that a peer already uses, and the lowest era in which it may be used."""
 
     voters: VoterSet
@@ -203,8 +205,8 @@ class VoterChange:
         self._view = view
         self._acceptors = acceptors
         self._asked: VoterSet | None = None
-        self._higher: _Higher | None = None
-        self._founds: VoterSet | None = None  # Set 1, once all its nodes agree to found it.
+        self._higher: _NewerSet | None = None
+        self._founding_set: VoterSet | None = None  # Set 1, once all its nodes agree to found it.
         self._era_floor = 0
         self._raise_ns = 0  # When the floor may next be raised above the granted eras.
         self._writing = False
@@ -225,16 +227,18 @@ class VoterChange:
         record, view = self.record, self._view
         view.voters_next = record.next if record.current == view.voters else None
 
-    def told(self) -> tuple[Voters, Voters | None]:
+    def advertised(self) -> tuple[Voters, Voters | None]:
         """Return the current and the pending voter set, to advertise in a heartbeat."""
         view, follows = self._view, self.next
-        return view.voters_told, None if follows is None else Voters(follows.id, follows.members)
+        return view.advertised_voters, None if follows is None else Voters(
+            follows.id, follows.members
+        )
 
     def stored_by(self, voters: VoterSet, now_ns: int) -> list[int]:
         """Return the nodes known to have `voters` on disk, as their current or pending set."""
         view = self._view
         found = [view.params.node_id] if voters in (self.next, view.voters) else []
-        found += [peer.node_id for peer in self._tellers(voters, now_ns)]
+        found += [peer.node_id for peer in self._advertisers(voters, now_ns)]
         return sorted(found)
 
     # ---- events -------------------------------------------------------------------------------
@@ -264,7 +268,7 @@ class VoterChange:
     def on_beat(self, beat: Beat) -> None:
         """Learn a newer, pending or rival voter set from a verified peer's heartbeat."""
         own = self._view.voters
-        if (beat.voters, beat.next) == self.told():
+        if (beat.voters, beat.next) == self.advertised():
             return  # The peer's sets equal ours.
         if self._view.params.two_node:
             return  # Either node may decide alone, so majorities need not overlap.
@@ -282,11 +286,11 @@ class VoterChange:
                 return  # Its era is not on disk, so we cannot know where epochs continue.
             if higher is None or beat.voters.id >= higher.voters.id:
                 era = beat.era if higher is None else max(beat.era, higher.era)
-                self._higher = _Higher(_sorted(beat.voters), era)
+                self._higher = _NewerSet(_sorted(beat.voters), era)
             self.idle = False
             return
         self.idle = self.idle and beat.next is None
-        if beat.next is None or beat.voters != self._view.voters_told:
+        if beat.next is None or beat.voters != self._view.advertised_voters:
             return
         offered = _sorted(beat.next)
         follows = self.next or self._asked
@@ -352,7 +356,11 @@ class VoterChange:
     def _found(self) -> bool:
         """Switch a new node to voter set 1, once that is on disk. Return True if switched."""
         view, written = self._view, self.record.current
-        if view.voters.id > NEWCOMER or self._founds is None or written != self._founds:
+        if (
+            view.voters.id > NEWCOMER
+            or self._founding_set is None
+            or written != self._founding_set
+        ):
             return False
         self._switch(written)
         return True
@@ -369,7 +377,7 @@ class VoterChange:
             if not self._both_majorities(follows, now_ns):
                 return False
             self.settles_ns = self._raise_ns = now_ns + self._wait_ns()
-            eras = [peer.beat.era for peer in self._tellers(follows, now_ns) if peer.beat]
+            eras = [peer.beat.era for peer in self._advertisers(follows, now_ns) if peer.beat]
             self._era_floor = max(view.era, max(eras, default=0)) + 1
         if now_ns < self.settles_ns or self._is_held_up(follows, now_ns):
             # Raise the era in advance, but only once per wait. Raising it above each promise at
@@ -389,7 +397,7 @@ class VoterChange:
         since_ns = self.settles_ns
         if since_ns is None or now_ns >= since_ns + PATIENCE_WAITS * self._wait_ns():
             return False
-        told, floor = self._tellers(follows, now_ns), self._era_floor
+        told, floor = self._advertisers(follows, now_ns), self._era_floor
         return holder_is_held_up(self._view, self._acceptors, told, follows, floor, now_ns)
 
     def _wait_ns(self) -> int:
@@ -398,14 +406,14 @@ class VoterChange:
 
     def _both_majorities(self, follows: VoterSet, now_ns: int) -> bool:
         """Return True if majorities of the current set and of `follows` have stored `follows`."""
-        told = {peer.node_id for peer in self._tellers(follows, now_ns)}
+        told = {peer.node_id for peer in self._advertisers(follows, now_ns)}
         told.add(self._view.params.node_id)
         return all(
             len(told.intersection(voters.members)) >= voters.majority
             for voters in (self._view.voters, follows)
         )
 
-    def _tellers(self, follows: VoterSet, now_ns: int) -> list[PeerView]:
+    def _advertisers(self, follows: VoterSet, now_ns: int) -> list[PeerView]:
         """Return the reachable peers that advertise `follows` and have a plausible era."""
         return [
             peer
@@ -422,7 +430,7 @@ class VoterChange:
             return beat.voters.members == voters.members
         told = beat.next
         return (
-            beat.voters == self._view.voters_told
+            beat.voters == self._view.advertised_voters
             and told is not None
             and told.id == voters.id
             and told.members == voters.members
@@ -453,7 +461,7 @@ class VoterChange:
         if own not in voters.members:
             return view.voters_lost
         if view.voters.id == NEWCOMER:
-            return voters != self._founds  # It was a voter before it was reinstalled.
+            return voters != self._founding_set  # It was a voter before it was reinstalled.
         return view.voters_lost and own in view.voters.members
 
     def _may_found(self, now_ns: int) -> bool:
@@ -478,17 +486,17 @@ class VoterChange:
         if self.record.current.id > view.voters.id:
             return self.record  # A newer set, which is about to take effect.
         if view.voters.id == NEWCOMER:
-            if self._founds is None and self._may_found(now_ns):
-                self._founds = first_set(view)
-            return self.record if self._founds is None else VoterRecord(self._founds)
-        follows = self._asked or self._way_given()
+            if self._founding_set is None and self._may_found(now_ns):
+                self._founding_set = first_set(view)
+            return self.record if self._founding_set is None else VoterRecord(self._founding_set)
+        follows = self._asked or self._winning_rival()
         if follows is not None and one_step(view.voters, follows):
             return VoterRecord(view.voters, follows, lost)
         if self.record.current is not view.voters and self.record.current != view.voters:
             return VoterRecord(view.voters, None, lost)
         return self.record if self.record.lost == lost else replace(self.record, lost=lost)
 
-    def _way_given(self) -> VoterSet | None:
+    def _winning_rival(self) -> VoterSet | None:
         """Return the rival set that must replace our pending set (rule 6), or None."""
         view, stored = self._view, self.next
         if self.rival is None or stored is None or not self._may_store():

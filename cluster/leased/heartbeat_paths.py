@@ -3,7 +3,7 @@
 A gateway may have a hundred VLANs, and fifty heartbeats a second on each would cost more than the
 rest of the lease. So a datagram goes over every link and over `SEGMENTS_A_ROUND` segments, in
 round robin. The cost is independent of the number of segments, and each is still tested. All paths
-are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.look_for_peers`), and
+are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.choose_paths`), and
 always in two-node mode.
 """
 

@@ -67,7 +67,7 @@ class Journal:
 
         `shown` is the directory's path for messages, and `tell` is the log function.
         """
-        self._folder, self._shown, self._tell = folder, shown, tell
+        self._folder, self._shown, self._log = folder, shown, tell
         self._path = folder / "journal"
         self._vote_path = folder / "vote"
         self._entries: list[Entry] = []
@@ -82,7 +82,7 @@ class Journal:
         if self._path.exists():
             self._read()
         elif had:
-            self._forget("journal", "it is missing, though this node has voted before")
+            self._quarantine("journal", "it is missing, though this node has voted before")
         self._align()
         self._commit = self._commit_written = self._read_commit()
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -102,16 +102,16 @@ class Journal:
             self._entries, self._ends = parse(data)
         except DamageError as damage:
             self._entries, self._ends = [], []
-            self._forget("journal", damage)
+            self._quarantine("journal", damage)
 
     def _read_vote(self) -> None:
         """Load the current term and vote. A damaged file is moved aside."""
         if not self._vote_path.exists():
             return
         try:
-            body = _open_sealed(self._vote_path.read_bytes(), VOTE_MAGIC, 8)
+            body = _checked_body(self._vote_path.read_bytes(), VOTE_MAGIC, 8)
         except DamageError as damage:
-            self._forget("vote", damage)
+            self._quarantine("vote", damage)
             return
         self._term = int.from_bytes(body[:8], "little")
         self._vote = body[8:].decode()
@@ -122,7 +122,7 @@ class Journal:
             try:
                 _, last, before = read_dump(self._folder / "dump")
             except DamageError as damage:
-                self._forget("dump", damage)
+                self._quarantine("dump", damage)
             else:
                 # A crash after the dump was written may have left the journal uncompacted.
                 with suppress(ValueError):
@@ -134,7 +134,7 @@ class Journal:
         if self._entries and self._entries[0][1] != 1:
             what = f"it begins at entry {self._entries[0][1]} and there is no dump of those before"
             self._entries, self._ends = [], []
-            self._forget("journal", what)
+            self._quarantine("journal", what)
 
     def _read_commit(self) -> int:
         """Return the stored commit index, or 1. Discard a journal that ends below it.
@@ -152,10 +152,10 @@ class Journal:
                 return 1  # The loss is known, or a crash interrupted installing a dump.
             what = f"it ends at entry {self._entries[-1][1]}" if self._entries else "it is empty"
             self._entries, self._ends = [], []
-            self._forget("journal", f"{what}, and entry {index} was committed")
+            self._quarantine("journal", f"{what}, and entry {index} was committed")
         return 1
 
-    def _forget(self, name: str, what: str | DamageError) -> None:
+    def _quarantine(self, name: str, what: str | DamageError) -> None:
         """Move a damaged file aside, log it, and mark this node as having lost its state."""
         fault = what if isinstance(what, NewerError) else f"is damaged: {what}"
         self.amnesia = f"{self._shown / name} {fault}"
@@ -168,7 +168,7 @@ class Journal:
             kept = str(self._shown / target.name)
         if name == "journal":  # The commit index belongs to the old journal.
             (self._folder / "commit").unlink(missing_ok=True)
-        self._tell("raft_file_refused", file=str(self._shown / name), what=str(what), kept=kept)
+        self._log("raft_file_refused", file=str(self._shown / name), what=str(what), kept=kept)
 
     @property
     def removed(self) -> bool:
@@ -227,7 +227,7 @@ class Journal:
         if (term, vote or "") == (self._term, self._vote) and self._vote_path.exists():
             return
         body = term.to_bytes(8, "little") + (vote or "").encode()
-        _replace(self._vote_path, _seal(VOTE_MAGIC, body))
+        _replace(self._vote_path, _with_checksum(VOTE_MAGIC, body))
         self._term, self._vote = term, vote or ""
 
     def getCurrentTerm(self) -> int:  # noqa: N802 pysyncobj's
@@ -291,28 +291,28 @@ def _replace(path: Path, content: bytes) -> None:
 def write_dump(path: Path, state: bytes, last: Entry, before: Entry) -> None:
     """Write a Raft snapshot durably: the state and the last two entries. Raises OSError."""
     body = msgspec.msgpack.encode((state, last, before))
-    _replace(path, _seal(DUMP_MAGIC, body))
+    _replace(path, _with_checksum(DUMP_MAGIC, body))
 
 
 def read_dump(path: Path) -> tuple[bytes, Entry, Entry]:
     """Read a Raft snapshot as (state, last entry, previous). Raises DamageError or OSError."""
-    body = _open_sealed(path.read_bytes(), DUMP_MAGIC, 0)
+    body = _checked_body(path.read_bytes(), DUMP_MAGIC, 0)
     try:
         return msgspec.msgpack.decode(body, type=tuple[bytes, Entry, Entry])
     except msgspec.DecodeError as error:
         raise DamageError(str(error)) from None
 
 
-def _seal(magic: bytes, body: bytes) -> bytes:
+def _with_checksum(magic: bytes, body: bytes) -> bytes:
     """Prefix `body` with the magic and its CRC-32."""
     return magic + zlib.crc32(body).to_bytes(4, "little") + body
 
 
-def _open_sealed(data: bytes, magic: bytes, bytes_min: int) -> bytes:
+def _checked_body(data: bytes, magic: bytes, bytes_min: int) -> bytes:
     """Check the magic and CRC-32 of a file's content, and return the body. Raises DamageError."""
     _refuse_newer(data, magic)
     body = data[len(magic) + 4 :]
-    if data != _seal(magic, body) or len(body) < bytes_min:
+    if data != _with_checksum(magic, body) or len(body) < bytes_min:
         raise DamageError(f"its {len(data)} bytes fail the checksum")
     return body
 

@@ -116,7 +116,7 @@ def timeouts(place: int, of: int) -> tuple[float, float]:
     return least + place * width, least + (place + 0.8) * width
 
 
-class _Links(Transport):  # type: ignore[misc]  # pysyncobj has no types
+class _Transport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     """The adapter that gives pysyncobj's transport interface to our network."""
 
     def __init__(self, send: Send) -> None:
@@ -126,7 +126,7 @@ class _Links(Transport):  # type: ignore[misc]  # pysyncobj has no types
     def send(self, node: Any, message: dict[str, Any]) -> bool:
         return self._send_to(int(node.id), message)
 
-    def said(self, node: Any, message: dict[str, Any]) -> None:
+    def deliver(self, node: Any, message: dict[str, Any]) -> None:
         """Deliver a message from `node` to pysyncobj."""
         self._onMessageReceived(node, message)
 
@@ -154,7 +154,7 @@ class RaftLog:
     ) -> None:
         """Open the journal and start the member. Raises OSError if the files are unusable."""
         self.state = State()
-        self._counters, self._tell = counters, tell
+        self._counters, self._log = counters, tell
         self._folder = folder
         self._journal = Journal(folder, shown, tell)
         self.amnesia = self._journal.amnesia
@@ -163,7 +163,7 @@ class RaftLog:
         least, most = timeouts(ids.index(node_id), len(ids))
         self._timeouts = (least, most)
         self._nodes = {member: Node(str(member)) for member in ids}
-        self._links = _Links(self._filtered(send))
+        self._links = _Transport(self._filtered(send))
         conf = SyncObjConf(
             autoTick=False,
             raftMinTimeout=least,
@@ -197,7 +197,7 @@ class RaftLog:
     def tick(self) -> None:
         """Run pysyncobj's timers. Raises OSError, which is fatal, if the disk is unwritable."""
         if self.amnesia:
-            self._remember()
+            self._resume_voting_if_ready()
         self._sync.doTick(0)
 
     def wait_s(self) -> float:
@@ -217,7 +217,7 @@ class RaftLog:
             return
         if kind == "append_entries" and "entries" in message:
             self._skip_known(message)
-        self._links.said(self._nodes[sender], message)
+        self._links.deliver(self._nodes[sender], message)
 
     def connected(self, member: int, is_there: bool) -> None:
         """Record that another member has become reachable or unreachable."""
@@ -322,7 +322,7 @@ class RaftLog:
             while entries and self._journal[entries[0][1] - first][1:] == tuple(entries[0][1:]):
                 _, message["prevLogIdx"], message["prevLogTerm"] = entries.pop(0)
 
-    def _remember(self) -> None:
+    def _resume_voting_if_ready(self) -> None:
         """Resume voting after a loss of state, once caught up or after waiting for a leader."""
         leader = self._sync._getLeader()
         if leader is not None and self._sync._isReady():
@@ -334,4 +334,4 @@ class RaftLog:
         self.amnesia = ""
         self._conf.raftMinTimeout, self._conf.raftMaxTimeout = self._timeouts
         self._set("raftElectionDeadline", pysyncobj_now() + self._timeouts[1])
-        self._tell("raft_votes_again", how=how)
+        self._log("raft_votes_again", how=how)

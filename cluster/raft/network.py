@@ -72,7 +72,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     other_key: bool
 
 
-class _Said(msgspec.Struct, frozen=True):
+class _SessionFields(msgspec.Struct, frozen=True):
     """The fields of an envelope that `SessionTable.receive` reads."""
 
     session: int
@@ -90,25 +90,25 @@ class _Peer(msgspec.Struct):
     heard_at: float | None = None
     sent_at: float = 0.0
     connected: bool = False
-    twin_at: float | None = None
+    duplicate_at: float | None = None
     other_key_at: float | None = None
-    strange_from: float = 0.0
-    strange_at: float = 0.0
+    unproven_from: float = 0.0
+    unproven_at: float = 0.0
     proven_at: float = 0.0
     heard_on: dict[str, float] = msgspec.field(default_factory=dict)
     turn: int = 0
 
-    def see_stranger(self, now: float) -> None:
+    def on_unproven_session(self, now: float) -> None:
         """Record a hello from a second session of this peer, and flag a duplicate id if it lasts.
 
         A restarted process is proven within a moment. A session that stays unproven is another
         machine, which our replies do not reach.
         """
-        if now - self.strange_at > ALIVE_S:
-            self.strange_from = now
-        elif now - self.strange_from > ALIVE_S:
-            self.twin_at = now
-        self.strange_at = now
+        if now - self.unproven_at > ALIVE_S:
+            self.unproven_from = now
+        elif now - self.unproven_from > ALIVE_S:
+            self.duplicate_at = now
+        self.unproven_at = now
 
 
 class Network:
@@ -168,7 +168,7 @@ class Network:
                 peer.id,
                 peer.connected,
                 None if peer.heard_at is None else now - peer.heard_at,
-                peer.twin_at is not None and now - peer.twin_at < TWIN_S,
+                peer.duplicate_at is not None and now - peer.duplicate_at < TWIN_S,
                 not peer.connected
                 and peer.other_key_at is not None
                 and now - peer.other_key_at < ALIVE_S,
@@ -184,14 +184,14 @@ class Network:
         if peer is None or not peer.connected:
             return False
         self._before_send()  # The state that the message reports must be on disk first.
-        only = self._turn(peer, now) if _is_quiet(message) else None
+        only = self._next_link(peer, now) if _is_heartbeat(message) else None
         self._send_parts(peer, encode_message(message), only)
         return True
 
     def send_report(self, to: int, report: bytes, now: float) -> None:
         """Send a status report over one link, in round robin. A lost one is repeated soon."""
         peer = self._peers[to]
-        self._send_parts(peer, REPORT + report, self._turn(peer, now))
+        self._send_parts(peer, REPORT + report, self._next_link(peer, now))
 
     def _send_parts(self, peer: _Peer, message: bytes, only: str | None) -> None:
         """Fragment a message and send it over the link `only`, or over all links if None."""
@@ -204,7 +204,7 @@ class Network:
             part = Part(echo, bool(echo), first, number, len(parts), data)
             self._send_over(peer, seq, part, only)
 
-    def _turn(self, peer: _Peer, now: float) -> str | None:
+    def _next_link(self, peer: _Peer, now: float) -> str | None:
         """Return the next working link to the peer in round robin, or None for all links."""
         heard = [name for name, at in sorted(peer.heard_on.items()) if now - at < ALIVE_S]
         peer.turn += 1
@@ -214,12 +214,12 @@ class Network:
         """Send the keepalives that are due, and mark silent peers as disconnected."""
         for peer in self._peers.values():
             if now - peer.sent_at >= KEEP_S:
-                self._hello(peer, now)
+                self._send_keepalive(peer, now)
             if peer.connected and (peer.heard_at is None or now - peer.heard_at > ALIVE_S):
                 peer.connected = False
                 self._on_connected(peer.id, False)
 
-    def _hello(self, peer: _Peer, now: float) -> None:
+    def _send_keepalive(self, peer: _Peer, now: float) -> None:
         """Send a keepalive for each of the peer's live sessions, including unproven ones."""
         heard = [heard for heard in self._sessions.heard() if heard.node == peer.id]
         for entry in heard or [Heard(peer.id, 0, False)]:
@@ -252,12 +252,12 @@ class Network:
                 self._counters["receive_errors"] += 1
                 return
             try:
-                self._take(datagram, link.name, now)
+                self._on_datagram(datagram, link.name, now)
             except WireError as refusal:
                 self._counters[refusal.reason] += 1
                 self._on_refused(link.name, datagram[5] if len(datagram) > 5 else 0)
 
-    def _take(self, datagram: bytes, link: str, now: float) -> None:
+    def _on_datagram(self, datagram: bytes, link: str, now: float) -> None:
         """Authenticate a datagram, check its session, and deliver the message it completes."""
         sender, to, session, seq = self._wire.head(datagram)
         peer = self._peers.get(sender)
@@ -275,14 +275,14 @@ class Network:
                 peer.other_key_at = now
             raise
         heard = [Heard(self._node_id, part.echo, part.mutual)] if part.echo else []
-        said = cast(Envelope, _Said(session, seq, heard))
-        verdict, soon = self._sessions.receive(sender, said, now_ns=int(now * 1e9))
+        envelope = cast(Envelope, _SessionFields(session, seq, heard))
+        verdict, soon = self._sessions.receive(sender, envelope, now_ns=int(now * 1e9))
         match verdict:
             case Verdict.RETIRED:
                 self._counters[verdict.value] += 1
                 self._on_refused(link, sender)
                 if now - peer.proven_at > ALIVE_S and peer.connected:
-                    peer.twin_at = now
+                    peer.duplicate_at = now
                 return
             case Verdict.REPLAYED:
                 self._counters["copies"] += 1
@@ -290,9 +290,9 @@ class Network:
             case Verdict.HELLO:
                 self._counters["unproven_session"] += 1
                 if peer.connected:
-                    peer.see_stranger(now)
+                    peer.on_unproven_session(now)
                 if soon:
-                    self._hello(peer, now)
+                    self._send_keepalive(peer, now)
                 return
             case Verdict.ACT:
                 pass
@@ -308,7 +308,7 @@ class Network:
         peer.last_seq, peer.heard_at = seq, now
         peer.heard_on[link] = now
         if soon:
-            self._hello(peer, now)
+            self._send_keepalive(peer, now)
         if not peer.connected:
             peer.connected = True
             self._on_connected(peer.id, True)
@@ -324,7 +324,7 @@ class Network:
             opened.close()
 
 
-def _is_quiet(message: dict[str, Any]) -> bool:
+def _is_heartbeat(message: dict[str, Any]) -> bool:
     """Return True for a Raft heartbeat or its reply, which the next one makes redundant."""
     kind = message["type"]
     return kind == "next_node_idx" or (

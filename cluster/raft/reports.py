@@ -23,7 +23,7 @@ REPLY_BYTES_MAX = 98_304
 """The most report bytes in one reply to hafwd. The rest follows with its next request."""
 
 
-class _Own(msgspec.Struct, frozen=True):
+class _OwnReport(msgspec.Struct, frozen=True):
     """This node's latest status report, as hafwd posted it."""
 
     report: bytes
@@ -31,7 +31,7 @@ class _Own(msgspec.Struct, frozen=True):
     posted_at: float
 
 
-class _Heard(msgspec.Struct, frozen=True):
+class _PeerReport(msgspec.Struct, frozen=True):
     """A peer's latest status report, with its local sequence number and arrival time."""
 
     report: bytes
@@ -43,15 +43,15 @@ class Reports:
     """This node's status report with its send schedule, and the latest report of each peer."""
 
     def __init__(self) -> None:
-        self._own: _Own | None = None
+        self._own: _OwnReport | None = None
         self._sent: dict[int, tuple[int, float]] = {}
         """The change number last sent to each peer, and when."""
-        self._heard: dict[int, _Heard] = {}
+        self._heard: dict[int, _PeerReport] = {}
         self._number = 0
 
     def post(self, report: bytes, change: int, *, now: float) -> None:
         """Store this node's report. A new value of `change` makes it due for all peers soon."""
-        self._own = _Own(report, change, now)
+        self._own = _OwnReport(report, change, now)
 
     def due(self, connected: Iterable[int], *, now: float) -> list[tuple[int, bytes]]:
         """Return (peer, report) for each peer that should get the report now, and mark it sent."""
@@ -72,7 +72,7 @@ class Reports:
         """Store a report received from a peer, under a new sequence number."""
         # Numbers come from the clock, so that a restarted daemon never repeats one.
         self._number = max(self._number + 1, int(now * 1e3))
-        self._heard[peer] = _Heard(report, self._number, now)
+        self._heard[peer] = _PeerReport(report, self._number, now)
 
     def restarted(self, peer: int, *, now: float) -> None:
         """Discard a restarted peer's report, and make ours due for it again.

@@ -220,7 +220,7 @@ def _same_epoch(self, group, floor):
 
 
 def _new_majority(self, follows, now_ns):
-    told = {peer.node_id for peer in self._tellers(follows, now_ns)}
+    told = {peer.node_id for peer in self._advertisers(follows, now_ns)}
     told.add(self._view.params.node_id)
     return len(told.intersection(follows.members)) >= follows.majority
 
@@ -366,7 +366,7 @@ def planted(mistake, world=None):
         "lease_from_receipt": (Proposer, "deadline_of", _from_receipt),
         "long_grant_cut_short": (Acceptor, "propose", _usual_grant),
         "long_lease_backdated": (Proposer, "deadline_of", _as_asked_now),
-        "long_accept_kept": (HandOver, "_silence", _all_accept_kept),
+        "long_accept_kept": (HandOver, "_close_announce", _all_accept_kept),
         "grants_to_another": (Acceptor, "blocks", lambda _self, _node, _now: 0),
         "old_voters_accepted": (LeaseCore, "_same_voters", lambda _self, _envelope: True),
         "unsynced_at_once": (Candidacy, "_due_ns", _at_once),
@@ -379,17 +379,17 @@ def planted(mistake, world=None):
         "epoch_unchecked": (Acceptor, "_refuses", _refuses_no_epoch),
         "opened_before_position": (NodeView, "applied", lambda _self, _position: True),
         "drift_ignored": (LeaseParams, "shorter", lambda _self, duration_ns: duration_ns),
-        "voter_not_rejoined": (GroupCore, "_outbid", lambda _self, _now_ns: []),
+        "voter_not_rejoined": (GroupCore, "_reclaim_if_refused", lambda _self, _now_ns: []),
         "both_majorities_unasked": (VoterChange, "_both_majorities", _new_majority),
         "voters_without_wait": (VoterChange, "_wait_ns", lambda _self: 0),
         "next_voters_replaced": (VoterChange, "_free", lambda _self: True),
-        "rival_that_lives_left": (VoterChange, "_way_given", _highest),
+        "rival_that_lives_left": (VoterChange, "_winning_rival", _highest),
         "release_of_another_set_ignored": (
             LeaseCore,
             "_holds_in_any_set",
             lambda _self, message: isinstance(message, Beat),
         ),
-        "rivals_stay": (VoterChange, "_way_given", lambda _self: None),
+        "rivals_stay": (VoterChange, "_winning_rival", lambda _self: None),
         "holder_left_behind": (VoterChange, "_is_held_up", lambda *_: False),
         "anybody_votes": (NodeView, "counts", lambda _self, _node: True),
         "renewed_in_hand_over": (HandOver, "gate_frozen", property(lambda _self: False)),
@@ -400,7 +400,7 @@ def planted(mistake, world=None):
         "upstream_ignored": (Fitness, "upstream", lambda *_: ""),
         "open_without_a_policy": (GroupCore, "store_gate", _store_always),
         "unfit_ignored": (Fitness, "why_not", lambda *_: ""),
-        "opening_unproven": (Heir, "_stands", _heard_active),
+        "opening_unproven": (Heir, "_is_latest", _heard_active),
         "release_untold": (GroupCore, "_learn", lambda _self, _promise: None),
     }
     with ExitStack() as stack:

@@ -202,12 +202,12 @@ def _if_it_hears_us(self, verdict, envelope, now_ns):
     for message in envelope.messages:
         for node, _, held_ns in getattr(message, "echoes", ()):
             if node == self.params.node_id and held_ns < 3 * HEARTBEAT_NS:
-                self.pair.hear(envelope, now_ns)
+                self.pair.on_envelope(envelope, now_ns)
 
 
 def _proven_only(self, verdict, envelope, now_ns):
     if self.pair is not None and verdict is Verdict.ACT:
-        self.pair.hear(envelope, now_ns)
+        self.pair.on_envelope(envelope, now_ns)
 
 
 def _holds_after_a_beat(self, params, now_ns):
@@ -240,14 +240,14 @@ def planted(mistake, world):
     world.no_restart_wait = mistake == "no_restart_wait"
     patches: dict[str, tuple[object, str, object]] = {
         "lateness_ignored": (PairWatch, "turn", _never_late),
-        "slow_work_ignored": (PairWatch, "_lingered", lambda _self, _now_ns: False),
+        "slow_work_ignored": (PairWatch, "_iteration_overran", lambda _self, _now_ns: False),
         "held_after_a_beat": (PairWatch, "__init__", _holds_after_a_beat),
         "carrier_ignored": (Fitness, "carrier", lambda _self, _group: ""),
         "nobody_yields": (NodeView, "outranked", lambda *_: False),
-        "one_way_is_death": (NodeView, "hear_any", _if_it_hears_us),
-        "hello_ignored": (NodeView, "hear_any", _proven_only),
+        "one_way_is_death": (NodeView, "on_peer_envelope", _if_it_hears_us),
+        "hello_ignored": (NodeView, "on_peer_envelope", _proven_only),
         "voting_not_awaited": (PairWatch, "__init__", _votes_and_claims),
-        "bystander_waited_for": (pair, "_bystands", lambda _envelope: False),
+        "bystander_waited_for": (pair, "_is_bystander", lambda _envelope: False),
     }
     with ExitStack() as stack:
         if mistake in patches:

@@ -46,14 +46,14 @@ def test_rank(node, alive, synced, place):
 
 def test_patience_counts_only_without_a_break():
     patience = Patience(500)
-    assert patience.ripe_ns() is None
+    assert patience.expires_ns() is None
     patience.observe(True, 100)
     patience.observe(True, 400)
-    assert patience.ripe_ns() == 600
+    assert patience.expires_ns() == 600
     patience.observe(False, 601)
-    assert patience.ripe_ns() is None
+    assert patience.expires_ns() is None
     patience.observe(True, 800)
-    assert patience.ripe_ns() == 1300
+    assert patience.expires_ns() == 1300
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ class Free:
         beacon = SyncBeacon(
             synced={1: self.synced}, reasons={}, applied=[], stale_entries=0
         )  # fmt: skip
-        self.view.take_beacon(beacon, self.now)
+        self.view.on_beacon(beacon, self.now)
 
     def claims_after(self, bound_ns=2 * WAIT):
         """None: not within the bound."""

@@ -67,7 +67,7 @@ class Watched:
 
 def test_silence_of_half_a_lease_holds_and_of_a_lease_claims():
     watched = Watched()
-    watched.pair.hear(envelope(beat()), watched.now)
+    watched.pair.on_envelope(envelope(beat()), watched.now)
     watched.pass_time(T // 2 - 1)
     assert watched.alone() == (False, False)
     watched.pass_time(1)
@@ -92,7 +92,7 @@ def test_silence_of_half_a_lease_holds_and_of_a_lease_claims():
 def test_who_counts_as_there(said, counts):
     watched = Watched()
     assert watched.alone() == (True, True)
-    watched.pair.hear(envelope(*said), watched.now)
+    watched.pair.on_envelope(envelope(*said), watched.now)
     assert watched.alone() == ((False, False) if counts else (True, True))
 
 
