@@ -11,11 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.cli.bench.conntrack import bench_conntrack
-from hafw.cli.bench.doctor import bench_doctor
-from hafw.cli.bench.failover import bench_failover
-from hafw.cli.bench.forward import bench_dispatch, bench_forward
-from hafw.cli.bench.idle import bench_rest
+from hafw.cli.bench.commands import benchmarks
 from hafw.cli.bench.measuring import (
     JSON_OPTION,
     check_writable,
@@ -23,10 +19,6 @@ from hafw.cli.bench.measuring import (
     progress,
     write_json,
 )
-from hafw.cli.bench.peers import bench_peers
-from hafw.cli.bench.policy import bench_policy
-from hafw.cli.bench.sync import bench_sync, churn
-from hafw.cli.bench.watching import bench_watching
 from hafw.cli.show.render import format_option, render
 from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.errors import RefusedError
@@ -351,14 +343,5 @@ def _tell_hafwd(node: str) -> None:
         click.echo(f"hafwctl: {why}; no drill runs before: systemctl restart hafwd", err=True)
 
 
-drill.add_command(bench_failover)
-drill.add_command(bench_peers)
-drill.add_command(bench_watching)
-drill.add_command(churn)
-drill.add_command(bench_sync)
-drill.add_command(bench_rest)
-drill.add_command(bench_forward)
-drill.add_command(bench_policy)
-drill.add_command(bench_dispatch)
-drill.add_command(bench_conntrack)
-drill.add_command(bench_doctor)
+for _benchmark in benchmarks.commands.values():
+    drill.add_command(_benchmark)

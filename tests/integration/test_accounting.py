@@ -27,7 +27,7 @@ from hafw.config.load import load_cluster
 from hafw.flow import SYNCD_PORT
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
-from hafw.lab.bench.tools import bench_flow
+from hafw.lab.bench.ctbench import bench_flow
 from hafw.lab.recipe import default_config_file
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.lab.bench.failover_run import busy_loops
+from hafw.lab.bench.failover import busy_loops
 from hafw.lab.lab import Lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]

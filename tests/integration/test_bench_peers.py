@@ -6,26 +6,25 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli.drill import drill
-from hafw.lab.bench.failover import SYSTEMS, SystemSpec
+from hafw.lab.bench import peers
+from hafw.lab.bench.systems import SYSTEMS, KeepalivedWithConntrackd, SystemSpec
 from hafw.lab.lab import Lab
-from hafw.lab.peers import run
-from hafw.lab.peers.rival import DefaultPair
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
-class NeverCommits(DefaultPair):
+class NeverCommits(KeepalivedWithConntrackd):
     as_master = ""
 
 
 def test_flows_live_by_replication_and_are_lost_without(lab_alone, tmp_path, monkeypatch):
     setups = {
-        "hafw-slow": (SystemSpec("hafw", timers=(50, 400)), DefaultPair),
-        "peer-wired": (SYSTEMS["keepalived-100ms"], DefaultPair),
-        "peer-tuned": run.SETUPS["peer-tuned"],
+        "hafw-slow": (SystemSpec("hafw", timers=(50, 400)), KeepalivedWithConntrackd),
+        "peer-wired": (SYSTEMS["keepalived-100ms"], KeepalivedWithConntrackd),
+        "peer-tuned": peers.SETUPS["peer-tuned"],
         "peer-unwired": (SYSTEMS["keepalived-100ms"], NeverCommits),
     }
-    monkeypatch.setattr(run, "SETUPS", setups)
+    monkeypatch.setattr(peers, "SETUPS", setups)
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(
         drill, "bench-peers --rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"

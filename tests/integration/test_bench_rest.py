@@ -1,7 +1,11 @@
 """Every figure of `hafwctl drill bench-rest` could be true, and all nodes live after it."""
 
+from pathlib import Path
+
 import pytest
 
+from hafw.lab.bench import idle
+from hafw.lab.bench.harness import UsageMeter
 from hafw.lab.bench.idle import measure_rest, render_rest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -26,3 +30,22 @@ def test_every_figure_is_produced_and_could_be_true(shared_lab):
             assert figure.floor, (name, text)
             assert figure.ratio == pytest.approx(figure.value / figure.floor)
     shared_lab.wait_ready(30)
+
+
+def test_root_helpers_are_metered_with_their_daemons(shared_lab, monkeypatch):
+    metered = set()
+
+    def meter(*pids, **options):
+        names = [Path(f"/proc/{pid}/comm").read_text().strip() for pid in pids]
+        metered.add((pids[0], *names[1:]))
+        return UsageMeter(*pids, **options)
+
+    monkeypatch.setattr(idle, "UsageMeter", meter)
+    idle._sample_daemons(shared_lab, 0.0)
+    pids = shared_lab.pids("gw1")
+    expected = {
+        (pids["leased"], "leased-helper"),
+        (pids["syncd"], "syncd-helper"),
+        (pids["hafwd"],),
+    }
+    assert expected <= metered

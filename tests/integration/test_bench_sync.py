@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hafw.lab.bench.sync import QUICK, QUICK_PARTS, render_sync_bench, run_sync_bench
+from hafw.lab.bench.sync import QUICK, QUICK_MEASUREMENTS, render_sync_bench, run_sync_bench
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
@@ -35,7 +35,7 @@ WITH_FLOOR = ("CPU per event", "CPU per entry", "snapshot of")
 
 
 def test_every_figure_is_produced_and_could_be_true():
-    report = run_sync_bench(QUICK, list(QUICK_PARTS), lambda _text: None)
+    report = run_sync_bench(QUICK, list(QUICK_MEASUREMENTS), lambda _text: None)
     text = render_sync_bench(report)
     assert not report.problems, text
     found = {(figure.name, figure.system): figure for figure in report.figures}

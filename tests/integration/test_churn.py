@@ -14,8 +14,7 @@ from hafw.flow import FlowEntry, FlowKey, SctpState, SeqAdj, TcpState, Tuple, ha
 from hafw.kernel.netns import entered
 from hafw.lab.bench.churn import ChurnPlan, render_churn, run_churn
 from hafw.lab.bench.ct_compare import compare, timeout_problem
-from hafw.lab.bench.sync_network import GROUP
-from hafw.lab.bench.sync_spaces import sync_spaces
+from hafw.lab.bench.sync_testbed import GROUP, sync_testbed
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
 
@@ -111,7 +110,7 @@ def test_each_planted_difference_is_found_and_nothing_else():
         isn = change.pop("synproxy", 0)
         message = build_create(replace(other, **change), pristine=False)
         theirs.append(with_synproxy(message, isn) if isn else message)
-    with sync_spaces(labels=True) as spaces:
+    with sync_testbed(labels=True) as spaces:
         for node, messages in ((spaces[1], mine), (spaces[2], theirs)):
             with entered(node.space):
                 sock = RequestSocket()
@@ -143,8 +142,8 @@ def test_the_hold_bound():
 
 
 def test_a_syncd_that_does_not_start_says_why():
-    why = r"gw1's syncd ended with 1 and said: .*refresh_s"
-    with sync_spaces(hold_s=60, refresh_s=60) as spaces, pytest.raises(StateError, match=why):
+    why = r"gw1's syncd exited with 1: .*refresh_s"
+    with sync_testbed(hold_s=60, refresh_s=60) as spaces, pytest.raises(StateError, match=why):
         spaces.start()
 
 

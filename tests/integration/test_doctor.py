@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from hafw.cli.bench.doctor import measure_doctor
 from hafw.cli.doctor.command import diagnose
 from hafw.cli.where import find_scope
 from hafw.config.cpus import usable_cpus
 from hafw.doctor import conntrack
 from hafw.doctor.findings import chosen
 from hafw.kernel.netns import entered
+from hafw.lab.bench.doctor import measure_doctor
 from hafw.node.keepers.keys import init_keys
 from hafw.node.machine.setup import prepare_node
 from tests.integration.commands import hafwctl

@@ -150,7 +150,7 @@ def test_lax_tcp_on_one_gateway_is_read(lab, name):
         (("dance",), 1, "there is no drill dance; there are power-cut, freeze, kill"),
         (("freeze", "--variant", "heal"), 1, "freeze has no variant heal: it has none"),
         (("freeze", "--repeat", "0"), 2, "0 is not in the range"),
-        (("freeze", "--json", "/nowhere/at/all.json"), 2, "is not a folder"),
+        (("freeze", "--json", "/nowhere/at/all.json"), 2, "is not a directory"),
         (("freeze", "--heartbeat-ms", "90"), 1, "heartbeat_ms * 3 must be <= lease_ms"),
     ],
 )

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli.main import cli
-from hafw.lab.balance.bench import measure_dispatch, render_dispatch
+from hafw.lab.bench.dispatch import measure_dispatch, render_dispatch
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
 

@@ -9,8 +9,7 @@ import pytest
 
 from hafw.keepalived.machine import this_machine
 from hafw.kernel.netns import entered
-from hafw.lab.bench.failover_systems import find_keepalived
-from hafw.lab.bench.systems import require_conntrackd
+from hafw.lab.bench.systems import find_keepalived, require_conntrackd
 from hafw.lab.patience import wait_until
 from tests.integration.ct_spaces import batch, spaces
 from tests.unit.hafw.old_pair import PAIR

@@ -4,30 +4,30 @@ import signal
 
 import pytest
 
-from hafw.lab.bench.sync_network import inside
-from hafw.lab.bench.sync_spaces import sync_spaces, wait_for
-from hafw.lab.bench.tools import Loops, compile_loops, tables_differ, write_flows
+from hafw.lab.bench.ctbench import Ctbench, compile_ctbench, count_differences, write_flows
+from hafw.lab.bench.harness import run_in, wait_for
+from hafw.lab.bench.sync_testbed import sync_testbed
 
 pytestmark = pytest.mark.integration
 FLOWS = 3000
 
 
 def listed(node, *filters):
-    return inside(node.space, "conntrack", "-L", *filters).splitlines()
+    return run_in(node.space, "conntrack", "-L", *filters).splitlines()
 
 
 def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftovers_replaced():
-    with sync_spaces(gateways=3) as spaces:
+    with sync_testbed(gateways=3) as spaces:
         spaces.start()
         one, two, third = spaces.nodes
-        loops = Loops(compile_loops(spaces.folder))
+        loops = Ctbench(compile_ctbench(spaces.folder))
         loops.insert(one.space, write_flows(spaces.folder / "flows", FLOWS), rate=20_000)
         # More than the flows: a digest has come.
         wait_for("replicas", lambda: third.counter("deltas_received") >= FLOWS + 6, 30)
         one.stop(signal.SIGKILL)
         # One that the next holder does not have.
         source, _, port = (word.split("=")[1] for word in listed(two)[0].split()[4:7])
-        inside(two.space, "conntrack", "-D", "-p", "tcp", "-s", source, "--sport", port)
+        run_in(two.space, "conntrack", "-D", "-p", "tcp", "-s", source, "--sport", port)
         fetched = third.counter("snapshots_done")
         spaces.lead(2)
         wait_for("gone over", lambda: third.counter("snapshots_spared") == 1, 30)
@@ -36,29 +36,29 @@ def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftover
         assert third.counter("snapshots_done") == fetched
 
         # Few enough that creations are tried first.
-        inside(one.space, "conntrack", "-F")
+        run_in(one.space, "conntrack", "-F")
         loops.insert(one.space, write_flows(spaces.folder / "flows", 100))
         one.start()
         one.wait_synced()
         assert (one.counter("exists_updated"), one.counter("replace_EEXIST")) == (0, 0)
         for node in spaces.nodes:
             assert len(listed(node, "--mark", "0x10820000/0xffff0000")) == FLOWS - 1
-            assert not tables_differ(two.space, node.space)
+            assert not count_differences(two.space, node.space)
         assert spaces.tracebacks() == []
 
 
 def test_the_successor_is_synced_before_adoption_and_an_empty_table_is_not_swept():
-    with sync_spaces(gateways=3) as spaces:
+    with sync_testbed(gateways=3) as spaces:
         spaces.start()
         one, two, third = spaces.nodes
         assert two.counter("sweeps_spared") + third.counter("sweeps_spared")
         flows = write_flows(spaces.folder / "flows", FLOWS, kind="children")
-        Loops(compile_loops(spaces.folder)).insert(one.space, flows, rate=20_000)
+        Ctbench(compile_ctbench(spaces.folder)).insert(one.space, flows, rate=20_000)
         wait_for("replicas", lambda: two.entries() == third.entries() == FLOWS, 30)
         wait_for("a digest", lambda: third.counter("deltas_received") >= FLOWS + 16, 30)
         one.stop(signal.SIGKILL)
         # Only the new holder's first datagrams of deltas pass: the digest is two.
-        inside(
+        run_in(
             third.space, "nft",
             "add table cut; add chain cut c { type filter hook input priority 0; }; "
             "add rule cut c udp dport 7411 @th,104,8 1 @th,352,32 > 2 drop",

@@ -13,7 +13,7 @@ hafw.cli.doctor hafw.cli.live hafw.cli.policy hafw.cli.setup
 hafw.cli.traffic
 hafw.cli
 hafw.cli.bench
-hafw.lab.balance hafw.lab.peers hafw.lab.rulesets hafw.lab.watching
+hafw.lab.balance
 hafw.lab.bench
 hafw.lab.drills hafw.report.scheduled
 hafw.cli.show hafw.lab.judges hafw.node

@@ -1,1 +1,1 @@
-"""hafwctl drill bench-*: measurements beside other systems."""
+"""The commands `hafwctl drill bench-*` and `churn`. The benchmarks are in `hafw.lab.bench`."""

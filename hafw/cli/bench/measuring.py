@@ -1,4 +1,4 @@
-"""What long measurements on the command line share: progress, a clean end, results in a file."""
+"""What long-running commands share: a progress line, cleanup on SIGTERM and result files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 if TYPE_CHECKING:
-    from hafw.lab.drills.conductor import Say
+    from hafw.lab.bench.harness import Progress
 
 
 JSON_OPTION = click.option(
@@ -20,13 +20,13 @@ JSON_OPTION = click.option(
     "json_file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Write everything that was measured to FILE.",
+    help="Write all results to FILE as JSON.",
 )
 
 
 @contextmanager
-def progress() -> Iterator[Say]:
-    """One changing line on a terminal; plain lines elsewhere. Both on stderr."""
+def progress() -> Iterator[Progress]:
+    """Yield a function that shows progress on stderr: as one updating line on a terminal."""
     if not sys.stderr.isatty():
         yield lambda text: click.echo(text, err=True)
         return
@@ -39,7 +39,7 @@ def progress() -> Iterator[Say]:
 
 @contextmanager
 def ended_by_sigterm() -> Iterator[None]:
-    """SIGTERM cleans up as Ctrl-C does."""
+    """Treat SIGTERM like Ctrl-C within the block: unwind, clean up and abort the command."""
 
     def interrupt(_number: int, _frame: object) -> NoReturn:
         raise KeyboardInterrupt
@@ -55,12 +55,13 @@ def ended_by_sigterm() -> Iterator[None]:
 
 
 def check_writable(json_file: Path | None, option: str = "--json") -> None:
-    """Better now than after three minutes."""
+    """Reject an output file whose directory does not exist, before a long run starts."""
     if json_file is not None and not json_file.resolve().parent.is_dir():
-        raise click.BadParameter(f"{json_file.parent} is not a folder", param_hint=option)
+        raise click.BadParameter(f"{json_file.parent} is not a directory", param_hint=option)
 
 
 def write_json(json_file: Path | None, octets: bytes) -> None:
+    """Write bytes to an output file atomically, or do nothing if no file was given."""
     if json_file is None:
         return
     from hafw.instance import write_atomically

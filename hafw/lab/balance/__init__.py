@@ -1,4 +1,3 @@
 """Drills of a balanced group: thousands of checked flows (`load`), what the switch sees of them
 (`capture`), the verdict on both (`watch`), and what is done to the cluster meanwhile (`drills`).
-And what a dispatched packet costs (`bench`).
 """

@@ -1,9 +1,8 @@
-"""The flows of a churn: every kind that is replicated, drawn from a seed. Pure.
+"""Random flows of every replicated kind for the churn test, generated from a seed.
 
-A flow is made of two *slots*: one gives its original tuple, one its reply tuple. No two live
-flows share a slot of either kind, so nothing clashes that should not; a flow that takes over the
-original slot of one just deleted re-uses its tuple, one that takes the reply slot has its
-translation.
+A flow is built from two *slots*: one number determines its original tuple and one its reply tuple.
+No two live flows share a slot, so there are no unintended clashes. A flow that takes the original
+slot of a deleted flow reuses its tuple; one that takes the reply slot reuses its NAT binding.
 
 =============== =====================================================================
 share of all    kind
@@ -48,11 +47,11 @@ from hafw.flow import (
 from sync.conntrack.requests import build_create, build_update
 
 LONG_S = 7200
-"""The timeout of a flow that is to outlive the run."""
+"""The timeout of a flow that must outlive the test."""
 SLOTS_MAX = 0x1F << 16
-"""Hosts of one kind in 10.0.0.0/8: the second byte says which kind."""
+"""The number of hosts per role in 10.0.0.0/8. The second byte of an address encodes the role."""
 SHORT_S = 8
-"""One in 64 expires by itself on the owner."""
+"""The timeout of the one flow in 64 that expires on the owner during the test."""
 SEEN = IPS_CONFIRMED | IPS_SEEN_REPLY
 ASSURED = SEEN | IPS_ASSURED
 _GRE, _ESP, _SCTP, _UDPLITE = 47, 50, 132, 136
@@ -64,14 +63,14 @@ _SCTP_ESTABLISHED, _SCTP_SHUTDOWN = 4, (5, 6, 7)
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One request on a live flow, and what the flow is afterwards."""
+    """A ctnetlink update request for a live flow, with the entry that results from it."""
 
     message: bytes
     entry: FlowEntry
 
 
 def flow_of(seed: int, number: int, orig_slot: int, reply_slot: int, *, mark: int) -> FlowEntry:
-    """Flow `number`; `mark` are the top 16 bits."""
+    """Generate random flow `number` of a seed. `mark` supplies the top 16 bits of its ct mark."""
     rng = Random(seed << 40 ^ number)
     kind = rng.random()
     v6 = _is_v6(orig_slot)
@@ -112,19 +111,22 @@ def flow_of(seed: int, number: int, orig_slot: int, reply_slot: int, *, mark: in
 
 
 def squatter_of(entry: FlowEntry) -> FlowEntry:
-    """A flow of the *other* node's own (no group in its mark) with the same reply tuple, which is
-    in the way of the replica. Only for flows with ports."""
+    """Return an unreplicated flow with the same reply tuple as `entry`, which blocks the insertion
+    of its replica. The entry must have ports.
+    """
     orig = replace(entry.key.orig, src=_other_host(entry.key.orig.src))
     return FlowEntry(FlowKey(entry.key.zone, orig), entry.reply, SEEN, LONG_S, 0, entry.tcp)
 
 
 def create_message(entry: FlowEntry) -> bytes:
-    """As packets would have made it: strict, its own timeout."""
+    """Build the request that creates an entry as packets would: strict, and with its own
+    timeout.
+    """
     return build_create(entry, pristine=False)
 
 
 def change_of(entry: FlowEntry, rng: Random) -> Change:
-    """One change of what may change in a flow's life."""
+    """Pick a random update of a flow: its mark, labels, sequence adjustment or protocol state."""
     match rng.randrange(4):
         case 0:
             mark = entry.mark & ~USER_MARK_MASK | rng.getrandbits(16)
@@ -146,7 +148,9 @@ def change_of(entry: FlowEntry, rng: Random) -> Change:
 
 
 def _forward(entry: FlowEntry, rng: Random) -> Change:
-    """The state goes on: a TCP flow is established, then closes; another is ASSURED."""
+    """Build the update that moves a flow to its next protocol state: established, closing or
+    ASSURED.
+    """
     tcp, status = entry.tcp, ASSURED
     if tcp is not None and not entry.status & IPS_ASSURED:
         tcp = TcpState(_ESTABLISHED, 0x23, 0x23, tcp.wscale_orig, rng.randrange(15))
@@ -159,7 +163,7 @@ def _forward(entry: FlowEntry, rng: Random) -> Change:
         sctp = replace(sctp, state=state)
     elif entry.key.orig.proto == _SCTP:
         sctp = SctpState(_SCTP_ESTABLISHED, rng.getrandbits(32), rng.getrandbits(32))
-    # `build_create` fixes the timeout of GRE: the kernel refuses another one (EPERM).
+    # `build_create` gives GRE a fixed timeout, and the kernel rejects a change with EPERM.
     timeout_s = None if entry.key.orig.proto == _GRE else LONG_S
     after = replace(
         entry, tcp=tcp, sctp=sctp, status=status, timeout_s=timeout_s or entry.timeout_s
@@ -171,7 +175,9 @@ def _forward(entry: FlowEntry, rng: Random) -> Change:
 
 
 def _protocol(kind: float, rng: Random, *, v6: bool) -> tuple[int, int, str | None]:
-    """(protocol, destination port, helper)."""
+    """Choose the protocol, destination port and conntrack helper for a random `kind` between 0 and
+    1.
+    """
     if kind < 0.60:
         return IPPROTO_TCP, rng.choice((80, 443, 8443)), None
     if kind < 0.63:
@@ -189,27 +195,33 @@ def _protocol(kind: float, rng: Random, *, v6: bool) -> tuple[int, int, str | No
 
 
 def _is_v6(slot: int) -> bool:
+    """Return True if flows in this slot use IPv6, as 40 % do."""
     return slot % 5 < 2
 
 
 def _address(slot: int, net: int, *, v6: bool) -> bytes:
-    """One host for each slot: protocols without ports need it."""
+    """Return the host address of a slot. Protocols without ports need a distinct host for each
+    slot.
+    """
     if v6:
         return ip_address(f"2001:db8:{net:x}::").packed[:8] + struct.pack(">Q", slot + 16)
     return bytes((10, net + (slot >> 16), slot >> 8 & 0xFF, slot & 0xFF))
 
 
 def _other_host(address: bytes) -> bytes:
+    """Return a different host address that no slot uses."""
     return address[:1] + bytes([address[1] ^ 0x80]) + address[2:]
 
 
 def _server(slot: int, *, v6: bool) -> bytes:
+    """Return the server address of a slot. Slots that share a port get different servers."""
     if v6:
         return ip_address("2001:db8:2::").packed[:12] + struct.pack(">I", 0x10000 + slot // _PORTS)
     return bytes((198, 51, 100, 10 + slot // _PORTS % 200))
 
 
 def _orig(slot: int, proto: int, dport: int) -> Tuple:
+    """Return the original tuple of an outbound flow in a slot."""
     v6 = _is_v6(slot)
     family = AF_INET6 if v6 else AF_INET
     src, dst = _address(slot, 0, v6=v6), _server(0, v6=v6)
@@ -222,6 +234,7 @@ def _orig(slot: int, proto: int, dport: int) -> Tuple:
 
 
 def _dnat_orig(slot: int, proto: int) -> Tuple:
+    """Return the original tuple of a flow in a slot that goes to a forwarded port of the VIP."""
     v6 = _is_v6(slot)
     vip = _V6_VIP if v6 else _V4_VIP
     family = AF_INET6 if v6 else AF_INET
@@ -229,19 +242,21 @@ def _dnat_orig(slot: int, proto: int) -> Tuple:
 
 
 def _reply(orig: Tuple, slot: int, *, dnat: bool, nat: bool) -> Tuple:
-    """Translated by the reply slot: its inner host, or a port of the VIP towards its server."""
+    """Return the reply tuple for a reply slot: DNAT to its internal host, SNAT to the VIP, or no
+    NAT.
+    """
     plain, v6 = inverse(orig), orig.family == AF_INET6
     if dnat:
         return replace(plain, src=_address(slot, 0x20, v6=v6), sport=8000 + slot % 1000)
     if not nat or orig.proto == _ESP:
         return plain
     vip, port = (_V6_VIP if v6 else _V4_VIP), 1024 + slot % _PORTS
-    # Both addresses and the port change: the server is what tells slots of one port apart.
+    # The server address changes too, because it distinguishes slots that have the same port.
     moved = replace(plain, src=_server(slot, v6=v6), dst=vip)
     if orig.proto in (IPPROTO_ICMP, IPPROTO_ICMPV6):
         return replace(moved, sport=port)
     if orig.proto == _GRE:
-        # nf_nat_core.c leaves the keys of GRE alone, so that the address must tell slots apart.
+        # nf_nat_core.c does not translate GRE keys, so the address must distinguish the slots.
         return replace(moved, src=_address(slot, 0x20, v6=v6))
     if orig.proto == _UDPLITE:  # Linux 7.3 tracks it by addresses alone.
         moved = replace(moved, src=_address(slot, 0x20, v6=v6))
@@ -249,18 +264,22 @@ def _reply(orig: Tuple, slot: int, *, dnat: bool, nat: bool) -> Tuple:
 
 
 def _labels(rng: Random) -> bytes:
+    """Return a random, non-empty set of conntrack labels."""
     return (rng.getrandbits(126) | 1).to_bytes(16, "little")
 
 
 def reborn(entry: FlowEntry, reply_slot: int) -> FlowEntry:
-    """A new life of a tuple that was just deleted: the same key, another translation."""
+    """Return a flow that reuses the original tuple of a deleted flow, with a different NAT
+    binding.
+    """
     dnat = entry.key.orig.dst in (_V4_VIP, _V6_VIP)
     return replace(entry, reply=_reply(entry.key.orig, reply_slot, dnat=dnat, nat=True))
 
 
 def heir(entry: FlowEntry, orig_slot: int) -> FlowEntry | None:
-    """Another host's flow with exactly the translation of one that was just deleted; None for
-    kinds without a translated port."""
+    """Return another host's flow that reuses the NAT binding of a deleted flow, or None if that
+    flow had no translated port.
+    """
     if not has_port_of_vip(entry):
         return None
     v6 = entry.key.orig.family == AF_INET6
@@ -269,6 +288,6 @@ def heir(entry: FlowEntry, orig_slot: int) -> FlowEntry | None:
 
 
 def has_port_of_vip(entry: FlowEntry) -> bool:
-    """SNAT of TCP or UDP to the VIP."""
+    """Return True if the flow is TCP or UDP with SNAT to the VIP."""
     snat = entry.reply.dst in (_V4_VIP, _V6_VIP)
     return snat and entry.key.orig.proto in (IPPROTO_TCP, IPPROTO_UDP)

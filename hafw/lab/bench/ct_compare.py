@@ -1,18 +1,13 @@
-"""Two conntrack tables read by pyroute2 and compared: the judge of replication. Shell.
+"""An independent check of replication: read two conntrack tables with pyroute2 and compare them.
 
-The reader shares nothing with `sync.conntrack.requests`: its request is written out here, and
-pyroute2 decodes what the kernel answers. pyroute2 maps two attributes wrongly (CTA_HELP as text
-though it is nested, CTA_LABELS as one number of fixed size); `EntryMessage` says what they are.
+The reader deliberately shares no code with `sync.conntrack`, so that one bug cannot hide itself.
 
-Compared: both tuples (so NAT), zone, helper, mark, labels, sequence adjustment, window scales, TCP
-state, all TCP flags but 0x08 (BE_LIBERAL) and 0x20 (MAXACK_SET), and 0x10 (DATA_UNACKNOWLEDGED:
-octets are under way) of the replica, which must not have it, and 0x04 (CLOSE_INIT) once the flow
-is over, which the replica must have; SCTP state and verification tags, synproxy and every status
-bit. Timeouts are judged by `timeout_problem`.
+The comparison covers both tuples (and so NAT), zone, helper, mark, labels, sequence adjustment,
+window scales, TCP and SCTP state, verification tags, synproxy and all status bits. It ignores the
+TCP flags BE_LIBERAL (0x08) and MAXACK_SET (0x20). A replica must not have DATA_UNACKNOWLEDGED
+(0x10), and must have CLOSE_INIT (0x04) once the flow has ended. `timeout_problem` checks timeouts.
 
-What the owner alone must have (a TCP or SCTP flow that was never ASSURED, a flow of no group) must
-not be on the replica. Tables live while they are read: `compare` reads twice, and only what
-differs both times counts.
+Flows of no group, and TCP or SCTP flows that were never ASSURED, must have no replica.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ import socket
 import struct
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -40,28 +35,35 @@ from hafw.flow import (
     TCP_OVER,
     mark_group,
 )
+from hafw.lab.bench.harness import Progress
 from hafw.lab.namespaces import call_in
 
 TCP_FLAGS_COMPARED = 0xFF & ~(0x08 | 0x20)
 _UNACKNOWLEDGED = 0x10
 TIMEOUT_SLACK_S = 3
-"""Timeouts are whole seconds, and the two tables are not read at one moment."""
+"""Timeouts are whole seconds, and the two tables are not read at the same moment."""
 AGAIN_AFTER_S = 1.0
 EXAMPLES_MAX = 5
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _DUMP = struct.pack("=IHHIIBBH", 20, 0x0101, 0x0301, 1, 0, 0, 0, 0)
-"""nlmsghdr IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP; nfgenmsg of no family: both."""
+"""A dump of both families: nlmsghdr (IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP) and
+nfgenmsg.
+"""
 
 
 _SENTINELS = [
     key.orig.src + struct.pack("=HH", 4 + len(key.orig.dst), kind) + key.orig.dst
     for key, kind in ((SENTINELS[AF_INET], 2), (SENTINELS[AF_INET6], 4))
 ]
-"""As they stand in a message: the source, CTA_IP_V4_DST or CTA_IP_V6_DST."""
+"""The addresses of hafw's sentinel entries, as they appear in a netlink message."""
 
 
 class EntryMessage(nfct_msg):  # type: ignore[misc]  # pyroute2 has no types
-    """A conntrack entry as the kernel writes it (linux/netfilter/nfnetlink_conntrack.h)."""
+    """A pyroute2 message class for conntrack entries (linux/netfilter/nfnetlink_conntrack.h).
+
+    It corrects two attributes that pyroute2 maps wrongly: CTA_HELP is nested, not text, and
+    CTA_LABELS has no fixed size.
+    """
 
     nla_map = tuple(
         {"CTA_HELP": ("CTA_HELP", "cta_help"), "CTA_LABELS": ("CTA_LABELS", "cdata")}.get(
@@ -75,7 +77,7 @@ class EntryMessage(nfct_msg):  # type: ignore[misc]  # pyroute2 has no types
 
 
 class Seen(NamedTuple):
-    """What of an entry is compared, field by field; `timeout_s` by its own rule."""
+    """The fields of a conntrack entry that are compared between owner and replica."""
 
     reply: tuple[Any, ...]
     status: int
@@ -92,29 +94,36 @@ class Seen(NamedTuple):
 
 
 Key = tuple[Any, ...]
-"""Zone, then the original tuple."""
+"""The zone, followed by the fields of the original tuple."""
 _FIELDS = [name for name in Seen._fields if name != "timeout_s"]
 
 
 def read_raw(space: str) -> list[bytes]:
-    """Every entry of a namespace's table as the kernel writes it: fast, so that tables which live
-    are read at nearly one moment. Raises KernelError if the dump breaks off."""
+    """Dump a namespace's conntrack table as undecoded netlink messages. Raise KernelError on
+    failure.
+
+    Decoding is left for later, so that two live tables can be read at almost the same moment.
+    """
     return call_in(space, lambda: list(_dump()))
 
 
 def decode_table(messages: list[bytes]) -> dict[Key, Seen]:
-    """What pyroute2 makes of it; some tenths of a millisecond an entry."""
+    """Decode dumped conntrack messages with pyroute2, which takes some 0.1 ms per entry."""
     return dict(_decoded(message) for message in messages)
 
 
 def raw_tuples(space: str) -> set[bytes]:
-    """Both tuples of every entry as the kernel writes them: enough to count what is missing, and
-    a hundred times as fast as decoding. Zones, sentinels and everything else are left out."""
+    """Return the undecoded original and reply tuples of a namespace's conntrack entries, without
+    hafw's sentinels.
+
+    This is enough to count missing entries, and a hundred times faster than decoding.
+    """
     found = {_both_tuples(message) for message in read_raw(space)}
     return {both for both in found if not any(source in both for source in _SENTINELS)}
 
 
 def _both_tuples(message: bytes) -> bytes:
+    """Return the bytes of the original and reply tuple attributes of a conntrack message."""
     # ctnetlink_fill_info: CTA_TUPLE_ORIG, then CTA_TUPLE_REPLY, then all else.
     (first,) = struct.unpack_from("=H", message, 20)
     (second,) = struct.unpack_from("=H", message, 20 + first)
@@ -122,7 +131,7 @@ def _both_tuples(message: bytes) -> bytes:
 
 
 def _dump() -> Iterator[bytes]:
-    """One conntrack message each."""
+    """Yield one netlink message for each conntrack entry of the current namespace."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12) as sock:
         sock.settimeout(10.0)
         sock.send(_DUMP)
@@ -141,6 +150,7 @@ def _dump() -> Iterator[bytes]:
 
 
 def _decoded(data: bytes) -> tuple[Key, Seen]:
+    """Decode one conntrack message into its key and the fields to compare."""
     message = EntryMessage(data)
     message.decode()
     get = message.get_attr
@@ -167,24 +177,28 @@ def _decoded(data: bytes) -> tuple[Key, Seen]:
         seqadj if any(seqadj) else None,
         synproxy,
         None if info is None else _values(info.get_attr("CTA_PROTOINFO_SCTP")),
-        # The kernel leaves the timeout out of what is about to go.
+        # The kernel omits the timeout of an entry that is about to expire.
         get("CTA_TIMEOUT") or 0,
     )
     return (get("CTA_ZONE") or 0, *_tuple(get("CTA_TUPLE_ORIG"))), seen
 
 
 def _pair(tcp: Any, prefix: str) -> tuple[Any, Any]:
+    """Return the ORIGINAL and REPLY values of a TCP attribute."""
     return tcp.get_attr(f"{prefix}ORIGINAL"), tcp.get_attr(f"{prefix}REPLY")
 
 
 def _values(nest: Any) -> tuple[Any, ...] | None:
-    """The values of a nest of numbers in the kernel's order; None if there is none or all are 0:
-    what ctnetlink creates has room for everything, what packets create has not."""
+    """Return the values of a nested attribute, or None if it is absent or all zero.
+
+    Entries created by ctnetlink have zeroed extensions that entries created by packets lack.
+    """
     values = () if nest is None else tuple(attr[1] for attr in nest["attrs"])
     return values if any(values) else None
 
 
 def _tuple(value: Any) -> tuple[Any, ...]:
+    """Flatten a nested conntrack tuple attribute into its addresses, protocol and ports."""
     return tuple(
         attr[1] for part in value["attrs"] if hasattr(part[1], "get_attr") for attr in
         part[1]["attrs"]
@@ -200,12 +214,17 @@ def timeout_problem(
     refreshed_s: float = 0.0,
     sends: bool = False,
 ) -> str:
-    """Why a replica's timeout is wrong, or nothing. `apart_s`: how much later than the owner's
-    table the replica's was read. It must not be below what the owner's flow has left, nor above
-    the greater of that and the hold. `refreshed_s`: how long ago packets may have refreshed the
-    owner's timer without an event since the flow was said last. The timer of one that `sends` also
-    changes its length in silence (nf_conntrack_proto_tcp.c: 300 s while octets are under way, 5
-    days after the ACK), so that its replica is only bound to outlive the next refresh."""
+    """Describe what is wrong with a replica's timeout, or return "" if it is acceptable.
+
+    The timeout must be at least the owner's, and at most the greater of the owner's and `hold_s`.
+    `apart_s` is the time between reading the two tables. `refreshed_s` is the time since the flow
+    was last replicated, during which packets may have refreshed the owner's timer without an
+    event.
+
+    The timeout of a flow that `sends` also changes its length without an event
+    (nf_conntrack_proto_tcp.c: 300 s with unacknowledged data, 5 days otherwise), so its replica
+    only has to outlive the next refresh.
+    """
     slack = TIMEOUT_SLACK_S + abs(apart_s)
     if replica_s < (min(owner_s, hold_s) if sends else owner_s) - slack - refreshed_s:
         return "timeout below the owner's"
@@ -216,18 +235,21 @@ def timeout_problem(
 
 @dataclass(slots=True)
 class Comparison:
-    """What differs, counted by field, with a few examples each."""
+    """The differences between two conntrack tables, counted by field, with a few examples of
+    each.
+    """
 
     owner: int = 0
-    """Flows that should have a replica."""
+    """The number of the owner's flows that should have a replica."""
     not_worth: int = 0
-    """Flows of the owner that should have none."""
+    """The number of the owner's flows that should have no replica."""
     replica: int = 0
     differences: Counter[str] = field(default_factory=Counter)
     examples: dict[str, list[str]] = field(default_factory=dict)
     keys: set[tuple[str, Key]] = field(default_factory=set)
 
     def note(self, what: str, key: Key, text: str) -> None:
+        """Record that the entry `key` differs in `what`, with `text` as an example."""
         self.differences[what] += 1
         self.keys.add((what, key))
         shown = self.examples.setdefault(what, [])
@@ -236,7 +258,9 @@ class Comparison:
 
 
 def worth_a_replica(key: Key, seen: Seen) -> bool:
-    """Of a group, and for TCP and SCTP also ASSURED."""
+    """Return True if a flow must be replicated: it belongs to a group and, for TCP and SCTP, is
+    ASSURED.
+    """
     early = key[3] in (IPPROTO_TCP, IPPROTO_SCTP) and not seen.status & IPS_ASSURED
     return mark_group(seen.mark) != 0 and not early
 
@@ -250,7 +274,9 @@ def compare_tables(
     sender: str = "",
     refreshed_s: float = 0.0,
 ) -> Comparison:
-    """Both tables entry by entry. Pure; entries that are in order are taken out of `replica`."""
+    """Compare two decoded conntrack tables entry by entry. Entries that the owner has are removed
+    from `replica`.
+    """
     result = Comparison(replica=len(replica))
     for key, mine in owner.items():
         theirs = replica.pop(key, None)
@@ -296,11 +322,14 @@ def compare(
     hold_s: int,
     sender: str = "",
     refreshed_s: float = 0.0,
-    say: Callable[[str], None] = lambda _text: None,
+    say: Progress = lambda _text: None,
 ) -> Comparison:
-    """The tables of two namespaces, at rest but for what expires, and for the flows of the host
-    `sender`, whose packets have refreshed their timers for up to `refreshed_s`. If anything
-    differs both are read once more, and only what differs both times is kept."""
+    """Read and compare the conntrack tables of two namespaces.
+
+    If anything differs, both are read again and only lasting differences are kept. The tables must
+    be idle, except for expiry and for the flows of the host `sender`, whose packets may have
+    refreshed their timers for up to `refreshed_s`.
+    """
 
     def once() -> Comparison:
         say("reading both tables")

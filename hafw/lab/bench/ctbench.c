@@ -1,14 +1,14 @@
-/* The loops beside which ct_sync is measured: they do what the kernel asks for and nothing else.
+/* The load generator and baselines of bench-sync. Each loop does only the unavoidable kernel work.
  *
- *   ctbench receive               take conntrack events until SIGTERM (floor of the owner's side)
- *   ctbench receive DEVICE...     and send a small datagram over each device for what has come
- *   ctbench insert FILE RATE N L  send the requests in FILE, N in one system call, RATE a second (0:
- *                                 as fast as it goes); L=1 keeps an event socket open beside it that
- *                                 drops what this program asked for (floor of the replica's side)
- *   ctbench stamp FILE            write when each entry was made, until SIGTERM
- *   ctbench packets RATE COUNT    one UDP packet for each of COUNT flows
+ *   ctbench receive               receive conntrack events until SIGTERM (the owner's baseline)
+ *   ctbench receive DEVICE...     also send a small datagram on each interface for each batch
+ *   ctbench insert FILE RATE N L  send the requests in FILE, N per system call, RATE per second (0:
+ *                                 unlimited); L=1 also keeps an event socket open that filters out
+ *                                 this program's own events (the replica's baseline)
+ *   ctbench stamp FILE            write the creation time of each entry to FILE until SIGTERM
+ *   ctbench packets RATE COUNT    send one UDP packet for each of COUNT flows
  *
- * One line of JSON on stdout at the end. In the network namespace it is started in.
+ * The program works in the network namespace it is started in, and prints one line of JSON on exit.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -77,7 +77,7 @@ static uint32_t port_of(int fd)
 	return address.nl_pid;
 }
 
-/* One batch of datagrams; 0 if none wait, -1 after an overrun. */
+/* Receive one batch of datagrams. Return their number, or -1 after an overrun. */
 static char buffers[VLEN][SLOT];
 static struct mmsghdr headers[VLEN];
 
@@ -150,7 +150,7 @@ static int floor_receive(int links, char **devices)
 	return 0;
 }
 
-/* Keep every message away whose nlmsg_pid is `port` (classic BPF loads are big-endian). */
+/* Filter out every message whose nlmsg_pid is `port` (classic BPF loads are big-endian). */
 static void drop_echo(int fd, uint32_t port)
 {
 	struct sock_filter code[] = {
@@ -174,7 +174,7 @@ static void wait_until(uint64_t at_ns)
 		;
 }
 
-/* Errors of what was just sent: they wait when send() returns. */
+/* Read the errors of the requests just sent. They are already queued when send() returns. */
 static uint64_t errors(int fd, int *first)
 {
 	static char answers[1 << 16];
@@ -243,9 +243,9 @@ static int insert(const char *path, double rate, unsigned batch, int listens)
 	return 0;
 }
 
-/* What `stamp` writes for each NEW event. */
+/* The record that `stamp` writes for each NEW event. */
 struct record {
-	uint64_t kernel_ns; /* CTA_TIMESTAMP_EVENT: made by the kernel with the event; or 0 */
+	uint64_t kernel_ns; /* CTA_TIMESTAMP_EVENT: set by the kernel with the event, or 0 */
 	uint64_t seen_ns;   /* when it was received here, CLOCK_REALTIME */
 	uint32_t length;
 	char tuple[TUPLE_MAX + 4];
@@ -322,7 +322,7 @@ static uint16_t checksum(const void *header)
 	return (uint16_t)~(sum + (sum >> 16));
 }
 
-/* From 10.64.0.0/10 to 198.51.100.10, every packet of another host: a flow each. */
+/* Send packets from 10.64.0.0/10 to 198.51.100.10. Each has a new source, and so starts a flow. */
 static int packets(double rate, unsigned count)
 {
 	struct sockaddr_in to = { .sin_family = AF_INET, .sin_addr.s_addr = htonl(0xc633640a) };

@@ -1,18 +1,17 @@
-"""What a packet of an established flow costs a gateway, beside the same gateway with a plain nft
-ruleset. Shell.
+"""bench-forward: the CPU time to forward a packet of an established flow, hafw against plain nft.
 
 ::
 
     client --- lan0, hv1-lan  gateway  hv1-wan, wan0 --- server
 
-No daemon runs: no packet of an established flow meets one. The gateway has the lab's policy, the
-gates of its virtual MAC devices, and the rules of a gateway with so many segments (the devices of
-most are missing, which no packet notices). With the plain ruleset it has no gate. The client's
-packets are translated to a VIP, and dropped where they arrive at the server. What the way to the
-gateway costs by itself is measured by dropping them there, and taken off both.
+No daemon runs, because packets of established flows never reach one. As hafw, the gateway has the
+lab's policy and the gates on its virtual MAC interfaces. The rules are compiled for 2 or 50
+segments; the extra interfaces do not exist, which makes no difference to a packet. With plain nft
+the gateway has no gates.
 
-Each round measures every system once, on one CPU; the least of all rounds counts, for whatever
-else the machine does only adds to it.
+The client's packets are translated to a VIP and dropped on arrival at the server. The cost of
+reaching the gateway is measured by dropping them there, and is subtracted from both results. Each
+round measures every system once on one CPU. The minimum counts, because other work can only add.
 """
 
 from __future__ import annotations
@@ -20,11 +19,12 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,22 +34,28 @@ from cluster.gate import attach as gate
 from cluster.gate import deadlines as gate_page
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.errors import StateError
 from hafw.kernel.netns import entered
 from hafw.kernel.nftables import Nftables
-from hafw.lab.bench.figures import Figure, beside
-from hafw.lab.bench.forward_network import (
-    ADDRESSES,
-    PORT,
-    VIRTUAL_MAC,
-    build_network,
-    drop_at,
-    open_flows,
-    plain_rules,
-    remove_network,
+from hafw.lab.bench.harness import (
+    Figure,
+    Progress,
+    add_namespaces,
+    compile_program,
+    cpu_count,
+    delete_namespaces,
+    describe_machine,
+    each_round,
+    load_average,
+    load_nft,
+    ratio_figure,
+    render_figures,
+    run_command,
+    run_in,
+    run_ip,
+    scratch_directory,
+    socket_in,
 )
-from hafw.lab.bench.sync_network import inside
-from hafw.lab.bench.tools import compile_program
-from hafw.lab.drills.report import table
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
 from hafw.policy.load import load_policy
@@ -57,17 +63,36 @@ from hafw.policy.load import load_policy
 SEGMENTS = (2, 50)
 FLOWS = 1000
 PACKETS = 50_000
-"""In one measurement: a third of a second."""
+"""The number of packets in one measurement, which takes about a third of a second."""
 AIM = "<= 1.1"
-_BASE, _PLAIN = "base", "plain"
+LAB_CLUSTER = Path(__file__).parents[1] / "cluster.yaml"
 _GROUP = 1
 _LEASE_NS, _RENEW_S = 1_500_000_000, 0.1
 
-Say = Callable[[str], None]
+
+PORT = 9
+ADDRESSES = {4: ("192.0.2.10", "198.51.100.10"), 6: ("2001:db8:1::10", "2001:db8:2::10")}
+"""The addresses of the client and the server, by IP version."""
+VIRTUAL_MAC = "00:00:5e:00:01:01"
+_VIPS = {4: ("192.0.2.254", "198.51.100.254"), 6: ("2001:db8:1::fe", "2001:db8:2::fe")}
+_FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+_PORT_MIN = 1024
+_ANSWER_S = 5.0
+_SYSCTLS = (
+    "net.ipv4.ip_forward=1",
+    "net.ipv6.conf.all.forwarding=1",
+    "net.ipv4.conf.all.rp_filter=0",
+    "net.ipv4.conf.default.rp_filter=0",
+    "net.ipv4.conf.all.arp_ignore=1",
+    "net.ipv4.conf.all.arp_announce=2",
+    "net.netfilter.nf_conntrack_events=1",
+    "net.netfilter.nf_conntrack_udp_timeout=3600",
+    "net.netfilter.nf_conntrack_udp_timeout_stream=3600",
+)
 
 
 class ForwardReport(msgspec.Struct):
-    """`load`: the machine's before and after, without which CPU time says little."""
+    """The result of bench-forward or bench-dispatch, with the load average before and after."""
 
     kernel: str
     cpus: int
@@ -76,139 +101,159 @@ class ForwardReport(msgspec.Struct):
     figures: list[Figure]
 
 
-def measure_forward(rounds: int, say: Say, segments: Sequence[int] = SEGMENTS) -> ForwardReport:
-    """Raises HafwError."""
-    load = os.getloadavg()[0]
-    say("a client, a gateway and a server")
-    with forwarding_world() as world:
-        documents = {f"hafw, {count} segments": gateway_rules(count) for count in segments}
-        world.load(next(iter(documents.values())))
-        open_flows(world.client, world.server, FLOWS)
-        drop_at(world.server, "wan0")
-        least: dict[tuple[str, int], int] = {}
-        for number in range(rounds):
-            for system in (_BASE, _PLAIN, *documents):
-                say(f"round {number + 1} of {rounds}: {system}")
-                world.carry(system, documents.get(system))
+def measure_forward(
+    rounds: int, say: Progress, segments: Sequence[int] = SEGMENTS
+) -> ForwardReport:
+    """Measure the ns per forwarded packet for hafw with each number of segments, and for plain
+    nft.
+    """
+    load = load_average()
+    rulesets = {f"hafw, {count} segments": gateway_rules(count) for count in segments}
+    samples: dict[tuple[str, int], list[int]] = defaultdict(list)
+    say("building a client, a gateway and a server")
+    with forwarding_testbed() as testbed:
+        testbed.establish_flows(next(iter(rulesets.values())))
+        setups: dict[str, Callable[[], None]] = {
+            "base": testbed.use_ingress_drop,
+            "plain": testbed.use_plain_nft,
+            **{system: partial(testbed.use_hafw, rules) for system, rules in rulesets.items()},
+        }
+        for number in each_round(rounds, say):
+            for system, set_up in setups.items():
+                set_up()
                 for family in (4, 6):
-                    ns = world.send(family, cpu=number % world.cpus)
-                    least[system, family] = min(ns, least.get((system, family), ns))
+                    samples[system, family].append(testbed.send(family, number % cpu_count()))
+
+    def cost(system: str, family: int) -> float:
+        return float(min(samples[system, family]) - min(samples["base", family]))
+
     figures = [
-        beside(
-            f"IPv{family}", system, _own(least, system, family), "ns",
-            _own(least, _PLAIN, family), aim=AIM,
+        ratio_figure(
+            f"IPv{family}", system, cost(system, family), "ns", cost("plain", family), aim=AIM
         )
-        for system in documents
+        for system in rulesets
         for family in (4, 6)
-    ]  # fmt: skip
-    loads = (load, os.getloadavg()[0])
-    return ForwardReport(platform.release(), os.cpu_count() or 1, loads, rounds, figures)
-
-
-def _own(least: dict[tuple[str, int], int], system: str, family: int) -> float:
-    return float(least[system, family] - least[_BASE, family])
+    ]
+    return ForwardReport(platform.release(), cpu_count(), (load, load_average()), rounds, figures)
 
 
 def gateway_rules(segments: int) -> dict[str, Any]:
-    """The rules of the lab's policy for a gateway with so many segments."""
-    folder = Path(__file__).parents[1]
-    cluster = _with_segments(load_cluster(folder / "cluster.yaml"), segments)
-    return compile_policy(load_policy(folder / "policy.yaml", cluster), cluster, "gw1")
+    """Compile the lab's policy to nftables JSON for a gateway with this number of segments."""
+    cluster = _with_segments(load_cluster(LAB_CLUSTER), segments)
+    policy = load_policy(LAB_CLUSTER.with_name("policy.yaml"), cluster)
+    return compile_policy(policy, cluster, "gw1")
 
 
 def _with_segments(cluster: ClusterConfig, count: int) -> ClusterConfig:
-    made = msgspec.json.decode(cluster.model_dump_json(by_alias=True, exclude_none=True))
-    gateways = [node for node in made["nodes"].values() if node["segments"]]
+    """Return the cluster configuration with VLAN segments added until it has `count` segments."""
+    document = msgspec.json.decode(cluster.model_dump_json(by_alias=True, exclude_none=True))
+    gateways = [node for node in document["nodes"].values() if node["segments"]]
     for number in range(len(gateways[0]["segments"]), count):
         name, net = f"s{number}", f"10.{number}.0"
         for host, node in enumerate(gateways, 1):
             addresses = [f"{net}.{host}/24", f"fd00:{number:x}::{host}/64"]
             node["segments"][name] = {"device": f"vlan{number}", "addresses": addresses}
-        made["groups"]["main"]["vips"][name] = [f"{net}.254", f"fd00:{number:x}::fe"]
-    return ClusterConfig.model_validate(made)
+        document["groups"]["main"]["vips"][name] = [f"{net}.254", f"fd00:{number:x}::fe"]
+    return ClusterConfig.model_validate(document)
 
 
-class _World:
-    """The namespaces, and the gateway in one state after the other."""
+class ForwardingTestbed:
+    """A client, a gateway and a server in namespaces, where the gateway's ruleset can be
+    swapped.
+    """
 
     def __init__(self, names: Sequence[str], program: Path) -> None:
         self.client, self.gateway, self.server = names
-        self.cpus = os.cpu_count() or 1
         self._program = program
         self._paths = NodePaths(self.gateway)
         with entered(self.gateway):
             self._nft = Nftables()
         gate_page.ensure_map(self._paths)
         self._ending = threading.Event()
-        self._lease = threading.Thread(target=self._hold)
+        self._lease = threading.Thread(target=self._renew_gates)
         self._lease.start()
 
-    def _hold(self) -> None:
-        """Keep the gates open, as leased does."""
+    def _renew_gates(self) -> None:
+        """Renew the gate deadlines until the testbed is closed, as hafw-leased would."""
         writer = gate_page.GateWriter.open(self._paths)
         while not self._ending.wait(_RENEW_S):
             until = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + _LEASE_NS
             writer.store(_GROUP, announce_ns=until, accept_ns=until)
         writer.close()
 
-    def load(self, document: dict[str, Any]) -> None:
-        self._nft.json_cmd(document)
+    def establish_flows(self, ruleset: dict[str, Any]) -> None:
+        """Open the UDP flows through a hafw ruleset, then make the server drop their packets."""
+        self._nft.json_cmd(ruleset)
+        open_flows(self.client, self.server, FLOWS)
+        drop_at(self.server, "wan0")
 
-    def carry(self, system: str, document: dict[str, Any] | None) -> None:
-        """Rules and gates of `system`, and nothing else's."""
+    def _clear_gateway(self) -> None:
+        """Remove the gateway's gates and nftables rules."""
         with entered(self.gateway):
             for device in gate.pinned_devices(self._paths):
                 gate.forget_device(self._paths, device)
-        inside(self.gateway, "nft", "flush", "ruleset")
-        if system == _BASE:
-            drop_at(self.gateway, "lan0")
-        elif document is None:
-            inside(self.gateway, "nft", "-f", "-", stdin=plain_rules())
-        else:
-            self.load(document)
-            self._open_gates()
+        run_in(self.gateway, "nft", "flush", "ruleset")
+
+    def use_ingress_drop(self) -> None:
+        """Make the gateway drop the packets on arrival, to measure the cost of reaching it."""
+        self._clear_gateway()
+        drop_at(self.gateway, "lan0")
+
+    def use_plain_nft(self) -> None:
+        """Give the gateway the plain nft ruleset and no gates."""
+        self._clear_gateway()
+        load_nft(self.gateway, plain_rules())
+
+    def use_hafw(self, ruleset: dict[str, Any]) -> None:
+        """Give the gateway a compiled hafw ruleset and open gates."""
+        self._clear_gateway()
+        self._nft.json_cmd(ruleset)
+        self._open_gates()
 
     def _open_gates(self) -> None:
+        """Attach the gate programs to the gateway's virtual MAC interfaces."""
         with entered(self.gateway):
             for device in ("hv1-lan", "hv1-wan"):
                 gate.attach(self._paths, _GROUP, device, socket.if_nametoindex(device))
 
     def send(self, family: int, cpu: int) -> int:
-        """Nanoseconds a packet."""
-        words = [
-            *("lan0", VIRTUAL_MAC, *ADDRESSES[family], str(PORT)),
-            *(str(FLOWS), str(PACKETS), str(cpu), str(ksoftirqd(cpu))),
-        ]
-        return int(inside(self.client, str(self._program), *words))
+        """Send one batch of packets of an IP family from one CPU, and return the ns per packet."""
+        path = ("lan0", VIRTUAL_MAC, *ADDRESSES[family])
+        return time_packets(self._program, self.client, path, PACKETS, cpu)
 
     def close(self) -> None:
         self._ending.set()
         self._lease.join()
         self._nft.close()
-        remove_network([self.client, self.gateway, self.server])
+        delete_namespaces([self.client, self.gateway, self.server])
         if self._paths.bpf.is_dir():
             gate.forget_all(self._paths)
 
 
 @contextmanager
-def forwarding_world() -> Iterator[_World]:
+def forwarding_testbed() -> Iterator[ForwardingTestbed]:
+    """Create a client, a gateway and a server in namespaces, and remove them afterwards."""
     names = [f"hafw-forward-{os.getpid()}-{end}" for end in ("client", "gateway", "server")]
-    with tempfile.TemporaryDirectory() as folder:
-        program = compile_program(Path(folder), "forward_packets")
-        try:
-            build_network(names)
-            world = _World(names, program)
-        except BaseException:
-            remove_network(names)
-            raise
-        try:
-            yield world
-        finally:
-            world.close()
+    with scratch_directory() as directory, ExitStack() as stack:
+        program = compile_program(directory, "forward_packets")
+        stack.callback(delete_namespaces, names)
+        build_forwarding_network(names)
+        yield stack.enter_context(closing(ForwardingTestbed(names, program)))
+
+
+def time_packets(program: Path, namespace: str, path: Sequence[str], count: int, cpu: int) -> int:
+    """Send `count` packets of the UDP flows with forward_packets.c, and return the ns per packet.
+
+    `path` is the outgoing interface, the destination MAC, and the source and destination address.
+    """
+    arguments = (program, *path, PORT, FLOWS, count, cpu, ksoftirqd(cpu))
+    return int(run_in(namespace, *map(str, arguments)))
 
 
 def ksoftirqd(cpu: int) -> int:
-    """Its pid; 0 if it is in another pid namespace."""
+    """Return the pid of a CPU's ksoftirqd thread, or 0 if it is not visible in this pid
+    namespace.
+    """
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if (folder / "comm").read_text() == f"ksoftirqd/{cpu}\n":
@@ -217,26 +262,102 @@ def ksoftirqd(cpu: int) -> int:
 
 
 def render_forward(report: ForwardReport) -> str:
-    """One row a figure. Pure."""
-    rows = [
-        (
-            "" if figure.ratio is None else f"{figure.ratio:.2f}",
-            figure.name,
-            figure.system,
-            f"{figure.value:.0f}",
-            "" if figure.floor is None else f"{figure.floor:.0f}",
-            figure.aim,
+    """Format a bench-forward report as a table."""
+    machine = describe_machine(report.kernel, report.cpus, report.load)
+    title = f"CPU time per forwarded packet, best of {report.rounds} rounds on {machine}"
+    return render_figures(title, report.figures, baseline="plain nft")
+
+
+def build_forwarding_network(names: Sequence[str]) -> None:
+    """Create and connect the client, gateway and server namespaces of the forwarding
+    benchmarks.
+    """
+    client, gateway, server = names
+    add_namespaces(names)
+    for name in names:
+        run_in(name, "sysctl", "-qw", "net.ipv6.conf.default.accept_dad=0")
+    run_in(gateway, "sysctl", "-qw", *_SYSCTLS)
+    for side, (end, device) in enumerate(((client, "lan0"), (server, "wan0"))):
+        virtual = f"hv1-{device[:-1]}"
+        run_command("ip", "link", "add", device, "netns", end, "type", "veth",
+            "peer", device, "netns", gateway)  # fmt: skip
+        own4, own6 = ADDRESSES[4][side], ADDRESSES[6][side]
+        vip4, vip6 = _VIPS[4][side], _VIPS[6][side]
+        run_ip(end, f"link set {device} up", f"address add {own4}/24 dev {device}",
+               f"address add {own6}/64 dev {device}")  # fmt: skip
+        run_ip(
+            gateway,
+            f"link set {device} up",
+            f"address add {own4.removesuffix('0')}/24 dev {device}",
+            f"address add {own6.removesuffix('0')}/64 dev {device}",
+            f"link add {virtual} link {device} address {VIRTUAL_MAC} type macvlan mode private",
+            f"link set {virtual} addrgenmode none",
+            f"link set {virtual} up",
+            f"address add {vip4}/32 dev {virtual}",
+            f"address add {vip6}/128 dev {virtual}",
         )
-        for figure in report.figures
-    ]
-    head = ("hafw / plain", "family", "of", "ns a packet", "plain nft", "aim")
-    before, after = report.load
-    line = (
-        f"established flows, the least of {report.rounds} rounds on Linux {report.kernel}, "
-        f"{report.cpus} CPUs, load {before:.2f} before and {after:.2f} after"
-    )
-    return "\n".join([line, *table(head, rows)]) + "\n"
+    run_ip(client, f"route add default via {_VIPS[4][0]}", f"route add ::/0 via {_VIPS[6][0]}")
 
 
-def forward_to_json(report: ForwardReport) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
+def drop_at(space: str, device: str) -> None:
+    """Drop the benchmark's packets at the ingress hook of an interface."""
+    rule = f"udp dport {PORT} drop;"
+    hook = f'type filter hook ingress device "{device}" priority -500;'
+    text = f"table netdev arrival {{ chain drops {{ {hook} {rule} }}; }}\n"
+    load_nft(space, text)
+
+
+def plain_rules() -> str:
+    """Return the baseline nft ruleset of a gateway without hafw: stateful forwarding with SNAT."""
+    return f"""
+table inet plain {{
+  chain forward {{ type filter hook forward priority filter; policy drop;
+    ct state established,related accept
+    ct state invalid drop
+    iifname "hv1-lan" accept
+  }}
+  chain translate {{ type nat hook postrouting priority srcnat;
+    oifname "wan0" meta nfproto ipv4 snat ip to {_VIPS[4][1]}
+    oifname "wan0" meta nfproto ipv6 snat ip6 to {_VIPS[6][1]}
+  }}
+}}
+"""
+
+
+def open_flows(
+    client: str, server: str, flows: int, addresses: Mapping[int, tuple[str, str]] = ADDRESSES
+) -> None:
+    """Establish `flows` UDP flows per IP family from the client to the server. Raise StateError on
+    failure.
+    """
+    for family, (own, far) in addresses.items():
+        with socket_in(server, socket.SOCK_DGRAM, _FAMILIES[family]) as server_socket:
+            server_socket.bind((far, PORT))
+            server_socket.settimeout(_ANSWER_S)
+            thread = threading.Thread(target=_echo, args=(server_socket, 2 * flows), daemon=True)
+            thread.start()
+            for number in range(flows):
+                _open_flow(client, family, (own, _PORT_MIN + number), (far, PORT))
+            thread.join()
+
+
+def _echo(server_socket: socket.socket, count: int) -> None:
+    """Echo `count` datagrams, or fewer if the socket times out."""
+    with suppress(TimeoutError):
+        for _ in range(count):
+            text, peer = server_socket.recvfrom(16)
+            server_socket.sendto(text, peer)
+
+
+def _open_flow(space: str, family: int, own: tuple[str, int], far: tuple[str, int]) -> None:
+    """Establish one UDP flow with two round trips. Raise StateError if a reply is missing."""
+    with socket_in(space, socket.SOCK_DGRAM, _FAMILIES[family]) as sock:
+        sock.settimeout(_ANSWER_S)
+        sock.bind(own)
+        sock.connect(far)
+        try:
+            for _ in range(2):
+                sock.send(b"x")
+                sock.recv(16)
+        except OSError as error:
+            raise StateError(f"no answer from {far[0]} through the gateway: {error}") from None

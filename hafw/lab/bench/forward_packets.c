@@ -1,11 +1,11 @@
-/* Sends packets of many UDP flows from one CPU, and says what they cost it.
+/* Send packets of many UDP flows from one CPU, and print the CPU time per packet in nanoseconds.
  *
  *   forward_packets DEVICE MAC SOURCE DESTINATION PORT FLOWS COUNT CPU KSOFTIRQD
  *
- * One packet of each flow in turn, from source port 1024 on to PORT, in frames to MAC. On veth the
- * receivers' whole way runs in this CPU's softirqs, within a system call of this process or in the
- * thread KSOFTIRQD (its pid; 0: not to be seen from here). So the run time of both is what the
- * packets cost, here and at everybody they meet. Prints nanoseconds a packet.
+ * The flows take turns. Their source ports start at 1024, and their frames go to MAC. On veth, all
+ * receivers process a packet in this CPU's softirqs: either within a system call of this process
+ * or in the thread KSOFTIRQD (its pid, or 0 if it is not visible). The run time of the two is
+ * therefore the cost of the packet's whole path.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -48,7 +48,7 @@ static uint16_t checksum(uint32_t sum)
 	return htons((uint16_t)~sum);
 }
 
-/* Returns the frame's length. */
+/* Build the frame of one flow and return its length. */
 static int build(uint8_t *frame, const uint8_t *mac, const char *source, const char *destination,
 		 int from, int to)
 {

@@ -1,38 +1,48 @@
-"""What each daemon costs while nothing happens, leased beside its floor in the same run. Shell.
+"""bench-rest: the CPU time and wake-ups of each daemon in an idle cluster.
 
-In the lab, ready and calm. Then all nodes are powered off, and on each the floor's loop
-(`idle_floor`) runs over the same wires, at the same pace and for as long. Nothing passes or
-fails on a figure.
+A daemon's figures include its root helper. For the baseline, all nodes are powered off, and the
+bare loops of `idle_floor` run on the same links, at the same pace and for the same time.
 """
 
 from __future__ import annotations
 
-import os
 import platform
 import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Callable
 
 import msgspec
 
 from hafw.errors import StateError
-from hafw.lab.bench.figures import Figure, beside
-from hafw.lab.bench.idle_floor import SETTLE_S, FloorSays, wakes_of
-from hafw.lab.bench.tools import cpu_ns
-from hafw.lab.drills.report import table
-from hafw.lab.lab import DAEMONS, Lab
+from hafw.lab.bench.harness import (
+    Figure,
+    Progress,
+    UsageMeter,
+    cpu_count,
+    daemon_pids,
+    describe_machine,
+    lab_from_files,
+    load_average,
+    ratio_figure,
+    render_figures,
+    scratch_directory,
+    wakeup_count,
+)
+from hafw.lab.bench.idle_floor import FloorResult
+from hafw.lab.bench.systems import SETTLE_S
+from hafw.lab.drills.run import lab_for_drills
+from hafw.lab.lab import Lab
+from hafw.lab.recipe import drawn_files
 from hafw.node.local.client import LocalClient, Unavailable
 
-FLOOR_ENDS_S = 20.0
+LAB_SETTLE_S = 5.0
+FLOOR_TIMEOUT_S = 20.0
 AIM = "30: 3 % of a core"
-
-Say = Callable[[str], None]
 
 
 class RestReport(msgspec.Struct):
-    """`load`: the machine's before and after, without which CPU time says little."""
+    """The result of bench-rest, with the load average before and after."""
 
     kernel: str
     cpus: int
@@ -42,61 +52,72 @@ class RestReport(msgspec.Struct):
     figures: list[Figure]
 
 
-def measure_rest(lab: Lab, seconds: float, say: Say) -> RestReport:
-    """The lab must be ready; its nodes were off and on afterwards. Raises HafwError."""
-    load = os.getloadavg()[0]
-    active = _active(lab)
-    say(f"the daemons of {len(lab.config.nodes)} nodes for {seconds:g} s")
-    spent, woken = _watch(lab, seconds)
-    if _active(lab) != active:
-        raise StateError("the group moved meanwhile: that was no rest")
-    say(f"the floor for {seconds:g} s")
-    floors = _floors(lab, seconds)
+def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
+    """Measure the idle daemons in the default lab, then hafw-leased with more segments."""
+    with lab_for_drills(Lab(), say) as lab:
+        say("waiting for the cluster to settle")
+        time.sleep(LAB_SETTLE_S)
+        report = measure_rest(lab, seconds, say)
+    if segments > 2:
+        with scratch_directory() as directory:
+            larger = lab_from_files(drawn_files(directory, 2, 1, segments))
+            with lab_for_drills(larger, say):
+                time.sleep(LAB_SETTLE_S)
+                report.figures += measure_segments(report, larger, seconds, say)
+    return report
+
+
+def measure_rest(lab: Lab, seconds: float, say: Progress) -> RestReport:
+    """Measure the idle daemons of a ready lab and their baselines. This power-cycles all nodes."""
+    load = load_average()
+    active = _active_node(lab)
+    say(f"measuring the daemons of {len(lab.config.nodes)} nodes for {seconds:g} s")
+    usage = _sample_daemons(lab, seconds)
+    if _active_node(lab) != active:
+        raise StateError("the group moved during the measurement, so the cluster was not idle")
+    say(f"measuring the baseline for {seconds:g} s")
+    floors = _run_floors(lab, seconds)
     figures = []
-    for node in lab.config.nodes:
+    for node, daemons in usage.items():
         name = f"{node} (ACTIVE)" if node == active else node
-        least = 0.0
-        for daemon, ns in spent[node].items():
-            cpu = f"CPU, {name}", daemon, ns / 1e6, "ms/s"
-            wakes = f"wake-ups, {name}", daemon, woken[node, daemon], "1/s"
+        floor_ms = 0.0
+        for daemon, (cpu_ms, wakeups) in daemons.items():
+            cpu = f"CPU, {name}", daemon, cpu_ms, "ms/s"
+            wakes = f"wake-ups, {name}", daemon, wakeups, "1/s"
             if (floor := floors.get((node, daemon))) is None:
                 figures += [Figure(*cpu), Figure(*wakes)]
                 continue
-            least += (share := floor.cpu_ns / floor.wall_ns * 1e3)
-            figures += [beside(*cpu, share), beside(*wakes, floor.wakes / floor.wall_ns * 1e9)]
-        total = sum(spent[node].values()) / 1e6
-        figures.append(beside(f"CPU, {name}", "all", total, "ms/s", least, aim=AIM))
-    python = f"Python {platform.python_version()}{'' if _optimized() else ' built without PGO'}"
-    loads = (load, os.getloadavg()[0])
-    return RestReport(platform.release(), os.cpu_count() or 1, python, loads, seconds, figures)
+            floor_ms += (share := floor.cpu_ns / floor.wall_ns * 1e3)
+            figures.append(ratio_figure(*cpu, share))
+            figures.append(ratio_figure(*wakes, floor.wakes / floor.wall_ns * 1e9))
+        total = sum(cpu_ms for cpu_ms, _ in daemons.values())
+        figures.append(ratio_figure(f"CPU, {name}", "all", total, "ms/s", floor_ms, aim=AIM))
+    # A Python with profile-guided optimization needs a fifth less CPU time.
+    optimized = "--enable-optimizations" in str(sysconfig.get_config_var("CONFIG_ARGS"))
+    python = f"Python {platform.python_version()}{'' if optimized else ' built without PGO'}"
+    loads = (load, load_average())
+    return RestReport(platform.release(), cpu_count(), python, loads, seconds, figures)
 
 
-def measure_segments(few: RestReport, lab: Lab, seconds: float, say: Say) -> list[Figure]:
-    """What leased costs in a lab like the one of `few` with more segments, beside that one."""
+def measure_segments(few: RestReport, lab: Lab, seconds: float, say: Progress) -> list[Figure]:
+    """Measure idle hafw-leased in a lab with many segments, against its figures in `few`."""
     count = len(lab.config.nodes[lab.gateways[0]].segments)
-    active = _active(lab)
-    say(f"the daemons with {count} segments for {seconds:g} s")
-    spent, _ = _watch(lab, seconds)
+    active = _active_node(lab)
+    say(f"measuring the daemons with {count} segments for {seconds:g} s")
+    usage = _sample_daemons(lab, seconds)
     before = {figure.name: figure.value for figure in few.figures if figure.system == "leased"}
     figures = []
     for node in lab.gateways:
         name = f"CPU, {node} (ACTIVE)" if node == active else f"CPU, {node}"
-        ms = spent[node]["leased"] / 1e6
-        with_few = before.get(name)
-        if with_few is None:
-            raise StateError(f"another node is ACTIVE than with few segments: {active}")
-        said = f"{name}, {count} segments"
-        figures.append(beside(said, "leased", ms, "ms/s", with_few, aim="ratio 1.5"))
+        if name not in before:
+            raise StateError(f"cannot compare the labs: {active} is ACTIVE only in the second")
+        label, (ms, _) = f"{name}, {count} segments", usage[node]["leased"]
+        figures.append(ratio_figure(label, "leased", ms, "ms/s", before[name], aim="ratio 1.5"))
     return figures
 
 
-def _optimized() -> bool:
-    """A build with --enable-optimizations needs a fifth less."""
-    return "--enable-optimizations" in str(sysconfig.get_config_var("CONFIG_ARGS"))
-
-
-def _active(lab: Lab) -> str:
-    """Of the first group. Raises StateError."""
+def _active_node(lab: Lab) -> str:
+    """Return the node that is ACTIVE for the first group. Raise StateError if there is none."""
     for node in lab.gateways:
         answer = LocalClient(lab.paths(node)).ask_leased()
         if not isinstance(answer, Unavailable) and answer.groups[0].active:
@@ -104,33 +125,25 @@ def _active(lab: Lab) -> str:
     raise StateError("no node is ACTIVE")
 
 
-def _watch(
-    lab: Lab, seconds: float
-) -> tuple[dict[str, dict[str, float]], dict[tuple[str, str], float]]:
-    """CPU nanoseconds a second of each node's daemons, and how often each woke a second."""
-    pids = {
-        node: {daemon: found[daemon] for daemon in DAEMONS if daemon in found}
-        for node in lab.config.nodes
-        if (found := lab.pids(node))
-    }
-    before = {(n, d): cpu_ns(pid) for n, of in pids.items() for d, pid in of.items()}
-    slept = {(n, d): wakes_of(pids[n][d]) for n, d in before}
-    began = time.monotonic()
+def _sample_daemons(lab: Lab, seconds: float) -> dict[str, dict[str, tuple[float, float]]]:
+    """Sample all daemons, and return their CPU ms and wake-ups per second by node and daemon."""
+    pids = {node: daemon_pids(lab, node) for node in lab.config.nodes}
+    meters = [
+        (node, daemon, UsageMeter(*processes), UsageMeter(*processes, read=wakeup_count))
+        for node, daemons in pids.items()
+        for daemon, processes in daemons.items()
+    ]
     time.sleep(seconds)
-    spent = {
-        node: {daemon: float(cpu_ns(pid) - before[node, daemon]) for daemon, pid in of.items()}
-        for node, of in pids.items()
-    }
-    woken = {(n, d): wakes_of(pids[n][d]) - slept[n, d] for n, d in before}
-    took = time.monotonic() - began
-    return (
-        {node: {daemon: ns / took for daemon, ns in of.items()} for node, of in spent.items()},
-        {who: count / took for who, count in woken.items()},
-    )
+    usage: dict[str, dict[str, tuple[float, float]]] = {node: {} for node in pids}
+    for node, daemon, cpu, wakeups in meters:
+        usage[node][daemon] = cpu.per_second() / 1e6, wakeups.per_second()
+    return usage
 
 
-def _floors(lab: Lab, seconds: float) -> dict[tuple[str, str], FloorSays]:
-    """All at once, so that they hear each other. Raises StateError."""
+def _run_floors(lab: Lab, seconds: float) -> dict[tuple[str, str], FloorResult]:
+    """Power off all nodes, run the baseline loops together, and power the nodes on again.
+
+    Return each loop's result by node and daemon."""
     nodes = list(lab.config.nodes)
     for node in nodes:
         lab.power_off(node)
@@ -143,15 +156,15 @@ def _floors(lab: Lab, seconds: float) -> dict[tuple[str, str], FloorSays]:
                 *("--daemon", daemon),
             ]
             running[node, daemon] = lab.spawn(node, argv, stdout=subprocess.PIPE, text=True)
-        said = {}
+        results = {}
         for (node, daemon), process in running.items():
-            text, _ = process.communicate(timeout=SETTLE_S + seconds + FLOOR_ENDS_S)
+            text, _ = process.communicate(timeout=SETTLE_S + seconds + FLOOR_TIMEOUT_S)
             if process.returncode:
-                raise StateError(f"the floor's loop of {node} ended with {process.returncode}")
-            said[node, daemon] = msgspec.json.decode(text, type=FloorSays)
-        return said
+                raise StateError(f"the baseline loop of {node} exited with {process.returncode}")
+            results[node, daemon] = msgspec.json.decode(text, type=FloorResult)
+        return results
     except subprocess.TimeoutExpired:
-        raise StateError("the floor's loop does not end") from None
+        raise StateError("the baseline loop did not exit in time") from None
     finally:
         for process in running.values():
             process.kill()
@@ -161,27 +174,7 @@ def _floors(lab: Lab, seconds: float) -> dict[tuple[str, str], FloorSays]:
 
 
 def render_rest(report: RestReport) -> str:
-    """One row a figure. Pure."""
-    rows = [
-        (
-            figure.name,
-            figure.system,
-            f"{figure.value:.1f}",
-            figure.unit,
-            "" if figure.floor is None else f"{figure.floor:.1f}",
-            "" if figure.ratio is None else f"{figure.ratio:.2f}",
-            figure.aim,
-        )
-        for figure in report.figures
-    ]
-    head = ("at rest", "of", "value", "unit", "floor", "ratio", "aim")
-    before, after = report.load
-    line = (
-        f"{report.seconds:g} s on Linux {report.kernel}, {report.cpus} CPUs, {report.python}, "
-        f"load {before:.2f} before and {after:.2f} after"
-    )
-    return "\n".join([line, *table(head, rows)]) + "\n"
-
-
-def rest_to_json(report: RestReport) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
+    """Format a bench-rest report as a table."""
+    machine = describe_machine(report.kernel, report.cpus, report.load)
+    title = f"idle for {report.seconds:g} s with {report.python} on {machine}"
+    return render_figures(title, report.figures)

@@ -1,16 +1,14 @@
-"""What leased and syncd at rest cannot do without: the floors of `hafw.lab.bench.idle`. Shell.
+"""The baseline of bench-rest: a bare loop that does only the socket I/O of an idle daemon.
 
-The loop has leased's own sockets, CPU and priority. Each heartbeat it sends as many bytes as a
-heartbeat has to everybody over every path, and it takes what the others send. Nothing is made,
-sealed, opened or decided, no gate is written, no syncd speaks. For syncd it is the same with its
-sockets and beacons.
+In place of hafw-leased, the loop uses the same sockets, CPU and priority. It sends heartbeat-sized
+datagrams to all peers and receives theirs, but does no encoding, signing, voting or gate updates.
+In place of hafw-syncd, it does the same with that daemon's sockets and beacons.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import re
 import select
 import sys
 import time
@@ -27,6 +25,7 @@ from cluster.leased.sockets import LinkSockets
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.lab.bench.harness import wakeup_count
 from sync.peers.transport import Transport
 
 BEACON_BYTES = 130
@@ -34,8 +33,8 @@ HEARTBEAT_BYTES = 200
 SETTLE_S = 1.0
 
 
-class FloorSays(msgspec.Struct, frozen=True):
-    """Of `wall_ns`: CPU time, how often it was woken, datagrams taken."""
+class FloorResult(msgspec.Struct, frozen=True):
+    """The CPU time, wake-ups and received datagrams of one baseline loop during `wall_ns`."""
 
     cpu_ns: int
     wall_ns: int
@@ -43,16 +42,8 @@ class FloorSays(msgspec.Struct, frozen=True):
     received: int
 
 
-def wakes_of(pid: int) -> int:
-    """How often the process' main thread went to sleep of its own will."""
-    text = Path(f"/proc/{pid}/status").read_text()
-    found = re.search(r"^voluntary_ctxt_switches:\s+(\d+)$", text, re.MULTILINE)
-    assert found is not None, text
-    return int(found[1])
-
-
-def _run(links: LinkSockets, heartbeat_ns: int, until_ns: int) -> int:
-    """Datagrams taken."""
+def _run_leased(links: LinkSockets, heartbeat_ns: int, until_ns: int) -> int:
+    """Exchange dummy heartbeats until `until_ns`, and return the number of datagrams received."""
     beat, received = bytes(HEARTBEAT_BYTES), 0
     next_ns = time.monotonic_ns()
     while (now_ns := time.monotonic_ns()) < until_ns:
@@ -67,6 +58,9 @@ def _run(links: LinkSockets, heartbeat_ns: int, until_ns: int) -> int:
 
 
 def _run_syncd(transport: Transport, beacon_ns: int, until_ns: int) -> int:
+    """Exchange dummy sync beacons until `until_ns`, and return the number of datagrams
+    received.
+    """
     transport.refresh(now=time.monotonic())
     received, next_ns, sockets = 0, time.monotonic_ns(), transport.sockets()
     while (now_ns := time.monotonic_ns()) < until_ns:
@@ -78,7 +72,8 @@ def _run_syncd(transport: Transport, beacon_ns: int, until_ns: int) -> int:
     return received
 
 
-def _loop(config: ClusterConfig, node: str, daemon: str) -> Callable[[int], int]:
+def _open_loop(config: ClusterConfig, node: str, daemon: str) -> Callable[[int], int]:
+    """Open a daemon's sockets and return its baseline loop, which takes the time to run until."""
     if daemon == "syncd":
         return partial(_run_syncd, Transport(config, node), config.sync.beacon_ms * 1_000_000)
     links = LinkSockets(
@@ -88,28 +83,32 @@ def _loop(config: ClusterConfig, node: str, daemon: str) -> Callable[[int], int]
         counters=Counter(),
     )
     make_realtime(lease_cpu(config.cpus, usable_cpus()))
-    return partial(_run, links, config.lease.heartbeat_ms * 1_000_000)
+    return partial(_run_leased, links, config.lease.heartbeat_ms * 1_000_000)
 
 
 def main() -> None:
-    """``python -m hafw.lab.bench.idle_floor --node NAME --config FILE --seconds N``"""
+    """Run the baseline loop of one daemon, and print its `FloorResult` as JSON."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--node", required=True)
     parser.add_argument("--config", required=True, type=Path)
     parser.add_argument("--seconds", required=True, type=float)
     parser.add_argument("--daemon", default="leased")
-    wanted = parser.parse_args()
-    run = _loop(load_cluster(wanted.config), wanted.node, wanted.daemon)
+    arguments = parser.parse_args()
+    run = _open_loop(load_cluster(arguments.config), arguments.node, arguments.daemon)
     run(time.monotonic_ns() + int(SETTLE_S * 1e9))
-    began_ns, cpu_ns, wakes = time.monotonic_ns(), time.process_time_ns(), wakes_of(os.getpid())
-    received = run(began_ns + int(wanted.seconds * 1e9))
-    said = FloorSays(
+    began_ns, cpu_ns, wakes = (
+        time.monotonic_ns(),
+        time.process_time_ns(),
+        wakeup_count(os.getpid()),
+    )
+    received = run(began_ns + int(arguments.seconds * 1e9))
+    result = FloorResult(
         cpu_ns=time.process_time_ns() - cpu_ns,
         wall_ns=time.monotonic_ns() - began_ns,
-        wakes=wakes_of(os.getpid()) - wakes,
+        wakes=wakeup_count(os.getpid()) - wakes,
         received=received,
     )
-    sys.stdout.buffer.write(msgspec.json.encode(said))
+    sys.stdout.buffer.write(msgspec.json.encode(result))
 
 
 if __name__ == "__main__":

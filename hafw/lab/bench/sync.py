@@ -1,47 +1,109 @@
-"""ct_sync measured, each figure beside the kernel's floor or conntrackd in the same run. Shell.
+"""bench-sync: the CPU, memory, bandwidth and delay of conntrack replication.
 
-The parts are in `bench_sync_parts` (CPU, rate, bytes, memory, delay) and `bench_sync_large`
-(snapshot, takeover); docs/internals/measurements.md says what each floor contains and how to read
-the figures. Nothing here passes or fails on a figure: aims are printed beside them.
+Each figure is compared with conntrackd or with a *floor*, which is a C loop that does only the
+unavoidable kernel work. Targets are printed with the figures, but a missed target does not fail
+the run. docs/internals/measurements.md explains how to read the results.
 """
 
 from __future__ import annotations
 
-import os
 import platform
-from collections.abc import Callable
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from hafw.errors import HafwError, RefusedError
+from hafw.errors import HafwError, StateError
+from hafw.kernel.netns import entered
 from hafw.lab import machine
-from hafw.lab.bench.figures import Figure
-from hafw.lab.bench.sync_lab import measure_power_cut
-from hafw.lab.bench.sync_large import measure_snapshot, measure_successor, measure_takeover
-from hafw.lab.bench.sync_parts import (
-    Bench,
-    measure_cpu,
-    measure_delay,
-    measure_kinds,
-    measure_memory,
-    measure_packets,
-    measure_rate,
-    measure_wire,
+from hafw.lab.bench.ctbench import (
+    FLOW_KINDS,
+    Ctbench,
+    CtbenchResult,
+    compile_ctbench,
+    conntrack_count,
+    count_differences,
+    flush_conntrack,
+    read_timestamps,
+    wait_for_count,
+    write_flows,
 )
-from hafw.lab.bench.sync_spaces import sync_spaces
-from hafw.lab.bench.systems import CONNTRACKD_MODES, Conntrackd, Hafw, System, require_conntrackd
-from hafw.lab.bench.tools import Loops, compile_loops
-from hafw.lab.drills.report import table
+from hafw.lab.bench.harness import (
+    Figure,
+    Progress,
+    UsageMeter,
+    cpu_count,
+    join_notes,
+    parse_names,
+    pss_bytes,
+    ratio_figure,
+    render_figures,
+    repeating,
+    run_in,
+    scratch_directory,
+    socket_in,
+    wait_for,
+)
+from hafw.lab.bench.sync_testbed import CLIENT, LABEL_RULE, SERVER, SyncTestbed, sync_testbed
+from hafw.lab.bench.systems import (
+    CONNTRACKD_MODES,
+    ConntrackdPair,
+    Replicator,
+    SyncdPair,
+    require_conntrackd,
+)
+from hafw.lab.drills.conductor import Conductor
+from hafw.lab.drills.run import lab_for_drills
+from hafw.lab.judges.overlap import percentile
+from hafw.lab.lab import Lab
+from hafw.lab.namespaces import namespace_of
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.paths import NodePaths
+from sync.groups.holder import DIGEST_S
+from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 
-Say = Callable[[str], None]
+FULL_BATCH = 64
+DONE_BOUND_S = 600.0
+PACED_S_MAX = 10
+ALONE_RATE = 1000
+"""Up to this rate, each event needs a datagram of its own to arrive within half a millisecond."""
+QUIET_S = 0.3
+SLOW_SHARE = 0.05
+TAIL_SHARE, TAIL_S = 0.1, 1.0
+"""The replica may lag by this share of the run plus these seconds. conntrackd delays a partly
+filled datagram for most of a second.
+"""
+REPLICA_AIMS = {0: "<= 1.4 x floor", 1e4: "<= 1.5 x floor"}
+ETHERNET_IP_UDP = 14 + 20 + 8
+OUR_HEADER_AND_TAG = HEADER_BYTES + TAG_BYTES
+
+BOUND_S = 1800.0
+SNAPSHOT_PATIENCE_S = 30.0
+LOAD_RATE = 50_000.0
+PROBE_PORT = 7070
+PROBE_MS = 1
+POLL_S = 0.05
+
+LAB_LOAD_RATE = 20_000.0
+REPLICATED_S = 300.0
+REJOIN_S = 0.5
+PROBE_KINDS = frozenset({"snat udp", "snat tcp-echo"})
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much of everything. `rates` are the steps tried, flows a second, before bisection;
-    `idle_s`: how long an idle daemon is watched (0: its CPU time is not taken off); `other_rates`:
-    CPU time also at these; 0 is as fast as it goes."""
+    """The flow counts, rates and durations of the bench-sync measurements.
+
+    `rates` are the flows per second that are tried before bisection. `idle_s` is how long an idle
+    daemon is sampled; with 0, idle CPU time is not subtracted. CPU time is also measured at
+    `other_rates`, where 0 means unlimited.
+    """
 
     cpu_flows: int = 300_000
     paced_rate: float = 10_000.0
@@ -78,63 +140,63 @@ QUICK = Sizes(
     other_rates=(),
     modes=("FTFW",),
 )
-"""For the test that every figure is produced: seconds, and figures that mean nothing."""
+"""Sizes for a smoke test that takes seconds. Its figures are meaningless."""
 
-PARTS = (
-    "cpu",
-    "rate",
-    "wire",
-    "delay",
-    "packets",
-    "snapshot",
-    "takeover",
-    "kinds",
-    "successor",
-    "power-cut",
-)
-QUICK_PARTS = PARTS[:-3]
-"""The last three start many daemons."""
+MEASUREMENTS = (
+    "cpu", "rate", "wire", "delay", "packets", "snapshot", "takeover",
+    "kinds", "successor", "power-cut",
+)  # fmt: skip
+QUICK_MEASUREMENTS = MEASUREMENTS[:-3]
+"""The last three measurements are left out because they start many daemons."""
 
 
 class SyncBenchReport(msgspec.Struct):
+    """The result of a bench-sync run."""
+
     kernel: str
     cpus: int
     codec: str
     pinned: bool
     figures: list[Figure]
     problems: list[str] = []
-    """Parts that did not come to their end, and why."""
+    """The measurements that did not finish, with the reason."""
 
 
-def parse_parts(text: str) -> list[str]:
-    """``cpu,rate`` and the like; empty: none. Raises RefusedError."""
-    names = [name.strip() for name in text.split(",") if name.strip()]
-    if unknown := [name for name in names if name not in PARTS]:
-        raise RefusedError(f"there is no part {', '.join(unknown)}; there are {', '.join(PARTS)}")
-    if text and not names:
-        raise RefusedError(f"{text!r} names no part; there are {', '.join(PARTS)}")
-    return names
+def parse_measurements(text: str) -> list[str]:
+    """Parse the comma-separated value of --parts. Raise RefusedError for an unknown name."""
+    return list(parse_names(text, MEASUREMENTS, "measurement")) if text else []
 
 
 def run_sync_bench(
-    sizes: Sizes, parts: list[str], say: Say, *, with_conntrackd: bool = True
+    sizes: Sizes, parts: list[str], say: Progress, *, with_conntrackd: bool = True
 ) -> SyncBenchReport:
-    """All parts, one after the other, in namespaces of their own. Raises HafwError."""
-    # The last CPU is where the lease would be; a machine with one has nothing to pin.
-    cpus = (0, 1) if (os.cpu_count() or 1) > 1 else None
-    report = SyncBenchReport(platform.release(), os.cpu_count() or 1, "", cpus is not None, [])
+    """Run the named bench-sync measurements in private network namespaces. One that fails does not
+    stop the others.
+    """
+    # The two daemons get a CPU each, unless the machine has only one.
+    cpus = (0, 1) if cpu_count() > 1 else None
+    report = SyncBenchReport(platform.release(), cpu_count(), "", cpus is not None, [])
     most = _most_flows(sizes)
-    with machine.room_for(most + 100_000), sync_spaces() as spaces:
-        ours = Hafw(spaces, cpus)
-        systems: list[System] = [ours]
+
+    def attempt(name: str, measure: Callable[[], list[Figure]]) -> None:
+        if name in parts:
+            say(f"{name} ...")
+            try:
+                report.figures += measure()
+            except HafwError as error:
+                report.problems.append(f"{name}: {error}")
+
+    with machine.room_for(most + 100_000), sync_testbed() as testbed:
+        ours = SyncdPair(testbed, cpus)
+        systems: list[Replicator] = [ours]
         if with_conntrackd:
             program = require_conntrackd()
             systems += [
-                Conntrackd(spaces, cpus, mode=mode, program=program, flows=most)
+                ConntrackdPair(testbed, cpus, mode=mode, program=program, flows=most)
                 for mode in sizes.modes
             ]
-        bench = Bench(
-            spaces, Loops(compile_loops(spaces.folder)), ours, systems, say, sizes.idle_s
+        bench = SyncBench(
+            testbed, Ctbench(compile_ctbench(testbed.folder)), ours, systems, say, sizes.idle_s
         )
         work: dict[str, Callable[[], list[Figure]]] = {
             "cpu": lambda: (
@@ -151,26 +213,18 @@ def run_sync_bench(
             "snapshot": lambda: measure_snapshot(bench, sizes.snapshot_flows),
             "takeover": lambda: measure_takeover(bench, sizes.takeover_flows, sizes.takeover_s),
         }
-        for part in work:
-            if part in parts:
-                _measure(report, part, work[part], say)
+        for name, measure in work.items():
+            attempt(name, measure)
         report.codec = bench.codec
-    if "successor" in parts:
-        with machine.room_for(most + 100_000):
-            _measure(report, "successor", lambda: measure_successor(sizes.takeover_flows[-1]), say)
-    if "power-cut" in parts:  # The lab has the nodes' usual folders.
-        with machine.room_for(most + 100_000):
-            _measure(
-                report,
-                "power-cut",
-                lambda: measure_power_cut(sizes.takeover_flows, sizes.cuts, say),
-                say,
-            )
+    with machine.room_for(most + 100_000):
+        attempt("successor", lambda: measure_successor(sizes.takeover_flows[-1]))
+        # The lab needs the usual node directories, which a testbed overrides.
+        attempt("power-cut", lambda: measure_power_cut(sizes.takeover_flows, sizes.cuts, say))
     return report
 
 
 def _most_flows(sizes: Sizes) -> int:
-    """The most entries that a table is to hold at once."""
+    """Return the largest number of entries that any measurement puts into one conntrack table."""
     return max(
         sizes.cpu_flows,
         sizes.wire_flows,
@@ -182,44 +236,671 @@ def _most_flows(sizes: Sizes) -> int:
     )
 
 
-def _measure(
-    report: SyncBenchReport, part: str, work: Callable[[], list[Figure]], say: Say
-) -> None:
-    """One part; what stops it does not stop the others."""
-    say(f"{part} ...")
-    try:
-        report.figures += work()
-    except HafwError as error:
-        report.problems.append(f"{part}: {error}")
-
-
 def render_sync_bench(report: SyncBenchReport) -> str:
-    """One row a figure. Pure."""
-    head = ("figure", "of", "value", "unit", "floor", "ratio", "aim", "note")
-    rows = [
-        (
-            figure.name,
-            figure.system,
-            _number(figure.value),
-            figure.unit,
-            "" if figure.floor is None else _number(figure.floor),
-            "" if figure.ratio is None else f"{figure.ratio:.2f}",
-            figure.aim,
-            figure.note,
-        )
-        for figure in report.figures
-    ]
-    lines = [
-        f"ct_sync on Linux {report.kernel}, {report.cpus} CPUs, codec {report.codec or '-'}, "
+    """Format a bench-sync report as a table, followed by its problems."""
+    title = (
+        f"replication on Linux {report.kernel}, {report.cpus} CPUs, codec {report.codec or '-'}, "
         f"daemons {'pinned' if report.pinned else 'not pinned'}"
+    )
+    return render_figures(title, report.figures, *(f"PROBLEM: {p}" for p in report.problems))
+
+
+@dataclass(slots=True)
+class SyncBench:
+    """The testbed, load generator and replication systems that all bench-sync measurements
+    share.
+    """
+
+    spaces: SyncTestbed
+    loops: Ctbench
+    ours: SyncdPair
+    systems: list[Replicator]
+    say: Progress
+    idle_s: float
+    codec: str = ""
+
+    def flows(self, count: int, *, replica: bool = False, kind: str = "") -> Path:
+        """Write a file of requests that create `count` flows, and return its path."""
+        return write_flows(
+            self.spaces.folder / f"flows-{int(replica)}", count, replica=replica, kind=kind
+        )
+
+    @property
+    def owner(self) -> str:
+        """The namespace of the gateway that owns the flows."""
+        return self.spaces[1].space
+
+    @property
+    def replica(self) -> str:
+        """The namespace of the gateway that receives the replicas."""
+        return self.spaces[2].space
+
+    @contextmanager
+    def running(self, system: Replicator) -> Iterator[None]:
+        """Run a replication system for the duration of the block, starting with empty tables."""
+        flush_conntrack(self.owner, self.replica)
+        try:
+            system.start()
+            if system is self.ours:
+                self.codec = self.spaces[1].status().codec
+            yield
+        finally:
+            system.stop()
+
+    def make(self, file: Path, rate: float) -> CtbenchResult:
+        """Insert a file of flows into the owner's kernel, `rate` per second (0: unlimited)."""
+        return self.loops.insert(self.owner, file, rate=rate, batch=_batch_size(rate))
+
+
+def _batch_size(rate: float) -> int:
+    """Return the insertions per system call: a millisecond's worth, or a full batch for rate 0."""
+    return max(1, min(FULL_BATCH, int(rate / 1000))) if rate else FULL_BATCH
+
+
+class PerFlowUsage(NamedTuple):
+    """The CPU time (without idle use) and memory growth per flow of the sending and the receiving
+    daemon.
+    """
+
+    owner_us: float
+    replica_us: float
+    idle_percent: float
+    owner_bytes: float
+    replica_bytes: float
+    note: str
+
+
+def idle_cpu(pids: Sequence[int], seconds: float) -> list[float]:
+    """Sample each process for `seconds`, and return its CPU use in ns per second (0 if `seconds`
+    is 0).
+    """
+    meters = [UsageMeter(pid) for pid in pids]
+    time.sleep(seconds)
+    return [meter.used() / seconds if seconds else 0.0 for meter in meters]
+
+
+def per_flow_us(used_ns: float, idle_ns_s: float, passed_s: float, flows: int) -> float:
+    """Return the CPU time per flow in µs, after subtracting what an idle daemon would have
+    used.
+    """
+    return (used_ns - idle_ns_s * passed_s) / flows / 1e3
+
+
+def measure_usage_per_flow(
+    bench: SyncBench, system: Replicator, flows: int, rate: float, kind: str = ""
+) -> PerFlowUsage:
+    """Replicate `flows` flows with one system, and return its CPU time and memory per flow."""
+    file = bench.flows(flows, kind=kind)
+    with bench.running(system):
+        pids = system.owner(), system.replica()
+        idle_ns_s = idle_cpu(pids, bench.idle_s)
+        cpu = [UsageMeter(pid) for pid in pids]
+        memory = [UsageMeter(pid, read=pss_bytes) for pid in pids]
+        begun = time.monotonic()
+        bench.make(file, rate)
+        complete, _ = wait_for_count(bench.replica, flows, DONE_BOUND_S)
+        if complete:
+            wait_for(f"{system.name} to finish", lambda: system.is_done(flows), DONE_BOUND_S)
+        time.sleep(QUIET_S)
+        passed = time.monotonic() - begun
+        used = [
+            per_flow_us(meter.used(), idle, passed, flows)
+            for meter, idle in zip(cpu, idle_ns_s, strict=True)
+        ]
+        grown = [meter.used() / flows for meter in memory]
+        missing = flows - conntrack_count(bench.replica)
+        note = join_notes(system.trouble(), f"{missing} missing" if missing else "")
+    return PerFlowUsage(used[0], used[1], sum(idle_ns_s) / 2e7, grown[0], grown[1], note)
+
+
+def floor_receive(bench: SyncBench, flows: int, rate: float, *links: str) -> float:
+    """Return the CPU µs per event of a C loop that only receives conntrack events and, with
+    `links`, relays a datagram on each.
+    """
+    file = bench.flows(flows)
+    flush_conntrack(bench.owner)
+    with bench.loops.running(bench.owner, "receive", *links) as end:
+        bench.make(file, rate)
+        time.sleep(QUIET_S)
+        outcome = end()
+    flush_conntrack(bench.owner)
+    if outcome.failed or outcome.done != flows:
+        raise StateError(f"the floor loop received {outcome.done} of {flows} events")
+    return outcome.cpu_ns / flows / 1e3
+
+
+def floor_insert(bench: SyncBench, flows: int, rate: float) -> float:
+    """Return the CPU µs per entry of a C loop that only inserts conntrack entries, with an event
+    socket open.
+    """
+    file = bench.flows(flows, replica=True)
+    flush_conntrack(bench.replica)
+    outcome = bench.loops.insert(
+        bench.replica, file, rate=rate, batch=_batch_size(rate), listens=True
+    )
+    flush_conntrack(bench.replica)
+    return outcome.cpu_ns / flows / 1e3
+
+
+def measure_cpu(
+    bench: SyncBench, most: int, rate: float, *, other_rates: Sequence[float]
+) -> list[Figure]:
+    """Measure each system's CPU time per flow on both gateways at several rates, against the
+    floors.
+    """
+    figures: list[Figure] = []
+    for pace in sorted({rate, *other_rates}):
+        words = f"{pace:,.0f}/s" if pace else "full speed"
+        flows = most if pace in (0, rate) else min(most, int(pace * PACED_S_MAX))
+        bench.say(f"cpu: floors, {words}")
+        receive, insert = floor_receive(bench, flows, pace), floor_insert(bench, flows, pace)
+        if 0 < pace <= ALONE_RATE:
+            relay = floor_receive(bench, flows, pace, "sync0", "sync1")
+            figures.append(
+                ratio_figure(f"CPU per event, {words}", "bare relay", relay, "us", receive)
+            )
+        for system in bench.systems:
+            bench.say(f"cpu: {system.name}, {words}")
+            usage = measure_usage_per_flow(bench, system, flows, pace)
+            aim = "< conntrackd" if system is bench.ours else ""
+            for what, used, floor, target in (
+                ("event", usage.owner_us, receive, aim),
+                ("entry", usage.replica_us, insert, aim and REPLICA_AIMS.get(pace, aim)),
+            ):
+                figure = f"CPU per {what}, {words}", system.name, used, "us", floor
+                figures.append(ratio_figure(*figure, aim=target, note=usage.note))
+            if pace == rate:
+                figures.append(Figure("CPU when idle", system.name, usage.idle_percent, "%"))
+    return figures
+
+
+def measure_memory(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
+    """Measure how much each system's daemons grow per replicated flow, including their buffers."""
+    figures = []
+    for system in bench.systems:
+        bench.say(f"memory: {system.name}")
+        usage = measure_usage_per_flow(bench, system, flows, rate)
+        aim = "<= 32 bytes" if system is bench.ours else ""
+        figures += [
+            Figure(
+                f"memory per flow, {side}", system.name, grown, "bytes", aim=aim, note=usage.note
+            )
+            for side, grown in (("owner", usage.owner_bytes), ("replica", usage.replica_bytes))
+        ]
+    return figures
+
+
+def measure_packets(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
+    """Measure the sending hafw-syncd's CPU time per flow when real UDP packets create the
+    flows.
+    """
+    bench.say("packets: floor")
+    bench.spaces.carry(1)
+    flush_conntrack(bench.owner)
+    with bench.loops.running(bench.owner, "receive") as end:
+        bench.loops.packets(bench.spaces.client, rate, flows)
+        time.sleep(QUIET_S)
+        floor = end()
+    bench.say("packets: hafw")
+    with bench.running(bench.ours):
+        pid = bench.ours.owner()
+        (idle_ns_s,) = idle_cpu((pid,), bench.idle_s)
+        # The table already holds the sentinel entries.
+        cpu, initial = UsageMeter(pid), conntrack_count(bench.owner)
+        begun = time.monotonic()
+        bench.loops.packets(bench.spaces.client, rate, flows)
+        made = conntrack_count(bench.owner) - initial
+        complete, _ = wait_for_count(bench.replica, made, DONE_BOUND_S)
+        passed = time.monotonic() - begun
+        used_us = per_flow_us(cpu.used(), idle_ns_s, passed, max(1, made))
+        missing = made - conntrack_count(bench.replica)
+        note = "" if complete else f"{missing} of {made} missing"
+        trouble = bench.ours.trouble()
+    return [
+        ratio_figure(f"CPU per event, real packets, {rate:,.0f}/s", bench.ours.name,
+               used_us, "us", floor.cpu_ns / max(1, floor.done) / 1e3,
+               aim="<= 1.25 x floor", note=join_notes(note, trouble)),
+    ]  # fmt: skip
+
+
+def measure_rate(
+    bench: SyncBench, rates: tuple[float, ...], seconds: float, bisections: int
+) -> list[Figure]:
+    """Find the highest flow rate that each system replicates without loss or lag, by steps and
+    then bisection.
+    """
+    best: dict[str, float] = {}
+    notes: dict[str, str] = {}
+    for system in bench.systems:
+        good, bad, why = 0.0, 0.0, ""
+        for rate in rates:
+            bench.say(f"rate: {system.name}, {rate:,.0f}/s")
+            if why := try_rate(bench, system, rate, seconds):
+                bad = rate
+                break
+            good = rate
+        for _ in range(bisections if good and bad else 0):
+            middle = (good + bad) / 2
+            bench.say(f"rate: {system.name}, {middle:,.0f}/s")
+            reason = try_rate(bench, system, middle, seconds)
+            good, bad, why = (good, middle, reason) if reason else (middle, bad, why)
+        best[system.name] = good
+        notes[system.name] = f"{bad:,.0f}/s: {why}" if bad else "no step failed"
+    ours = best.pop(bench.ours.name)
+    label = "flows/s, nothing lost"
+    figures = [Figure(label, bench.ours.name, ours, "1/s", note=notes[bench.ours.name])]
+    for name, rate in best.items():
+        ratio = ours / rate if rate else None
+        figures.append(Figure(label, name, rate, "1/s", ours, ratio, "hafw >= 2 x", notes[name]))
+    return figures + _cpu_left(bench, min([ours, *best.values()]) or rates[0], seconds)
+
+
+def _cpu_left(bench: SyncBench, rate: float, seconds: float) -> list[Figure]:
+    """Measure the share of the machine's CPU that each system leaves free at a rate that all
+    sustain.
+
+    This matters because the rate search is usually limited by the CPU that the generator needs.
+    """
+    left = {}
+    for system in bench.systems:
+        usage = measure_usage_per_flow(bench, system, int(rate * seconds), rate)
+        used = (usage.owner_us + usage.replica_us) * rate / 1e4 + 2 * usage.idle_percent
+        left[system.name] = max(0.0, 100 - used / cpu_count())
+    ours = left[bench.ours.name]
+    note = f"at {rate:,.0f}/s"
+    return [
+        Figure("CPU left", name, share, "%", ours, ours / share if share else None, note=note)
+        for name, share in left.items()
     ]
-    problems = [f"PROBLEM: {problem}" for problem in report.problems]
-    return "\n".join([*lines, *table(head, rows), *problems]) + "\n"
 
 
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
+def measure_kinds(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
+    """Measure hafw-syncd's CPU time for SCTP, related and labelled flows, against plain TCP
+    flows.
+    """
+    plain, figures = measure_usage_per_flow(bench, bench.ours, flows, rate), []
+    for kind in FLOW_KINDS:
+        bench.say(f"kinds: {kind}")
+        with ExitStack() as undo:
+            for space in (bench.owner, bench.replica) if kind == "labels" else ():
+                setup = f"add table labels; add chain labels c; add rule labels c {LABEL_RULE}"
+                run_in(space, "nft", setup)
+                undo.callback(run_in, space, "nft", "delete table labels")
+            usage = measure_usage_per_flow(bench, bench.ours, flows, rate, kind)
+        for what, used, floor in (
+            ("event", usage.owner_us, plain.owner_us),
+            ("entry", usage.replica_us, plain.replica_us),
+        ):
+            name, aim = f"CPU per {what}, {kind}", "<= 2 x plain"
+            figures.append(
+                ratio_figure(name, bench.ours.name, used, "us", floor, aim=aim, note=usage.note)
+            )
+    return figures
 
 
-def sync_bench_to_json(report: SyncBenchReport) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
+def try_rate(bench: SyncBench, system: Replicator, rate: float, seconds: float) -> str:
+    """Replicate flows at one rate, and describe why the system failed to keep up. Return "" on
+    success.
+    """
+    flows = int(rate * seconds)
+    file = bench.flows(flows)
+    with bench.running(system):
+        made = bench.make(file, rate)
+        ended = time.monotonic()
+        complete, at = wait_for_count(bench.replica, flows, DONE_BOUND_S)
+        if not complete:
+            missing = flows - conntrack_count(bench.replica)
+            return f"{missing} of {flows} missing; {system.trouble()}".rstrip("; ")
+        if trouble := system.trouble():
+            return trouble
+        if differ := count_differences(bench.owner, bench.replica):
+            return f"{differ} entries differ"
+    tail = at - ended
+    if made.wall_ns / 1e9 > seconds * (1 + SLOW_SHARE):
+        return f"the generator made only {flows / made.wall_ns * 1e9:,.0f}/s"
+    return f"{tail:.1f} s behind" if tail > seconds * TAIL_SHARE + TAIL_S else ""
+
+
+def measure_wire(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
+    """Measure the bytes that each system sends per new flow, by capturing on the first sync
+    link.
+    """
+    figures: list[Figure] = []
+    for system in bench.systems:
+        bench.say(f"wire: {system.name}")
+        is_hafw = system is bench.ours
+        with (
+            bench.running(system),
+            _capture_sync_link(bench.replica, _is_delta if is_hafw else _is_conntrackd) as seen,
+        ):
+            bench.make(bench.flows(flows), rate)
+            wait_for_count(bench.replica, flows, DONE_BOUND_S)
+            time.sleep(QUIET_S)
+        datagrams, payload = len(seen), sum(seen)
+        overhead = OUR_HEADER_AND_TAG if is_hafw else 0
+        note = f"{datagrams} datagrams, {flows / max(1, datagrams):.1f} flows each"
+        aim = "<= 48 bytes" if is_hafw else ""
+        frames = payload + datagrams * ETHERNET_IP_UDP
+        inner = (payload - datagrams * overhead) / flows
+        if is_hafw:
+            figures.append(Figure("bytes per NEW, delta alone", system.name, inner, "bytes",
+                                  aim=aim, note=note))  # fmt: skip
+        figures += [
+            Figure("bytes per NEW, UDP payload", system.name, payload / flows, "bytes", note=note),
+            Figure("bytes per NEW, Ethernet frames", system.name, frames / flows, "bytes"),
+        ]
+    return figures
+
+
+@contextmanager
+def _capture_sync_link(space: str, wanted: Callable[[bytes], bool]) -> Iterator[list[int]]:
+    """Capture UDP datagrams from gw1 on sync0, and yield the growing list of payload lengths of
+    the wanted ones.
+    """
+    lengths: list[int] = []
+    with entered(space):
+        sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
+    sock.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)  # SO_RCVBUFFORCE
+    sock.bind(("sync0", 0x0800))
+    sock.settimeout(0.1)
+
+    def capture() -> None:
+        packet = sock.recv(65536)
+        start = (packet[0] & 15) * 4 + 8
+        if packet[9] == 17 and packet[15] & 127 == 1 and wanted(packet[start - 8 :]):
+            lengths.append(len(packet) - start)
+
+    with sock, repeating(capture):
+        yield lengths
+
+
+def _is_delta(udp: bytes) -> bool:
+    """Return True if a UDP datagram carries hafw's flow deltas (`sync.wire.datagram`)."""
+    return udp[8:12] == b"hCTS" and udp[13] == 1
+
+
+def _is_conntrackd(udp: bytes) -> bool:
+    """Return True if a UDP datagram goes to conntrackd's port. Acknowledgements and heartbeats
+    count too.
+    """
+    return int.from_bytes(udp[2:4], "big") == 3780
+
+
+def measure_delay(bench: SyncBench, rate: float, seconds: float) -> list[Figure]:
+    """Measure the delay from a flow's creation on the owner to its creation on the replica, by
+    kernel timestamps.
+    """
+    flows = int(rate * seconds)
+    file = bench.flows(flows)
+    figures: list[Figure] = []
+    for system in bench.systems:
+        bench.say(f"delay: {system.name}")
+        stamps = [bench.spaces.folder / f"stamps{number}" for number in (1, 2)]
+        with (
+            bench.running(system),
+            bench.loops.running(bench.owner, "stamp", str(stamps[0])) as end_owner,
+            bench.loops.running(bench.replica, "stamp", str(stamps[1])) as end_replica,
+        ):
+            bench.make(file, rate)
+            wait_for_count(bench.replica, flows, DONE_BOUND_S)
+            time.sleep(QUIET_S)
+            lost = end_owner().failed + end_replica().failed
+        first, second = (read_timestamps(path) for path in stamps)
+        by_kernel = all(stamp.kernel_ns for stamp in first.values())
+        delays_ms = sorted(
+            ((after.kernel_ns - before.kernel_ns) if by_kernel else after.seen_ns - before.seen_ns)
+            / 1e6
+            for key, before in first.items()
+            if (after := second.get(key)) is not None
+        )
+        missing = flows - len(delays_ms)
+        note = join_notes(
+            f"{missing} not matched" if missing else "",
+            "overrun" if lost else "",
+            "" if by_kernel else "by the listeners' clocks",
+        )
+        for name, percent, aim in (("p50", 50, "<= 0.5 ms"), ("p99", 99, "<= 2 ms"),
+                                   ("max", 100, "")):  # fmt: skip
+            figures.append(
+                Figure(f"event to entry at {rate:,.0f}/s, {name}", system.name,
+                       percentile(delays_ms, percent), "ms",
+                       aim=aim if system is bench.ours else "", note=note)
+            )  # fmt: skip
+    return figures
+
+
+def measure_snapshot(bench: SyncBench, flows: int) -> list[Figure]:
+    """Measure how long a gateway with an empty table takes to receive `flows` flows, against bare
+    insertion.
+    """
+    bench.say("snapshot: bare insertion")
+    flush_conntrack(bench.replica)
+    bare = bench.loops.insert(bench.replica, bench.flows(flows, replica=True), listens=True)
+    flush_conntrack(bench.replica)
+    bare_s = bare.wall_ns / 1e9
+    other = bench.spaces[2]
+    with bench.running(bench.ours):
+        other.stop(signal.SIGKILL)
+        bench.say("snapshot: loading the owner")
+        bench.make(bench.flows(flows), LOAD_RATE)
+        _wait_owned(bench, flows)
+        bench.say("snapshot: into the empty node")
+        if left := conntrack_count(bench.replica):
+            raise StateError(f"gw2 should be empty but has {left} entries")
+        other.start()
+        begun = time.monotonic()
+        complete, last = wait_for_count(
+            bench.replica, flows, BOUND_S, patience_s=SNAPSHOT_PATIENCE_S
+        )
+        wait_for(lambda: f"gw2 to be synced ({other.reason})", lambda: other.synced, BOUND_S)
+        synced_s = time.monotonic() - begun
+        missing = "" if complete else f"{flows - conntrack_count(bench.replica)} missing"
+        note = join_notes(missing, bench.ours.trouble())
+    name, aim = f"snapshot of {flows:,}, answer to", "<= 2 x bare insertion"
+    return [
+        ratio_figure(f"{name} last entry", "hafw", last - begun, "s", bare_s, aim=aim, note=note),
+        ratio_figure(f"{name} synced", "hafw", synced_s, "s", bare_s),
+    ]
+
+
+def measure_takeover(bench: SyncBench, sizes: tuple[int, ...], seconds: float) -> list[Figure]:
+    """Measure the packet gap and adoption time when gw2 takes over, for each number of
+    replicas.
+    """
+    figures: list[Figure] = []
+    for flows in sizes:
+        bench.say(f"takeover: with {flows:,} replicas")
+        figures += _measure_one_takeover(bench, flows, seconds)
+    return figures
+
+
+def measure_successor(flows: int) -> list[Figure]:
+    """Measure how long the other two of three gateways take to be synced again after the holder
+    dies.
+
+    A second fault during that time would lose flows.
+    """
+    with sync_testbed(gateways=3) as testbed:
+        testbed.start()
+        one, _, third = testbed.nodes
+        file = write_flows(testbed.folder / "flows", flows)
+        Ctbench(compile_ctbench(testbed.folder)).insert(one.space, file, rate=LOAD_RATE)
+        wait_for("replicas", lambda: all(n.entries() >= flows for n in testbed.nodes), BOUND_S)
+        time.sleep(DIGEST_S)
+        one.stop(signal.SIGKILL)
+        flush_conntrack(one.space)
+        begun = time.monotonic()
+        testbed.lead(2)
+        third.status()  # The reply proves that the daemon has processed the role change.
+        third_s = 0.0  # The last time it was seen unsynced; it may fall behind during adoption.
+        while not (_is_adopted(testbed) and third.synced):
+            if time.monotonic() - begun > BOUND_S:
+                raise StateError(f"the third gateway is not synced: {third.reason}")
+            unsynced = not third_s or not third.synced
+            time.sleep(POLL_S)
+            third_s = time.monotonic() - begun if unsynced else third_s
+        one.start()
+        returned_s = one.wait_synced(BOUND_S)
+        if any(node.entries() < flows for node in testbed.nodes):
+            raise StateError("a synced gateway lacks flows")
+    return [
+        Figure(f"successor, {flows:,} flows: {what} synced", "hafw", took, "s", aim="<= 5 s")
+        for what, took in (("third gateway", third_s), ("returned gateway", returned_s))
+    ]
+
+
+def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[Figure]:
+    """Measure one takeover by gw2 with `flows` replicas, under a 1 kHz UDP flow."""
+    testbed, (one, other) = bench.spaces, bench.spaces.nodes
+    with bench.running(bench.ours):
+        testbed.carry(1)
+        bench.make(bench.flows(flows), LOAD_RATE)
+        _wait_owned(bench, flows)
+        wait_for("replicas", lambda: other.status().groups[0].replicas >= flows, BOUND_S)
+        with _udp_probe(bench) as arrivals:
+            wait_for("the probe's replica", lambda: conntrack_count(bench.replica) > flows, 30.0)
+            one.stop(signal.SIGKILL)  # The old owner goes silent.
+            changed_at = time.monotonic()
+            testbed.lead(2)
+            testbed.carry(2)
+            wait_for("the adoption", lambda: _is_adopted(testbed), BOUND_S)
+            adopted_s = time.monotonic() - changed_at
+            time.sleep(max(0.0, seconds - adopted_s))
+            after = [at for at in arrivals.copy() if at > changed_at]
+            note = bench.ours.trouble()
+    if not after:
+        raise StateError("no packet passed after the takeover")
+    gap = max(b - a for a, b in zip([changed_at, *after], after, strict=False))
+    name, first_ms = f"takeover, {flows:,} replicas", (after[0] - changed_at) * 1e3
+    route = "includes changing a route"
+    return [
+        Figure(f"{name}: role change to first packet", "hafw", first_ms, "ms", note=route),
+        Figure(f"{name}: longest gap after it", "hafw", gap * 1e3, "ms"),
+        Figure(f"{name}: all adopted", "hafw", adopted_s, "s", note=note),
+    ]
+
+
+def _wait_owned(bench: SyncBench, flows: int) -> None:
+    """Wait until gw1 is synced and owns at least `flows` flows."""
+    node = bench.spaces[1]
+    wait_for(
+        lambda: f"gw1 to own {flows} flows (it owns {node.status().groups[0].owned})",
+        lambda: node.status().groups[0].owned >= flows and node.synced,
+        BOUND_S,
+    )
+
+
+def _is_adopted(testbed: SyncTestbed) -> bool:
+    """Return True if gw2 has finished adopting the flows after a takeover."""
+    one = testbed[2].status().groups[0].own_pass
+    return one is not None and one.kind == "take" and not one.running
+
+
+@contextmanager
+def _udp_probe(bench: SyncBench) -> Iterator[list[float]]:
+    """Send a UDP datagram to the server every millisecond, and yield the growing list of arrival
+    times.
+    """
+    arrivals: list[float] = []
+    with (
+        socket_in(bench.spaces.server, socket.SOCK_DGRAM) as receiver,
+        socket_in(bench.spaces.client, socket.SOCK_DGRAM) as sender,
+    ):
+        receiver.bind((SERVER, PROBE_PORT))
+        receiver.settimeout(0.1)
+        sender.bind((CLIENT, 0))
+        send_at = time.monotonic()
+
+        def send() -> None:
+            nonlocal send_at
+            with suppress(OSError):  # The route is being replaced.
+                sender.sendto(b"probe", (SERVER, PROBE_PORT))
+            send_at += PROBE_MS / 1e3
+            time.sleep(max(0.0, send_at - time.monotonic()))
+
+        def receive() -> None:
+            receiver.recv(64)
+            arrivals.append(time.monotonic())
+
+        with repeating(receive), repeating(send):
+            yield arrivals
+
+
+def measure_power_cut(sizes: tuple[int, ...], cuts: int, say: Progress) -> list[Figure]:
+    """Measure the median and worst outage over `cuts` power cuts in the lab, for each number of
+    replicas.
+
+    The outage is the longest gap in a 1 kHz UDP flow, as in bench-failover. It must not depend on
+    the number of replicas, because a takeover has nothing to commit.
+    """
+    figures: list[Figure] = []
+    for flows in sizes:
+        with lab_for_drills(Lab(), say) as lab:
+            figures += _measure_lab_cuts(lab, flows, cuts, say)
+    return figures
+
+
+def _measure_lab_cuts(lab: Lab, flows: int, cuts: int, say: Progress) -> list[Figure]:
+    """Load `flows` flows into a running lab, cut power `cuts` times and return the outage
+    figures.
+    """
+    with Conductor(
+        lab, lambda _text: None, octets_s=0, frames=False, kinds=PROBE_KINDS, families=(4,)
+    ) as conductor:
+        problem = ""
+        try:
+            conductor.establish()
+            say(f"power cut: {flows:,} flows into the ACTIVE node")
+            _load_active_node(lab, conductor.sight.holder().node, flows)
+            for number in range(1, cuts + 1):
+                say(f"power cut {number} of {cuts} with {flows:,} replicas")
+                _cut_and_heal(conductor)
+        except HafwError as error:
+            problem = f"stopped early: {error}"
+        drill = conductor.finish("bench-sync", "power-cut", problem)
+    outages = sorted(step.outage_ms for step in drill.steps)
+    note = "; ".join(drill.reasons)
+    name = f"power cut, {flows:,} replicas: outage"
+    return [
+        Figure(f"{name}, median of {len(outages)}", "hafw", percentile(outages, 50), "ms",
+               note=note),
+        Figure(f"{name}, max", "hafw", percentile(outages, 100), "ms"),
+    ]  # fmt: skip
+
+
+def _cut_and_heal(conductor: Conductor) -> None:
+    """Cut off the ACTIVE node, reconnect it after the takeover and wait until it is synced
+    again.
+    """
+    cut: list[str] = []
+
+    def act(active: str) -> int:
+        cut.append(active)
+        return conductor.faults.silence(active)
+
+    conductor.fault("power cut", act, takeover="must")
+    conductor.faults.heal(cut[0])
+    # The returned node reports itself as synced until it learns that it has lost the group.
+    time.sleep(REJOIN_S)
+    conductor.lab.wait_ready(REPLICATED_S)
+    conductor.returned()
+
+
+def _load_active_node(lab: Lab, active: str, flows: int) -> None:
+    """Insert flows on the ACTIVE node and wait until all other gateways have their replicas."""
+    node_id = lab.config.nodes[active].id
+    with scratch_directory() as directory:
+        file = write_flows(directory / "flows", flows, owner=node_id)
+        Ctbench(compile_ctbench(directory)).insert(
+            namespace_of(active), file, rate=LAB_LOAD_RATE, batch=20
+        )
+    others = [name for name in lab.gateways if name != active]
+
+    def replicated() -> bool:
+        answers = [LocalClient(NodePaths(name)).ask_syncd() for name in others]
+        return all(
+            not isinstance(answer, Unavailable) and answer.groups[0].replicas >= flows
+            for answer in answers
+        )
+
+    wait_for(f"{flows} replicas", replicated, REPLICATED_S)

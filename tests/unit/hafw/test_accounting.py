@@ -19,7 +19,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.flow import NEVER_MARK, SYNCD_PORT
 from hafw.kernel.netlink import attribute
-from hafw.lab.bench.tools import bench_flow
+from hafw.lab.bench.ctbench import bench_flow
 from hafw.lab.recipe import default_config_file
 from hafw.policy.file.model import Policy
 from hafw.policy.tables.expressions import TableWriter

@@ -11,28 +11,26 @@ from hafw.cli.main import cli
 from hafw.errors import RefusedError
 from hafw.lab.bench.failover import (
     LOADS,
-    SYSTEMS,
     FailoverReport,
     FaultResult,
-    PartResult,
     Plan,
-    failover_to_json,
+    SeriesResult,
     histogram,
     in_order,
-    merge_parts,
-    parse_names,
+    merge_series,
     read_failover,
     render_failover,
     share_s,
 )
-from hafw.lab.bench.failover_systems import count_masters, keepalived_config
+from hafw.lab.bench.harness import parse_names, to_json
+from hafw.lab.bench.systems import SYSTEMS, count_masters, keepalived_config
 from hafw.lab.judges.arp import build_request, parse_answer
 
 VIP = "192.0.2.254"
 
 
 def part(*outages, **changes):
-    whole = PartResult(
+    whole = SeriesResult(
         system="hafw-fast", load="idle", timers="10/40", floor_ms=40, faults_wanted=5,
         faults=[FaultResult("gw1", outage, 0.0, 0.0) for outage in outages], flows_lost=[],
         own_dual_ms=0.0, own_possible_ms=0.0, agent_late_ms=1.0, quiet_s=0.0,
@@ -57,9 +55,9 @@ def test_a_part_is_shown_with_its_distribution():
         "0.0", "0", "-",
     ]  # fmt: skip
     assert not found.parts[0].failed
-    document = json.loads(failover_to_json(found))
+    document = json.loads(to_json(found))
     assert [f["outage_ms"] for f in document["parts"][0]["faults"]] == [41, 35, 39, 43, 37]
-    assert read_failover(failover_to_json(found)) == found
+    assert read_failover(to_json(found)) == found
 
 
 def test_a_part_without_a_fault_is_shown():
@@ -128,7 +126,7 @@ def test_names_are_checked():
 def test_newer_parts_replace_older_ones_in_the_order_of_systems():
     old = [part(1, system="keepalived-1s"), part(2)]
     new = [part(3), part(4, load="starved")]
-    merged = merge_parts(old, new)
+    merged = merge_series(old, new)
     assert [p.outages for p in merged] == [[3], [4], [1]]
 
 
@@ -179,7 +177,7 @@ def run(*words):
 
 def test_what_is_complete_is_not_measured_again(tmp_path):
     file = tmp_path / "bench.json"
-    file.write_bytes(failover_to_json(report(part(41), part(42, load="starved"))))
+    file.write_bytes(to_json(report(part(41), part(42, load="starved"))))
     words = ("--systems", "hafw-fast", "--json", str(file), "--resume")
     code, text = run(*words)
     assert code == 0, text

@@ -3,9 +3,8 @@
 import pytest
 
 from hafw.errors import RefusedError
-from hafw.lab.bench.sync import parse_parts
-from hafw.lab.bench.sync_parts import per_flow_us
-from hafw.lab.bench.tools import bench_flow, flow_requests
+from hafw.lab.bench.ctbench import bench_flow, flow_requests
+from hafw.lab.bench.sync import parse_measurements, per_flow_us
 from sync.conntrack.requests import build_create
 
 
@@ -29,7 +28,7 @@ def test_idle_time_is_taken_off():
 
 @pytest.mark.parametrize("text", [",", " , ", " "])
 def test_parts_without_a_name_are_refused_and_not_taken_for_all(text):
-    with pytest.raises(RefusedError, match="names no part"):
-        parse_parts(text)
-    assert parse_parts("") == []
-    assert parse_parts("cpu, rate,") == ["cpu", "rate"]
+    with pytest.raises(RefusedError, match="names no measurement"):
+        parse_measurements(text)
+    assert parse_measurements("") == []
+    assert parse_measurements("cpu, rate,") == ["cpu", "rate"]

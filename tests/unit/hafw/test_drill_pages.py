@@ -10,9 +10,15 @@ from msgspec.structs import replace
 
 from hafw.cli.drill import drill
 from hafw.errors import RefusedError
+from hafw.lab.bench.peers import (
+    PeersReport,
+    SessionOutcome,
+    SetupResult,
+    render_peers,
+    render_peers_markdown,
+)
 from hafw.lab.drills.page import drill_page
 from hafw.lab.drills.report import DrillReport, judge_drill, judge_failed, to_json
-from hafw.lab.peers.table import Column, Fate, PeersReport, as_markdown, as_text
 from hafw.lab.recipe import default_config_file
 from hafw.paths import NodePaths
 from hafw.report import charts, diary
@@ -115,7 +121,7 @@ def schedule(words):
         ("add 2001-01-01 03:00", "has passed"), ("add now --group x", "there are main"),
         ("add now --node wit", "on gw1 or gw2"), ("add now --node gw2", "run this command there"),
         ("add now --check no-such", "no program"), ("add now --check 'true | true'", "sh -c"),
-        ("add now --report /no/such/a.html", "not a folder"), ("cancel 1", "schedule list"),
+        ("add now --report /no/such/a.html", "not a directory"), ("cancel 1", "schedule list"),
     ],
 )  # fmt: skip
 def test_what_cannot_work_is_said_at_once(book, words, said):
@@ -154,11 +160,15 @@ def test_a_check_says_why_it_failed_and_cannot_hang(monkeypatch):
 
 
 def test_the_table_of_peers_hides_nothing_and_a_loss_fails_hafw_alone():
-    fates = [Fate("NAT: a", "reset"), Fate("NAT: b", "", "no answer"), Fate("FTP: c")]
-    peer = Column("peer-best", "keepalived", "10", sessions=fates)
-    broken = Column("hafw-best", "hafw", "10/40", problems=["no lab"])
+    fates = [
+        SessionOutcome("NAT: a", "reset"),
+        SessionOutcome("NAT: b", "", "no answer"),
+        SessionOutcome("FTP: c"),
+    ]
+    peer = SetupResult("peer-best", "keepalived", "10", sessions=fates)
+    broken = SetupResult("hafw-best", "hafw", "10/40", problems=["no lab"])
     assert [at.failed for at in (peer, replace(peer, system="hafw"), broken)] == [0, 1, 1]
     report = PeersReport("", "6.1", 2, "", [broken, peer])
-    assert "| NAT flows lost at takeover | - | 1 of 2 |" in as_markdown(report)
-    assert "NOT MEASURED, hafw-best: no lab" in as_markdown(report)
-    assert "peer-best lost 1 of NAT: b, at the return: no answer" in as_text(report)
+    assert "| NAT flows lost at takeover | - | 1 of 2 |" in render_peers_markdown(report)
+    assert "NOT MEASURED, hafw-best: no lab" in render_peers_markdown(report)
+    assert "peer-best lost 1 of NAT: b, at the return: no answer" in render_peers(report)

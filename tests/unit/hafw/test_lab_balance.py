@@ -8,11 +8,11 @@ from click.testing import CliRunner
 from hafw.cli.drill import balance
 from hafw.cli.main import cli
 from hafw.config.load import load_cluster
-from hafw.lab.balance.bench import figures_of
 from hafw.lab.balance.capture import HOLES_MAX, Retransmissions
 from hafw.lab.balance.drills import SCRIPTS
 from hafw.lab.balance.load import Echoes
 from hafw.lab.balance.watch import Account, judge_shares
+from hafw.lab.bench.dispatch import dispatch_figures
 from hafw.lab.recipe import balanced_config_file
 from hafw.policy.load import load_policy
 
@@ -122,5 +122,5 @@ def test_the_busiest_gateway_sets_the_throughput():
         "base": 500, "full": 1500, "staying": 1500, "dispatched": 750,
         "before owner": 900, "behind owner": 2000, "before veth": 600, "behind veth": 700,
     }  # fmt: skip
-    ratios = [figure.ratio for figure in figures_of(4, ns)]
+    ratios = [figure.ratio for figure in dispatch_figures(4, ns)]
     assert ratios == pytest.approx([1, 1, 0.25, 1, 1, 1.6, 1.75, 2, 2.5])

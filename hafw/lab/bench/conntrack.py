@@ -1,0 +1,78 @@
+"""bench-conntrack: the time to delete some flows from a large table, against `conntrack -D`."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from ipaddress import ip_network
+from typing import Any
+
+from hafw.errors import StateError
+from hafw.kernel import sysctl
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.lab.bench.ctbench import flow_requests
+from sync.codecs import gather
+from sync.conntrack.requests import build_create
+from sync.conntrack.selection import Filter, find
+from sync.conntrack.sockets import RequestSocket
+from sync.conntrack.table import Table
+
+ROUNDS = 3
+_TABLE_LIMIT = "net/netfilter/nf_conntrack_max"
+_HOST = {"src": ip_network("10.0.0.10")}
+_TUPLE = {"dst": ip_network("198.51.100.10"), "sport": range(10000, 10001)}
+_PORT = {"proto": (6,), "dport": range(1000, 1001)}
+CASES: dict[str, dict[str, Any]] = {
+    "-p tcp -s 10.0.0.10 -d 198.51.100.10 --sport 10000 --dport 1000": _HOST | _TUPLE | _PORT,
+    "-s 10.0.0.10": _HOST,
+    "-s 10.0.0.8/29": {"src": ip_network("10.0.0.8/29")},
+    "-p tcp --dport 1000": _PORT,
+}
+"""Each filter as arguments of conntrack(8) and as the fields of a `Filter`."""
+
+
+def measure_conntrack(entries: int) -> list[dict[str, Any]]:
+    """Time deletions from a table of `entries` flows in a private namespace; one row per filter.
+
+    nf_conntrack_max is raised for the duration if it is too low."""
+    if shutil.which("conntrack") is None:
+        raise StateError("conntrack is missing: apt-get install conntrack")
+    with ExitStack() as stack:
+        if int(limit := sysctl.read(_TABLE_LIMIT)) < entries:
+            sysctl.write(_TABLE_LIMIT, str(entries))
+            stack.callback(sysctl.write, _TABLE_LIMIT, limit)
+        with empty_namespace() as namespace, entered(namespace):
+            return list(_time_deletions(entries))
+
+
+def _time_deletions(entries: int) -> Iterator[dict[str, Any]]:
+    """Fill the current namespace's table, and yield both tools' best deletion time per filter."""
+    with RequestSocket() as requests, closing(Table(gather())) as table:
+
+        def insert(messages: list[bytes]) -> None:
+            if any(requests.execute(messages)):
+                raise StateError("cannot insert the flows: the table is full or still has them")
+
+        insert(list(flow_requests(entries)))
+        for arguments, fields in CASES.items():
+            matching = [build_create(entry) for entry in find(table, Filter(**fields))]
+            ours, theirs = [], []
+            for _ in range(ROUNDS):
+                began = time.perf_counter()
+                table.delete([entry.key for entry in find(table, Filter(**fields))])
+                ours.append(time.perf_counter() - began)
+                insert(matching)
+                began, null = time.perf_counter(), subprocess.DEVNULL
+                subprocess.call(["conntrack", "-D", *arguments.split()], stdout=null, stderr=null)
+                theirs.append(time.perf_counter() - began)
+                insert(matching)
+            yield {
+                "filter": arguments,
+                "deleted": len(matching),
+                "hafw_ms": round(1e3 * min(ours), 1),
+                "conntrack_ms": round(1e3 * min(theirs), 1),
+                "ratio": min(ours) / min(theirs),
+            }

@@ -1,0 +1,58 @@
+"""bench-doctor: packets per second through a gateway, before and after `hafwctl doctor --fix`.
+
+The testbed is that of bench-forward. Its lan0 stands in for a NIC with one queue: a veth with GRO
+whose peer has no TSO is polled like a NIC (drivers/net/veth.c, veth_xmit). The sender runs on the
+polling CPU, so it takes time from the gateway both before and after the fix.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from statistics import median
+from typing import Any
+
+from hafw.config.cpus import usable_cpus
+from hafw.config.load import load_cluster
+from hafw.doctor.findings import Examined, chosen
+from hafw.doctor.visit import visit
+from hafw.kernel.figures import device_counts
+from hafw.kernel.netns import entered
+from hafw.lab.bench.forward import LAB_CLUSTER, forwarding_testbed, gateway_rules
+from hafw.lab.bench.harness import Progress, each_round, load_average, run_command, run_in
+from hafw.lab.machine import require_machine
+
+_DISABLE_RPS = "echo 0 >/sys/class/net/lan0/queues/rx-0/rps_cpus"
+
+
+def measure_doctor(rounds: int, say: Progress) -> dict[str, Any]:
+    """Measure the median packet rate without and with doctor's fixes, in alternating runs."""
+    require_machine()
+    examined = Examined(load_cluster(LAB_CLUSTER), LAB_CLUSTER, "gw1")
+    cpus, load = usable_cpus(), load_average()
+    rates: dict[tuple[int, bool], list[float]] = defaultdict(list)
+    with forwarding_testbed() as testbed:
+        testbed.establish_flows(rules := gateway_rules(2))
+        testbed.use_hafw(rules)
+        run_in(testbed.client, "ethtool", "-K", "lan0", "tso", "off")
+        run_in(testbed.gateway, "ethtool", "-K", "lan0", "gro", "on")
+        for _ in each_round(rounds, say):
+            run_command("ip", "netns", "exec", testbed.gateway, "sh", "-c", _DISABLE_RPS)
+            for fix in (False, True):
+                with entered(testbed.gateway):
+                    fixes = visit(examined, chosen(["scaling", "offloads"]), fix=fix).fixes
+                for family in (4, 6):
+                    with entered(testbed.server):
+                        first, begun = device_counts()["wan0"].received_packets, time.monotonic()
+                        testbed.send(family, min(cpus))
+                        received = device_counts()["wan0"].received_packets - first
+                    rates[family, fix].append(received / (time.monotonic() - begun))
+    figures = []
+    for family in (4, 6):
+        before, after = (round(median(rates[family, fix])) for fix in (False, True))
+        ratio = round(after / before, 2) if before else None
+        figures.append(
+            {"family": f"IPv{family}", "before": before, "after": after, "ratio": ratio}
+        )
+    commands = [line for done in fixes if not done.error for line in done.finding.commands]
+    return {"cpus": len(cpus), "load": load, "commands": commands, "figures": figures}

@@ -1,1 +1,0 @@
-"""hafw beside keepalived with conntrackd: the same network, faults, flows and judges."""
