@@ -1,4 +1,4 @@
-"""The parts of one hafw-syncd and how they are joined. Shell: it opens what they need."""
+"""Creates the parts of hafw-syncd, with their sockets, and connects them. Shell."""
 
 from __future__ import annotations
 
@@ -61,9 +61,10 @@ FIND_BLANK_S = 1.0
 
 
 class Parts:
-    """Constructed once; `close` in any state.
+    """All parts of one hafw-syncd, constructed and wired together. `close` works in any state.
 
-    `before_threads` is called when nothing needs root any longer."""
+    The constructor calls `before_threads` as soon as nothing needs root any more.
+    """
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class Parts:
         numbers = sorted(group.index for group in config.groups.values())
         self.bus = LocalBus(paths)
         self.waker = Waker()
-        # The event socket first: what changes from now on is heard.
+        # Open the event socket first, so that no later change is missed.
         self.events = EventSocket(
             rcvbuf_bytes=EVENTS_RCVBUF_BYTES, groups=CONNTRACK_GROUPS + EXPECTATION_GROUPS
         )
@@ -89,7 +90,7 @@ class Parts:
         self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
         self.asker = Asker()
         self.problems = self._filter_events()
-        """What went wrong at the start and is no reason not to run: alarms of the status."""
+        """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
         links, segments = self.transport.shared, self.transport.segments
         self.reach = Reach(
@@ -129,6 +130,7 @@ class Parts:
         )  # fmt: skip
 
     def _open_follower(self, config: ClusterConfig) -> None:
+        """Create the follower and the datagram reader that feeds it."""
         self.follower = Follower(
             registry=self.registry,
             groups=self.groups,
@@ -144,6 +146,7 @@ class Parts:
         self.reception = Reception(self.transport, self.inbox, self.follower, arrivals)
 
     def _open_balance(self, config: ClusterConfig, node_name: str) -> list[Balance]:
+        """Set up the hand-off for each balanced group that this node is a candidate for."""
         self.balanced: dict[int, Balance] = {}
         names = [n for n, g in config.groups.items() if g.is_balanced and node_name in g.order]
         if not names:
@@ -154,7 +157,7 @@ class Parts:
 
         ports = Ports(
             self.registry, self.applier, self.holder, self.roles.states, self.timeouts_s,
-            send=lambda word: self.transport.unicast_everywhere(word.to, self.outbox.seal(word)),
+            send=lambda msg: self.transport.unicast_everywhere(msg.to, self.outbox.seal(msg)),
             datagram_bytes=lambda: self.reach.paths.datagram_bytes,
             has_replicas=lambda group: not self.groups[group].suspect,
             ask_hosts=self.asker.ask,
@@ -168,6 +171,7 @@ class Parts:
         return list(self.balanced.values())
 
     def _open_reader(self, random: RandomBits, balanced: list[Balance]) -> None:
+        """Create the reader of conntrack events."""
         self.reader = EventReader(
             self.events,
             holder=self.holder,
@@ -180,6 +184,7 @@ class Parts:
         )
 
     def _open_stream(self, config: ClusterConfig, node_id: int, ring: Keyring) -> None:
+        """Create the outbox and inbox of the replication stream."""
         boot, publisher = _boot_id(), self.publisher
         self._sealing = config.cluster_id, node_id
         self.ring = ring
@@ -202,6 +207,7 @@ class Parts:
         )
 
     def _open_snapshots(self, config: ClusterConfig, node_name: str, ring: Keyring) -> None:
+        """Create the ZeroMQ snapshot client and server."""
         node, port = config.nodes[node_name], config.sync.snapshot_port
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.client = SnapshotClient(
@@ -233,6 +239,7 @@ class Parts:
         )
 
     def _new_sealer(self) -> Seals:
+        """Create a datagram encryptor for a new random session, with the active key."""
         cluster_id, node_id = self._sealing
         return native.make_sealer(
             self.ring.sealing.key,
@@ -243,6 +250,7 @@ class Parts:
         )
 
     def _filter_events(self) -> list[Condition]:
+        """Attach the socket filter to the event socket, and return an alarm if that fails."""
         try:
             self.events.attach_filter(self.applier.port_id)
         except KernelError as error:
@@ -250,7 +258,10 @@ class Parts:
         return []
 
     def find_blank(self) -> None:
-        """Before the first replica is made."""
+        """Record which groups have no conntrack entries yet, so that their first sweep is skipped.
+
+        Must be called before the first replica is created.
+        """
         until = time.monotonic() + FIND_BLANK_S
         for number in self.groups:
             if (left_s := until - time.monotonic()) > 0 and self._start_dump(number).shows_nothing(
@@ -259,8 +270,10 @@ class Parts:
                 self.follower.upkeep.blank.add(number)
 
     def whole(self, sender_id: int) -> bool:
-        """Is everything here that this sender has said of the groups it holds? Not as long as
-        nobody has told who holds them."""
+        """Return True if this node needs no snapshot for any group that the sender holds.
+
+        Return False while the holder of some group is unknown.
+        """
         wants = self.follower.wants_snapshot
         return all(
             state.active
@@ -272,8 +285,10 @@ class Parts:
         return read_key_file(self._key_file)
 
     def reload_keys(self) -> str:
-        """Open and seal with the keys of the file from now on; nothing else changes. All or
-        nothing: if the file is wrong, the keys in use stay and the answer says what it is."""
+        """Reload the keyring from its file, and return an error message or an empty string.
+
+        If the file is invalid, the current keys stay in use.
+        """
         try:
             ring = decode_keyring(self._read_keys())
         except (StateError, OSError) as error:
@@ -291,6 +306,7 @@ class Parts:
         return ""
 
     def counters(self) -> list[Counter[str]]:
+        """Return the counters of all parts."""
         return [
             self.bus.counters, self.transport.counters, self.reach.detour.counters,
             self.outbox.tally(), self.inbox.counters, self.inbox.stream.counters,
@@ -318,7 +334,9 @@ class Parts:
         self.waker.close()
 
     def resync(self, *, now: float) -> ResyncReply:
-        """By hand: fetch anew all groups that others hold."""
+        """Force a full snapshot of every group that another node holds, at the operator's
+        request.
+        """
         refused: dict[int, str] = {}
         for group, state in self.roles.states.items():
             if state.active:
@@ -330,13 +348,16 @@ class Parts:
         return ResyncReply(sorted(self.roles.states.keys() - refused.keys()), refused)
 
     def read_timeouts(self) -> None:
-        """What the kernel gives a flow when a packet refreshes it, as set now."""
+        """Read the kernel's current conntrack timeouts from sysctl."""
         for kind, name in TIMEOUT_SYSCTLS.items():
             with contextlib.suppress(OSError, ValueError):
                 text = Path("/proc/sys/net/netfilter", name).read_text(encoding="ascii")
                 self.timeouts_s[kind] = int(text)
 
     def _serve_from(self, number: int) -> tuple[int, int, int] | str:
+        """Return the session, stream position and epoch for a snapshot of a group, or why it
+        cannot be served.
+        """
         if number not in self.groups:
             return f"no group has index {number}"
         epoch = self.holder.ready_epoch(number)
@@ -347,6 +368,7 @@ class Parts:
         return self.outbox.session, self.outbox.position, epoch
 
     def _holder_ports(self) -> HolderPorts:
+        """Build the callbacks that the holder needs."""
         return HolderPorts(
             self._start_dump,
             lambda: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu),
@@ -360,10 +382,12 @@ class Parts:
         )
 
     def _position(self) -> int:
+        """Flush the outbox and return the position of this node's stream."""
         self.outbox.flush()
         return self.outbox.position
 
     def _start_dump(self, number: int, *, gather: Gather | None = None) -> Dumper:
+        """Start a background dump of one group's conntrack entries."""
         return Dumper(
             number << GROUP_SHIFT, GROUP_MASK, self.waker,
             avoid_cpu=self._lease_cpu, gather=gather,
@@ -371,7 +395,7 @@ class Parts:
 
 
 def _boot_id() -> int:
-    """64 bits of this kernel's boot id: equal for all nodes of a lab."""
+    """Return 64 bits of this kernel's boot id, or 0. All nodes of a lab have the same."""
     try:
         text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     except OSError:

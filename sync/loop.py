@@ -1,14 +1,15 @@
 """The main loop of hafw-syncd. Shell.
 
-One loop, bounded turns. Each turn takes, in this order and each within a bound: words of leased
-(who holds what), datagrams of peers, conntrack events, snapshot traffic, one slice of a pass. The
-beacon is looked at between all of them, because leased takes three missed beacons for "unsynced".
-A turn that brought only beacons and plain flows ends after the events.
-Long walks through the conntrack table run in threads (`sync.conntrack.dumper`).
+Each turn handles a bounded amount of these, in order: messages from hafw-leased, datagrams from
+peers, conntrack events, snapshot traffic, and one slice of a pass. The loop checks between them
+whether a beacon is due, because hafw-leased treats three missed beacons as "unsynced". A turn that
+brought only beacons and ordinary flows ends after the events. Long conntrack dumps run in threads
+(`sync.conntrack.dumper`).
 
-The decisions are elsewhere: `sync.groups.roles` who holds, `sync.groups.publisher` and
-`sync.groups.own_pass` what is said, `sync.peers.incoming_stream` and `sync.groups.replica` what
-counts, `sync.groups.synced` whether this node is synced.
+The decisions are made elsewhere. `sync.groups.roles` decides who holds a group,
+`sync.groups.publisher` and `sync.groups.table_pass` what is published,
+`sync.peers.incoming_stream` and `sync.groups.replica` what is accepted, and `sync.groups.synced`
+whether this node is synced.
 """
 
 from __future__ import annotations
@@ -60,24 +61,26 @@ if TYPE_CHECKING:
 
 RECEIVE_SLICE_S = 0.004
 BACKLOG_S_MAX = 0.02
-"""A NACK waits this long for the sockets to run empty."""
+"""How long a NACK is delayed for the sockets to drain."""
 DRAIN_BEFORE_HOLDING_S = 0.1
-"""Before this node speaks for a group, what its holder had sent is applied, at most so long."""
+"""The time limit for applying the previous holder's datagrams before this node starts to
+publish.
+"""
 DRAIN_POSITION_S = 0.02
 IDLE_S_MAX = 0.1
 IN_STEP = 1.15
-"""Of a beacon's period: how long the next one of the peer is waited for."""
+"""How long to wait for a peer's next beacon before sending one anyway, in beacon periods."""
 TRIM_FLOWS = 5_000
 COLLECT_OBJECTS_MAX = 20_000
-"""Objects since the last collection that may be looked through within a turn."""
-JUDGE_EVERY_S = 0.001  # Whether this node is synced is judged anew no more often.
+"""The number of new objects up to which a garbage collection fits into one turn."""
+JUDGE_EVERY_S = 0.001  # The shortest interval between evaluations of "synced".
 APPLIED_NEWS_S = 0.005
-"""A new applied position is told to leased at once, but not more often than this."""
+"""The shortest interval at which a new applied position is reported to hafw-leased."""
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)  # Only glibc has it.
 
 
 class Syncd:
-    """One run of the daemon: construct, `run`, `close`."""
+    """The replication daemon and its main loop. Construct it, call `run`, then `close`."""
 
     def __init__(
         self,
@@ -117,33 +120,34 @@ class Syncd:
         self._beacon_s = config.sync.beacon_ms / 1e3
         self._beacon_at = self._beacon_sent_at = self._work_at = 0.0
         self._unusual = self._trimmed = 0
-        self._told: SyncBeacon | None = None
-        self._told_at = self._judged_at = 0.0
+        self._last_report: SyncBeacon | None = None
+        self._reported_at = self._evaluated_at = 0.0
         self._second_at = 0.0
-        self._news_at = math.inf
-        """When leased is told what was too early to tell."""
+        self._report_at = math.inf
+        """When to send hafw-leased a position that the rate limit has delayed."""
         self._reasons: dict[int, str] = {}
 
-    # -- life
+    # -- lifecycle
 
     def stop(self, *_: object) -> None:
-        """Signal handler: end after this turn."""
+        """Make the main loop end after the current turn. A signal handler."""
         self._stopping = True
 
     def reload(self, *_: object) -> None:
-        """Signal handler: read the keys again, in the next turn."""
+        """Make the next turn reload the keys. A signal handler."""
         self._reloading = True
         self._parts.waker.wake()
 
     def run(self) -> None:
+        """Run the main loop until `stop` is called."""
         self._log.info("syncd_started", session=f"{self._outbox.session:016x}")
         self._parts.find_blank()
-        # Hundreds of thousands of records make a full collection take half a second, and the
-        # beacon must not wait for it. Records have no cycles; references are counted.
+        # With hundreds of thousands of records a full collection takes half a second, which would
+        # delay the beacon. Records have no cycles, so reference counting frees them.
         gc.collect()
         gc.freeze()
         gc.disable()
-        sys.setswitchinterval(0.001)  # A dump's thread must not hold the beacon up.
+        sys.setswitchinterval(0.001)  # A dump thread must not delay the beacon.
         while not self._stopping:
             self._turn()
         self._log.info("syncd_stopped")
@@ -152,11 +156,12 @@ class Syncd:
         self._parts.close()
 
     def _turn(self) -> None:
-        # Only what has something to say is asked: at many turns a second asking is what costs.
+        """Run one iteration of the main loop: wait, then handle messages, datagrams and events."""
+        # Call only the parts that have input: at many turns a second, idle calls dominate.
         ready = self._wait()
         if self._reception.has_more:
             self._deliver(time.monotonic())
-            self._judged_at = 0.0
+            self._evaluated_at = 0.0
         if self._parts.waker.fileno() in ready:
             self._parts.waker.clear()
         if self._reloading:
@@ -167,7 +172,7 @@ class Syncd:
                 self._on_local(message, sender)
         peers = self._waiting.peers
         self._receive([peers[n] for n in peers if n in ready], time.monotonic() + RECEIVE_SLICE_S)
-        self._fall_in_step()
+        self._align_beacon()
         self._beacons()
         if self._events.fileno() in ready or self._reader.pending:
             self._read_events()
@@ -175,13 +180,14 @@ class Syncd:
         else:
             self._holder.on_drained()
         unusual = self._reader.unusual + self._reception.unusual
-        stirred = unusual != self._unusual or not ready <= self._waiting.usual
-        if stirred or self._balanced or time.monotonic() >= self._work_at:
+        has_unusual_input = unusual != self._unusual or not ready <= self._waiting.usual
+        if has_unusual_input or self._balanced or time.monotonic() >= self._work_at:
             self._unusual = unusual
             self._work(ready)
             self._work_at = self._next_work(time.monotonic())
 
     def _work(self, ready: set[object]) -> None:
+        """Give the snapshot server, follower, hand-off, holder and verifier one slice each."""
         self._outbox.flush()
         self._beacons()
         now = time.monotonic()
@@ -197,10 +203,15 @@ class Syncd:
         self._every_second()
 
     def _hand_off(self) -> None:
-        words, self._inbox.handoffs = self._inbox.handoffs, []
-        for sender_id, session, word in words:
-            if word.group in self._balanced:
-                self._balanced[word.group].on_word(sender_id, session, word, now=time.monotonic())
+        """Deliver received hand-off orders and answers, and run each balanced group's periodic
+        work.
+        """
+        messages, self._inbox.handoffs = self._inbox.handoffs, []
+        for sender_id, session, message in messages:
+            if message.group in self._balanced:
+                self._balanced[message.group].on_word(
+                    sender_id, session, message, now=time.monotonic()
+                )
         for number, balance in self._balanced.items():
             for owner in balance.work(now=time.monotonic()):
                 self._log.info(
@@ -213,9 +224,9 @@ class Syncd:
             self._beacons()
 
     def _wait(self) -> set[object]:
-        """Until something is to be done. What is readable."""
+        """Wait for input or the next deadline, and return the readable descriptors and sockets."""
         until = min(
-            self._work_at, self._beacon_at, self._news_at, self._inbox.deadline() or math.inf
+            self._work_at, self._beacon_at, self._report_at, self._inbox.deadline() or math.inf
         )
         try:
             return self._waiting.ready(until)
@@ -224,10 +235,11 @@ class Syncd:
             return {self._events.fileno()}
 
     def _next_work(self, now: float) -> float:
+        """Return the time at which background work is next due."""
         parts = (self._server, self._follower, self._parts.verifier)
         if any(part.busy for part in parts) or self._holder.busy(now=now):
             return now
-        unsynced = self._told is None or bool(self._told.reasons)
+        unsynced = self._last_report is None or bool(self._last_report.reasons)
         return min(
             self._beacon_at if unsynced else now + IDLE_S_MAX,
             math.inf if (at := self._holder.next_at()) is None else at,
@@ -235,6 +247,7 @@ class Syncd:
         )
 
     def _reload_keys(self) -> None:
+        """Reload the keyring and log the result."""
         self._reloading = False
         self._key_problem = self._parts.reload_keys()
         if self._key_problem:
@@ -246,6 +259,7 @@ class Syncd:
     # -- leased and hafwd
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
+        """Handle one message from hafw-leased, hafwd or hafwctl."""
         if not isinstance(message, RoleChange):
             self._work_at = 0.0
         match message:
@@ -260,7 +274,7 @@ class Syncd:
                 self._outbox.flush()
                 position = Position(self._node_id, self._outbox.session, self._outbox.position)
                 self._bus.answer(PositionReply(group, epoch, position), sender)
-                self._beacon_at = 0.0  # Ends the native wait of who is to say that it has all.
+                self._beacon_at = 0.0  # The beacon ends the native wait of the move's target.
             case StatusRequest():
                 self._bus.answer(self._status(), sender)
             case VerifyRequest():
@@ -282,6 +296,9 @@ class Syncd:
                 assert_never(message)
 
     def _on_roles(self, effects: list[RoleEffect]) -> None:
+        """Carry out role changes: start or stop holding, mark a group stale, or follow a
+        holder.
+        """
         for number, state in self._roles.states.items():
             group = self._groups[number]
             group.epoch, group.active = state.epoch, state.active
@@ -296,7 +313,7 @@ class Syncd:
                     clean = effect.first and self._parts.clean_epochs.was_clean(
                         effect.group, effect.epoch
                     )
-                    # The process before may have ended in the middle of a hand-off.
+                    # The previous process may have ended in the middle of a hand-off.
                     stale = effect.first and balance is not None
                     effect = replace(effect, contiguous=(effect.contiguous or clean) and not stale)
                     self._log.info(
@@ -311,7 +328,7 @@ class Syncd:
                     self._holder.start(effect, now=now)
                 case StopHolding(group=number):
                     self._log.info("group_released", group=name)
-                    # What was read while holding goes out; what waits in the socket does not.
+                    # Send the events read while holding. Those still in the socket are not sent.
                     self._outbox.flush()
                     self._holder.stop(number)
                     self._server.cancel_group(number)
@@ -330,7 +347,9 @@ class Syncd:
     # -- peers
 
     def _receive(self, sockets: list[socket.socket], until: float) -> bool:
-        """Datagrams, round robin over the sockets; True if some may be left at `until`."""
+        """Read and apply the peers' datagrams, round robin. Return True if some remain at
+        `until`.
+        """
         now = time.monotonic()
         found = True
         while found and sockets:
@@ -343,7 +362,7 @@ class Syncd:
             now = time.monotonic()
             if now >= until:
                 break
-        # What seems to be missing may wait in a socket; a peer need not be asked for that.
+        # A datagram that seems missing may still be in a socket, so drain before a NACK.
         due = self._inbox.deadline()
         if due is not None and (not found or now > due + BACKLOG_S_MAX):
             self._reception.tick(now=now)
@@ -352,21 +371,21 @@ class Syncd:
         return found
 
     def _flush(self, now: float) -> None:
-        """Before any beacon: what is delivered is applied."""
+        """Write the delivered deltas to the kernel and record the position, before any beacon."""
         self._follower.flush(now=now)
         self._inbox.note_applied(
             self._parts.whole, now=self._reception.applied_at or time.monotonic()
         )
 
     def _deliver(self, now: float) -> None:
-        """What was read, to the follower; a newer epoch that it meets there, to the roles."""
+        """Pass the datagrams read to the follower, updating the roles at each newer epoch."""
         while (newer := self._reception.deliver(now=now)) is not None:
             self._follower.flush(now=now)
             self._on_roles(self._roles.on_superseded(newer.group, newer.epoch, newer.holder_id))
             assert self._groups[newer.group].epoch >= newer.epoch, newer
 
     def _drain_peers(self) -> None:
-        """Before this node speaks for a group: apply what its holder had sent."""
+        """Apply what the previous holder has sent, before this node starts publishing a group."""
         until = time.monotonic() + DRAIN_BEFORE_HOLDING_S
         sockets = self._transport.sockets()
         while self._receive(sockets, time.monotonic() + RECEIVE_SLICE_S):
@@ -378,7 +397,7 @@ class Syncd:
     # -- the kernel
 
     def _read_events(self) -> bool:
-        """True if more may wait."""
+        """Process one slice of conntrack events. Return True if more may be waiting."""
         try:
             return self._reader.read()
         except Overrun:
@@ -386,16 +405,17 @@ class Syncd:
             return True
 
     def _read_all_events(self, seconds: float) -> None:
+        """Process conntrack events until the socket is empty, for at most `seconds`."""
         until = time.monotonic() + seconds
         while self._read_events():
             if time.monotonic() >= until:
                 self._counters["position_drain_cut"] += 1
                 return
 
-    # -- clocks
+    # -- timers
 
-    def _fall_in_step(self) -> None:
-        """Beacons follow those of peers with lower ids: to be woken costs more than to send."""
+    def _align_beacon(self) -> None:
+        """Align this node's beacon with that of a peer with a lower id, which saves a wake-up."""
         if self._inbox.pace_heard:
             self._inbox.pace_heard = False
             now = time.monotonic()
@@ -405,7 +425,10 @@ class Syncd:
             self._beacon_at = now + self._beacon_s * IN_STEP
 
     def _beacons(self) -> None:
-        """The peers' beacon and leased's, when due; leased's also when something changed."""
+        """Send the beacons to the peers and to hafw-leased if they are due.
+
+        hafw-leased also gets one when the synced state or the applied position has changed.
+        """
         now = time.monotonic()
         due = now >= self._beacon_at
         if due:
@@ -424,26 +447,29 @@ class Syncd:
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
             self._parts.prober.detour(now=now)
-        if not due and now - self._judged_at < JUDGE_EVERY_S:
+        if not due and now - self._evaluated_at < JUDGE_EVERY_S:
             return
-        self._judged_at = now
+        self._evaluated_at = now
         if effects := self._roles.on_told(self._inbox.epochs):
             self._on_roles(effects)
         news = self._reporter.beacon(now=now)
-        told = self._told
+        told = self._last_report
         changed = told is None or (news.synced, news.reasons) != (told.synced, told.reasons)
         moved = told is not None and news.applied != told.applied
-        if due or changed or (moved and now - self._told_at >= APPLIED_NEWS_S):
-            self._told, self._told_at = news, now
+        if due or changed or (moved and now - self._reported_at >= APPLIED_NEWS_S):
+            self._last_report, self._reported_at = news, now
             self._bus.to_leased(news)
-        self._news_at = (
-            self._told_at + APPLIED_NEWS_S if moved and self._told is not news else math.inf
+        self._report_at = (
+            self._reported_at + APPLIED_NEWS_S
+            if moved and self._last_report is not news
+            else math.inf
         )
         if changed:
             self._work_at = 0.0
-            self._log_standing(news)
+            self._log_synced_state(news)
 
-    def _log_standing(self, news: SyncBeacon) -> None:
+    def _log_synced_state(self, news: SyncBeacon) -> None:
+        """Log each group that has become synced or unsynced."""
         for number, synced in news.synced.items():
             reason = news.reasons.get(number, "")
             if self._reasons.get(number) == reason:
@@ -456,6 +482,9 @@ class Syncd:
                 self._log.info("unsynced", group=self._names[number], reason=reason)
 
     def _every_second(self) -> None:
+        """Do the housekeeping that is due once a second: reopen sockets, log flushes, free
+        memory.
+        """
         now = time.monotonic()
         if now < self._second_at:
             return
@@ -465,10 +494,10 @@ class Syncd:
         if flows := self._holder.deleted.take_news():
             self._log.warning("table_flushed", flows_put_back=flows)
         if abs(len(self._parts.registry) - self._trimmed) >= TRIM_FLOWS:
-            # The registry's segments leave holes in the heap as they grow: a fifth of their size.
+            # As the registry's segments grow, they leave heap holes of a fifth of their size.
             self._trimmed = len(self._parts.registry)
             _malloc_trim(0)
-        # What little garbage has cycles (tracebacks) goes while it is little.
+        # Collect the little cyclic garbage (tracebacks) while a collection is still cheap.
         if gc.get_count()[0] < COLLECT_OBJECTS_MAX:
             gc.collect(0)
         else:
@@ -477,6 +506,7 @@ class Syncd:
     # -- status
 
     def _status(self) -> SyncdStatus:
+        """Build the daemon's status, with the counters and alarms of all parts."""
         counters = self._counters.copy()
         for part in self._parts.counters():
             counters.update(part)

@@ -1,6 +1,6 @@
-"""The kernel's conntrack entries: requests to it, its replies and events, and who carries them.
+"""Access to the kernel's conntrack table over ctnetlink: requests, replies and events.
 
-`requests` builds, `replies` reads, `sockets` is the shell that carries the bytes, `applier` deals
-with every answer. The traps are written where they bite: how NAT is created, marks that are XORed,
-the DELETE that would flush the table.
+`requests` builds messages, `replies` parses them, `sockets` sends and receives them, and `applier`
+handles every error. The pitfalls are documented where they apply: how NAT is created, marks that
+are XORed, and the DELETE that would flush the table.
 """

@@ -1,22 +1,22 @@
-"""Carries kernel operations out, in batches, and deals with every answer.
+"""Writes conntrack operations to the kernel in batches, and recovers from their errors.
 
 =========== ========== =========================================================================
-operation   errno      what is done
+operation   errno      recovery
 =========== ========== =========================================================================
-Create      EEXIST     GET. Same REPLY: update. Another: replace. Another flow has our reply tuple
-                       (perhaps also): it goes. Then the creation is tried once more
-Update      ENOENT     create
-Update      EBUSY      once more as what it may be here instead: an expected flow or not; then
-                       replace (a status bit that the entry here has and the sender's has not)
-Replace     EEXIST     as Create: its own old entry was deleted just before
-create,     ENOENT     its master is not here: once more as a flow of its own
+Create      EEXIST     GET the entry. If its reply tuple is the same, update it. Otherwise delete
+                       it, and any flow that has our reply tuple, and create once more.
+Update      ENOENT     Create the entry.
+Update      EBUSY      Retry with IPS_EXPECTED inverted. If that fails, replace the entry: it has
+                       a status bit that the sender's entry lacks.
+Replace     EEXIST     As for Create. The flow's own old entry has just been deleted.
+creation    ENOENT     The master is missing, so create the flow without a master.
 of a child
-expectation ENOENT     the kernel has no such master: counted; the next refresh says both again
-Update      EPERM      replace: its timeout is fixed (GRE)
-Update      ENOSPC     with labels: no rule of this node sets any, entries have no room for them;
-                       all else was done
-any         ENOMEM     the table is full: counted, reported, the flow has no replica here
-any other   any        counted by name; ENOENT of a deletion or adoption is nothing (it is gone)
+expectation ENOENT     The master is missing. Count it; the next refresh sends both again.
+Update      EPERM      Replace the entry, whose timeout is fixed (GRE).
+Update      ENOSPC     With labels: no rule on this node sets labels, so entries have no room for
+                       them. Everything else was applied.
+any         ENOMEM     The table is full. Count and report it; the flow has no replica here.
+any other   any        Count it by name. ENOENT is harmless for a deletion or adoption.
 =========== ========== =========================================================================
 """
 
@@ -73,11 +73,14 @@ if TYPE_CHECKING:
 
 
 OPS_BATCH_MAX = 64
-"""Operations a system call: about a millisecond of kernel time at most."""
+"""The operations per system call, which take about a millisecond of kernel time at most."""
 
 
 class Applier:
-    """Owns the request socket whose port id marks events as our own."""
+    """Reads and writes the kernel's conntrack entries for hafw-syncd, and recovers from errors.
+
+    It owns the request socket, whose port id identifies the events that hafw-syncd itself causes.
+    """
 
     def __init__(
         self,
@@ -86,79 +89,102 @@ class Applier:
         requests: RequestSocket | None = None,
         expectations_of: Callable[[FlowKey], Sequence[Expectation]] = lambda _: (),
     ) -> None:
-        """`expectations_of`: what a flow expects, to be made again when it is replaced (the
-        kernel deletes a master's expectations with it)."""
+        """`expectations_of` returns a flow's expectations. They are recreated when the flow is
+        replaced, because the kernel deletes them together with their master.
+        """
         self._socket = RequestSocket(port=SYNCD_PORT) if requests is None else requests
         self._hold_s = hold_s
         self._expectations_of = expectations_of
         self.counters: Counter[str] = Counter()
         self.refused: dict[FlowKey, int] = {}
-        """Flows that should have a replica here and have none, since the last `take_refused`, and
-        the errno of each."""
+        """The errno for each flow whose replica could not be written since the last
+        `take_refused`.
+        """
 
     @property
     def port_id(self) -> int:
+        """The netlink port id of the request socket, which the resulting events carry."""
         return self._socket.port_id
 
     def close(self) -> None:
         self._socket.close()
 
     def get(self, key: FlowKey) -> FlowEntry | None:
+        """Look up a conntrack entry. Return None if it does not exist; raise KernelError
+        otherwise.
+        """
         return self._socket.get(key)
 
     def get_expectation(self, key: FlowKey) -> Expectation | None:
+        """Look up an expectation. Return None if it does not exist; raise KernelError
+        otherwise.
+        """
         return self._socket.get_expectation(key)
 
     def probe_labels(self) -> bool | None:
-        """None if it cannot be told now."""
+        """Return whether some rule on this node sets conntrack labels, or None if that is
+        unknown.
+        """
         try:
             return probe_labels(self._socket)
         except KernelError:
             return None
 
     def take_refused(self) -> dict[FlowKey, int]:
+        """Return and clear the errno of each flow whose replica the kernel has refused."""
         refused, self.refused = self.refused, {}
         return refused
 
     def apply(self, ops: Sequence[KernelOp]) -> None:
-        """All of `ops`, in order. Failures are counted and, where a replica is missing
-        afterwards, kept in `refused`; nothing is raised for them."""
+        """Apply operations to the kernel, in order.
+
+        Failures are counted, not raised. A flow that is left without a replica is put in
+        `refused`.
+        """
         for start in range(0, len(ops), OPS_BATCH_MAX):
             self._batch(ops[start : start + OPS_BATCH_MAX])
 
     def apply_native(self, batch: Batch) -> None:
-        """As `apply`, what the native codec has collected; empties it."""
+        """Send a batch that the native codec has built, handle its errors as `apply` does, and
+        clear it.
+        """
         if batch.messages:
             try:
                 failed = self._socket.execute_batch(batch)
             except KernelError as error:
-                ops = [_requested(batch, index)[0] for index in range(batch.messages)]
-                self._unanswered(ops, error)
+                ops = [_operation_of(batch, index)[0] for index in range(batch.messages)]
+                self._refuse_all(ops, error)
             else:
                 self.note_done(batch.messages, batch.absent)
                 for index, code in failed:
-                    op, deletes = _requested(batch, index)
-                    self._failed(op, code, deletes=deletes)
+                    op, deletes = _operation_of(batch, index)
+                    self._on_failure(op, code, deletes=deletes)
         batch.clear()
 
     def fileno(self) -> int:
-        """For the native codec to send batches by itself. Then `note_done`."""
+        """Return the socket's descriptor, for the native codec. Call `note_done` after it has
+        sent.
+        """
         return self._socket.fileno()
 
     def note_done(self, requests: int, absent: int) -> None:
+        """Count requests that were sent natively, and the deletions among them that found no
+        entry.
+        """
         self.counters["kernel_writes"] += requests
         if absent:
             self.counters["delete_ENOENT"] += absent
 
     def _batch(self, ops: Sequence[KernelOp]) -> None:
+        """Send one batch of operations in a single system call, and handle each error."""
         messages: list[bytes] = []
         owners: list[tuple[KernelOp, int]] = []
         for op in ops:
             try:
                 built = self._messages(op)
             except (ValueError, OverflowError, struct.error):
-                # Authentic but impossible (a peer of another release, a broken one): this flow
-                # alone is left out.
+                # The delta is authentic but cannot be expressed (another release, or a faulty
+                # peer). Only this flow is skipped.
                 self.counters["deltas_quarantined"] += 1
                 continue
             messages += built
@@ -166,7 +192,7 @@ class Applier:
         try:
             results = self._socket.execute(messages)
         except KernelError as error:
-            self._unanswered(ops, error)
+            self._refuse_all(ops, error)
             return
         self.counters["kernel_writes"] += len(messages)
         for index, code in enumerate(results):
@@ -178,13 +204,15 @@ class Applier:
                 elif isinstance(op, CreateExpectation) and part:
                     self._count("expectation_timeout", code)
                 else:
-                    self._failed(op, code, deletes=replaces and part == 0)
+                    self._on_failure(op, code, deletes=replaces and part == 0)
 
-    def _unanswered(self, ops: Sequence[KernelOp], error: KernelError) -> None:
+    def _refuse_all(self, ops: Sequence[KernelOp], error: KernelError) -> None:
+        """Record all operations of a batch as refused, because the socket itself failed."""
         self.counters[f"apply_socket_{errno.errorcode.get(error.errno, error.errno)}"] += 1
         self.refused.update((op_key(op), error.errno) for op in ops)
 
     def _messages(self, op: KernelOp) -> list[bytes]:
+        """Build the ctnetlink requests for one operation."""
         match op:
             case Create(entry):
                 return [_create(entry, self._hold_s)]
@@ -213,13 +241,21 @@ class Applier:
                 assert_never(op)
 
     def _replacement(self, entry: FlowEntry, hold_s: int | None) -> list[bytes]:
-        """Deletion, creation, and what the flow expects."""
-        return [build_delete(entry.key), _create(entry, hold_s), *self._again(entry.key)]
+        """Build the requests that delete an entry, create it again and recreate its
+        expectations.
+        """
+        return [
+            build_delete(entry.key),
+            _create(entry, hold_s),
+            *self._recreate_expectations(entry.key),
+        ]
 
-    def _again(self, key: FlowKey) -> list[bytes]:
+    def _recreate_expectations(self, key: FlowKey) -> list[bytes]:
+        """Build the requests that recreate a flow's expectations."""
         return [message for one in self._expectations_of(key) for message in _expect(one)]
 
     def _update(self, entry: FlowEntry, *, expected: bool | None = None) -> bytes:
+        """Build the request that updates a replica, with at least the hold timeout."""
         return build_update(
             entry.key,
             status=entry.status,
@@ -233,7 +269,11 @@ class Applier:
             expected=bool(entry.status & IPS_EXPECTED) if expected is None else expected,
         )
 
-    def _failed(self, op: KernelOp, code: int, *, deletes: bool) -> None:
+    def _on_failure(self, op: KernelOp, code: int, *, deletes: bool) -> None:
+        """Count a failed operation, try its recovery, and record the flow if it has no replica.
+
+        `deletes` is True if the failed request was the deletion that begins a replacement.
+        """
         if code == errno.ENOENT and (deletes or isinstance(op, (Remove, RemoveExpectation))):
             self.counters["delete_ENOENT"] += 1
             return
@@ -241,18 +281,18 @@ class Applier:
         match op:
             case Create(entry) | Replace(entry) | Pristine(entry) if code == errno.EEXIST:
                 hold_s = None if isinstance(op, Pristine) else self._hold_s
-                done = self._resolve(entry, hold_s)
+                done = self._resolve_clash(entry, hold_s)
             case Create(entry) | Replace(entry) | Pristine(entry) if (
                 code == errno.ENOENT and entry.master is not None
             ):
                 hold_s = None if isinstance(op, Pristine) else self._hold_s
-                done = self._once([_create(entry, hold_s, with_master=False)], entry)
+                done = self._recover_once([_create(entry, hold_s, with_master=False)], entry)
             case Update(entry) if code == errno.ENOENT:
-                done = self._make([], entry, self._hold_s)
+                done = self._delete_and_create([], entry, self._hold_s)
             case Update(entry) if code == errno.EBUSY:
-                done = self._update_as_it_is(entry)
+                done = self._retry_busy_update(entry)
             case Update(entry) if code == errno.EPERM:
-                done = self._make([entry.key], entry, self._hold_s)
+                done = self._delete_and_create([entry.key], entry, self._hold_s)
             case Update(entry) if code == errno.ENOSPC and entry.labels is not None:
                 done = True  # ctnetlink_change_conntrack takes labels last.
             case Create() | Replace() | Update() | Pristine():
@@ -266,76 +306,105 @@ class Applier:
         if not done:
             self.refused.setdefault(op_key(op), code)
 
-    def _resolve(self, entry: FlowEntry, hold_s: int | None) -> bool:
-        """A creation met EEXIST: one of its two tuples is taken, or each by another flow."""
-        there = self.look_up(entry.key)
-        if there is not None and there.reply == entry.reply:
+    def _resolve_clash(self, entry: FlowEntry, hold_s: int | None) -> bool:
+        """Recover from EEXIST on a creation, by updating or deleting the entries that clash.
+
+        Either or both of the flow's tuples may be taken. Return True on success.
+        """
+        existing = self.look_up(entry.key)
+        if existing is not None and existing.reply == entry.reply:
             self.counters["exists_updated"] += 1
-            return self._once([self._update(entry)], entry)
+            return self._recover_once([self._update(entry)], entry)
         clear: list[FlowKey] = []
-        if there is not None:
+        if existing is not None:
             self.counters["exists_replaced"] += 1
-            clear.append(there.key)
-        # ctnetlink looks a tuple up in either direction: this finds who has our reply tuple.
+            clear.append(existing.key)
+        # ctnetlink looks a tuple up in both directions, so this finds any flow with our reply
+        # tuple.
         clash = self.look_up(FlowKey(entry.key.zone, entry.reply))
         if clash is not None and clash.key not in clear:
             self.counters["clash_repaired"] += 1
             clear.append(clash.key)
-        return self._make(clear, entry, hold_s)  # Without any: it has gone in the meantime.
+        return self._delete_and_create(
+            clear, entry, hold_s
+        )  # If `clear` is empty, the clash is gone.
 
-    def _update_as_it_is(self, entry: FlowEntry) -> bool:
-        """An update met EBUSY: the entry here is an expected flow and the sender's is not, or the
-        other way round (its master was not here when it was made); or it cannot be updated."""
+    def _retry_busy_update(self, entry: FlowEntry) -> bool:
+        """Recover from EBUSY on an update: retry with IPS_EXPECTED inverted, else replace the
+        entry.
+
+        The flag differs from the sender's if the master was missing here when the entry was
+        created. Return True on success.
+        """
         expected = not entry.status & IPS_EXPECTED
         if not self.ask([self._update(entry, expected=expected)])[0]:
             self.counters["updated_as_it_is"] += 1
             return True
-        return self._make([entry.key], entry, self._hold_s)
+        return self._delete_and_create([entry.key], entry, self._hold_s)
 
-    def _make(self, clear: list[FlowKey], entry: FlowEntry, hold_s: int | None) -> bool:
-        """Delete `clear` and create `entry` with what it expects, tried once; a child whose
-        master is not here becomes a flow of its own."""
+    def _delete_and_create(
+        self, clear: list[FlowKey], entry: FlowEntry, hold_s: int | None
+    ) -> bool:
+        """Delete the flows in `clear`, then create `entry` and its expectations, with one attempt.
+
+        A child whose master is missing is created without a master. Return True on success.
+        """
         if entry.tcp is None and entry.key.orig.proto == IPPROTO_TCP:
-            # An update without its state found nothing to update; a flow in no state is no use.
-            return self._judge(errno.ENODATA, entry)
-        messages = [*map(build_delete, clear), _create(entry, hold_s), *self._again(entry.key)]
+            # An update without a TCP state found no entry, and an entry without a state is
+            # useless.
+            return self._check_recovery(errno.ENODATA, entry)
+        messages = [
+            *map(build_delete, clear),
+            _create(entry, hold_s),
+            *self._recreate_expectations(entry.key),
+        ]
         code = self.ask(messages)[len(clear)]
         if code == errno.ENOENT and entry.master is not None:
-            return self._once([_create(entry, hold_s, with_master=False)], entry)
-        return self._judge(code, entry)
+            return self._recover_once([_create(entry, hold_s, with_master=False)], entry)
+        return self._check_recovery(code, entry)
 
     def look_up(self, key: FlowKey) -> FlowEntry | None:
-        """As `get`, but None also if the kernel did not answer (counted)."""
+        """Look up a conntrack entry. Return None if it does not exist or the lookup fails."""
         try:
             return self._socket.get(key)
         except KernelError:
             self.counters["get_failed"] += 1
             return None
 
-    def _once(self, messages: list[bytes], entry: FlowEntry) -> bool:
-        """A repair, tried once; only its last message must succeed."""
-        return self._judge(self.ask(messages)[-1], entry)
+    def _recover_once(self, messages: list[bytes], entry: FlowEntry) -> bool:
+        """Send recovery requests once, and return True if the last of them succeeds."""
+        return self._check_recovery(self.ask(messages)[-1], entry)
 
     def ask(self, messages: list[bytes]) -> list[int]:
-        """One errno a message; if the kernel did not answer at all, that for each."""
+        """Send raw ctnetlink requests and return an errno for each, 0 for success.
+
+        If the socket itself fails, its errno is returned for every request.
+        """
         try:
             return self._socket.execute(messages)
         except KernelError as error:
             return [error.errno or errno.EIO] * len(messages)
 
-    def _judge(self, code: int, entry: FlowEntry) -> bool:
+    def _check_recovery(self, code: int, entry: FlowEntry) -> bool:
+        """Return True if a recovery's errno is 0. Otherwise count it and record the flow as
+        refused.
+        """
         if code:
             self._count("repair", code)
             self.refused[entry.key] = code
         return code == 0
 
     def _count(self, what: str, code: int) -> None:
+        """Increment the counter for this operation and errno."""
         self.counters[f"{what}_{errno.errorcode.get(code, code)}"] += 1
 
 
 def _expect(expectation: Expectation) -> list[bytes]:
-    """Creation takes the timeout of the helper's policy whatever it is told
-    (`nf_ct_expect_insert`); only what changes an expectation sets it."""
+    """Build the requests that create an expectation: the same request twice.
+
+    A creation always takes the timeout of the helper's policy (`nf_ct_expect_insert`). Only the
+    second request, which changes the expectation, sets the timeout.
+    """
     return [build_expect_create(expectation)] * 2
 
 
@@ -343,13 +412,15 @@ def _create(entry: FlowEntry, hold_s: int | None, *, with_master: bool = True) -
     return build_create(entry, hold_s=hold_s, with_master=with_master)
 
 
-def _requested(batch: Batch, index: int) -> tuple[KernelOp, bool]:
-    """The operation that a message of the native codec is part of, and whether it is the deletion
-    with which a Replace begins."""
+def _operation_of(batch: Batch, index: int) -> tuple[KernelOp, bool]:
+    """Reconstruct the operation behind one message of a native batch.
+
+    Also return True if the message is the deletion that begins a Replace.
+    """
     kind, is_second, data, header_epoch = batch.request(index)
     if kind == "sweep":
         return Remove(parse_dump(data).entries[0].key), False
-    if kind == "adopt":  # Never tried again.
+    if kind == "adopt":  # An adoption is never retried.
         return Adopt(parse_dump(data).entries[0].key, 0, None), False
     if kind == "strict":
         return MakeStrict(parse_dump(data).entries[0].key), False

@@ -1,4 +1,4 @@
-"""Numbers and fixed byte layouts of ctnetlink messages, shared by the parser and the builder.
+"""The constants and fixed byte layouts of ctnetlink messages, for the parser and the builder.
 
 Sources: linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nfnetlink_conntrack.h and,
 for the order in which the kernel writes attributes, net/netfilter/nf_conntrack_netlink.c. Headers
@@ -119,12 +119,12 @@ NLA = struct.Struct("=HH")
 
 
 def attribute(kind: int, payload_bytes: int) -> bytes:
-    """The four header bytes of a plain attribute."""
+    """Return the four-byte header of a netlink attribute with a payload of this size."""
     return NLA.pack(4 + payload_bytes, kind)
 
 
 def nest(kind: int, payload_bytes: int) -> bytes:
-    """The four header bytes of a nest."""
+    """Return the four-byte header of a nested netlink attribute with a payload of this size."""
     return NLA.pack(4 + payload_bytes, kind | NLA_F_NESTED)
 
 

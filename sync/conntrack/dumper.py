@@ -1,9 +1,8 @@
-"""A conntrack dump in a thread of its own.
+"""Runs a conntrack dump in a background thread.
 
-The kernel walks the whole table inside system calls: a filtered dump of a large table may sit in
-one of them for hundreds of milliseconds, and the beacon must not wait for that. The thread keeps
-off the lease loop's CPU. It hands chunks over through a bounded queue and wakes the main loop; it
-touches nothing else.
+The kernel walks the whole table inside system calls. A filtered dump of a large table can block
+for hundreds of milliseconds, which must not delay the beacon. The thread avoids the lease loop's
+CPU. It passes chunks through a bounded queue and wakes the main loop, and shares nothing else.
 """
 
 from __future__ import annotations
@@ -21,8 +20,9 @@ from hafw.flow import Expectation, FlowEntry
 from sync.conntrack.sockets import Gather, RequestSocket
 
 CHUNKS_AHEAD_MAX = 8
-"""Chunks (one receive each, about a hundred entries, or some thousands that are gathered) read
-ahead of the main loop."""
+"""The number of chunks read ahead of the main loop. A chunk has about a hundred entries, or
+several thousand if it is read natively.
+"""
 
 
 _BUCKETS = Path("/proc/sys/net/netfilter/nf_conntrack_buckets")
@@ -30,7 +30,7 @@ Chunk = list[FlowEntry] | bytes
 
 
 class Waker:
-    """An eventfd that other threads write and the main loop polls."""
+    """An eventfd by which other threads wake the main loop."""
 
     def __init__(self) -> None:
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -43,6 +43,7 @@ class Waker:
             os.eventfd_write(self._fd, 1)
 
     def clear(self) -> None:
+        """Reset the eventfd after a wake-up."""
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self._fd)
 
@@ -51,9 +52,11 @@ class Waker:
 
 
 def buckets() -> int:
-    """Of the conntrack table's hash. A dump goes on at a bucket's number (`ctnetlink_dump_table`),
-    and flows keep their order when the hash is resized (`scale_hash`): with fewer buckets some are
-    passed over. 0 if it cannot be read."""
+    """Return the size of the conntrack hash table, or 0 if it cannot be read.
+
+    A dump resumes at a bucket number (`ctnetlink_dump_table`), and flows keep their order when the
+    table is resized (`scale_hash`). So a dump skips flows if the table shrinks meanwhile.
+    """
     try:
         return int(_BUCKETS.read_text(encoding="ascii"))
     except (OSError, ValueError):
@@ -61,7 +64,10 @@ def buckets() -> int:
 
 
 class Dumper:
-    """One dump of the entries whose ``mark & mask`` is `mark`. Poll `take` when woken."""
+    """A background dump of the conntrack entries whose ``mark & mask`` equals `mark`.
+
+    Call `take` whenever the waker fires.
+    """
 
     def __init__(
         self,
@@ -73,8 +79,9 @@ class Dumper:
         gather: Gather | None = None,
         instead: Iterator[bytes] | None = None,
     ) -> None:
-        """With `gather` chunks are the kernel's bytes, many receives each, and nobody reads them
-        here. `instead`: another dump, not yet begun."""
+        """With `gather`, the chunks are large pieces of unparsed netlink data. `instead` is
+        another dump, not yet started, to run in place of the dump by mark.
+        """
         self._instead = instead
         self._mark, self._mask = mark, mask
         self._gather = gather
@@ -85,18 +92,20 @@ class Dumper:
         self.done = False
         self.error: KernelError | None = None
         self.expectations: list[Expectation] = []
-        """All of this kernel, read after the last entry; whole once `done` without an error."""
+        """All expectations of the kernel, read after the last entry. Valid once `done` without
+        error.
+        """
         self._thread = threading.Thread(target=self._run, name="dump", daemon=True)
         self._thread.start()
 
     def take(self) -> list[FlowEntry] | None:
-        """The next chunk, or None if none is ready; then look at `done` and `error`."""
+        """Return the next chunk of parsed entries, or None; then check `done` and `error`."""
         chunk = self.take_any()
         assert not isinstance(chunk, bytes), "these are raw"
         return chunk
 
     def take_any(self) -> Chunk | None:
-        """As `take`, raw or not."""
+        """Return the next chunk, parsed or raw, or None; then check `done` and `error`."""
         if self.done:
             return None
         try:
@@ -111,11 +120,13 @@ class Dumper:
 
     @property
     def ready(self) -> bool:
-        """Something can be taken."""
+        """Whether a chunk or the end of the dump is waiting to be taken."""
         return not self.done and not self._queue.empty()
 
     def shows_nothing(self, wait_s: float) -> bool:
-        """Instead of `take`; False also if that is not known in time."""
+        """Return True if the dump ends within `wait_s` without any entry. The dump is then
+        cancelled.
+        """
         try:
             return self._queue.get(timeout=wait_s) is None
         except queue.Empty:
@@ -124,13 +135,14 @@ class Dumper:
             self.cancel()
 
     def cancel(self) -> None:
-        """Stop early; the thread ends by itself."""
+        """Abandon the dump. Its thread ends by itself."""
         self.done = True
         self._cancelled.set()
 
     def _run(self) -> None:
+        """Read the dump into the queue, followed by None or an error. Runs in the thread."""
         try:
-            self._keep_off()
+            self._avoid_lease_cpu()
             size = buckets()
             with RequestSocket() as requests:
                 chunks: Iterator[Chunk] = self._instead or (
@@ -153,6 +165,7 @@ class Dumper:
             self._put(KernelError(code or errno.EIO, "a dump", "the conntrack table", repr(error)))
 
     def _put(self, chunk: Chunk | KernelError | None) -> bool:
+        """Queue a chunk, waiting for room, and wake the main loop. Return False if cancelled."""
         while not self._cancelled.is_set():
             try:
                 self._queue.put(chunk, timeout=0.2)
@@ -162,7 +175,8 @@ class Dumper:
             return True
         return False
 
-    def _keep_off(self) -> None:
+    def _avoid_lease_cpu(self) -> None:
+        """Remove the lease loop's CPU from this thread's affinity."""
         cpus = os.sched_getaffinity(0) - {self._avoid_cpu}
         if cpus:
             with contextlib.suppress(OSError):

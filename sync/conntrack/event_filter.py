@@ -1,18 +1,17 @@
-"""The socket filter of the event socket: what is dropped before it is queued. Pure.
+"""The classic BPF filter that drops unneeded conntrack events before they are queued. Pure.
 
-Classic BPF (linux/filter.h), run by the kernel for each message of the socket:
+The filter drops two kinds of event:
 
-* *Our own echo*: a message whose nlmsg_pid is the port of our request socket. Deltas that are
-  applied come back as events, one each; a replica would read as many messages as it writes.
-* *A TCP or SCTP flow that is not ASSURED*: nothing of it is ever published
-(`sync.groups.publisher`), nor
-  its end, so a SYN flood costs syncd nothing. No word of a published flow is lost by this: it was
-  ASSURED when it was published, and the kernel never takes that bit away. The NEW of a tuple that
-  is used again is dropped too; the DESTROY of the old flow came before it.
+* Echoes of hafw-syncd's own requests, whose nlmsg_pid is the port of the request socket. Each
+  applied delta causes an event, so a follower would otherwise read as much as it writes.
+* Events of a TCP or SCTP flow that is not ASSURED. Such a flow is never published
+  (`sync.groups.publisher`), so a SYN flood costs hafw-syncd nothing. No event of a published flow
+  is lost, because the kernel never clears ASSURED. The NEW of a reused tuple is dropped too, but
+  the DESTROY of the old flow precedes it.
 
-All else passes, and what the filter cannot read. It loads in network byte order, and headers of
-netlink are in the host's. Attributes are found by the filter's own extensions (net/core/filter.c:
-bpf_skb_get_nlattr, bpf_skb_get_nlattr_nest).
+Everything else passes, including messages that the filter cannot parse. BPF loads in network byte
+order, while netlink headers are in host order. Attributes are found with the extensions
+bpf_skb_get_nlattr and bpf_skb_get_nlattr_nest (net/core/filter.c).
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _TYPE_AT, _PORT_AT = 4, 12
 
 
 def event_filter(own_port: int) -> bytes:
-    """The program, for a request socket of this port."""
+    """Assemble the filter that drops echoes of `own_port` and unassured TCP and SCTP flows."""
     seen_status = [*_attribute(nl.CTA_STATUS), (_TAX, "", "", 0), (_LD_WORD_X, "", "", 4)]
     seen_proto = [
         *_attribute(nl.CTA_TUPLE_ORIG),
@@ -59,12 +58,12 @@ def event_filter(own_port: int) -> bytes:
 
 
 def _swapped(host: str, value: int) -> int:
-    """What a load in network byte order finds where the host wrote `value`."""
+    """Return the number that a big-endian BPF load reads where the host has written `value`."""
     return int.from_bytes(struct.pack(host, value), "big")
 
 
 def _attribute(kind: int) -> list[Line]:
-    """A = where the attribute begins; a message without it passes."""
+    """Return instructions that load an attribute's offset into A. A message without it passes."""
     return [
         (_LD_IMM, "", "", nl.HEADER_BYTES),
         (_LDX_IMM, "", "", kind),
@@ -74,5 +73,5 @@ def _attribute(kind: int) -> list[Line]:
 
 
 def _inner(kind: int) -> list[Line]:
-    """A = where the attribute begins inside the nest at A."""
+    """Return instructions that load into A the offset of an attribute inside the nest at A."""
     return [(_LDX_IMM, "", "", kind), (_LD_WORD, "", "", _NLATTR_NEST), (_JEQ, "pass", "", 0)]

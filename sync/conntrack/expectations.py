@@ -1,9 +1,10 @@
-"""Expectations in ctnetlink, both ways: events, dumps and look-ups in; requests out. Pure.
+"""Parses and builds the ctnetlink messages about expectations. Pure.
 
-Shapes are those of `ctnetlink_exp_dump_expect` and `ctnetlink_create_expect`. A creation without
-NLM_F_EXCL refreshes an expectation that is there already; without its master it is ENOENT, on a
-master without helper EOPNOTSUPP. A DELETE without a tuple would delete every expectation of the
-namespace: `build_expect_delete` cannot make one, and `is_expect_delete_of_one` is the barrier.
+The formats are those of `ctnetlink_exp_dump_expect` and `ctnetlink_create_expect`. A creation
+without NLM_F_EXCL refreshes an existing expectation. It fails with ENOENT if the master is
+missing, and with EOPNOTSUPP if the master has no helper. A DELETE without a tuple would delete
+every expectation of the namespace: `build_expect_delete` cannot build one, and
+`is_expect_delete_of_one` is checked before sending.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ _WORDS = frozenset({nl.CTA_EXPECT_TIMEOUT, nl.CTA_EXPECT_FLAGS, nl.CTA_EXPECT_CL
 
 
 class ExpectEvent(msgspec.Struct, frozen=True):
-    """An expectation was made (or changed), or is gone: used, expired, deleted, or its master is.
+    """A kernel event: an expectation was created or changed, or was removed for any reason.
 
-    `pid` is the port id of the socket that asked; 0 for packets, timers *and for the deletion of
-    the master by anybody*.
+    `pid` is the port id of the socket that caused the event. It is 0 for packets and timers, *and
+    whenever the master was deleted*, by anyone.
     """
 
     destroyed: bool
@@ -46,14 +47,14 @@ class ExpectEvent(msgspec.Struct, frozen=True):
 
 
 class ExpectPart(msgspec.Struct, frozen=True):
-    """What one receive of a dump held. `errno` is None until the dump is over, then 0 if whole."""
+    """The expectations in one part of a dump. `errno` is None until the end, then 0 on success."""
 
     expectations: list[Expectation]
     errno: int | None
 
 
 def parse_mixed_events(buffer: Buffer) -> list[CtEvent | ExpectEvent]:
-    """The events of flows and of expectations in what was received, in order.
+    """Parse received data into flow events and expectation events, in order.
 
     Raises MalformedMessageError.
     """
@@ -69,7 +70,7 @@ def parse_mixed_events(buffer: Buffer) -> list[CtEvent | ExpectEvent]:
 
 
 def parse_expect_dump(buffer: Buffer) -> ExpectPart:
-    """The expectations of one receive of a dump or a GET. Raises MalformedMessageError."""
+    """Parse one part of an expectation dump, or a GET reply. Raises MalformedMessageError."""
     found: list[Expectation] = []
     errno: int | None = None
     for kind, _flags, _pid, start, end in messages(buffer):
@@ -81,6 +82,7 @@ def parse_expect_dump(buffer: Buffer) -> ExpectPart:
 
 
 def _expectation(buffer: Buffer, offset: int, end: int) -> Expectation:
+    """Parse the attributes of one expectation message."""
     tuples: dict[int, Tuple] = {}
     words: dict[int, int] = {}
     zone = 0
@@ -118,6 +120,7 @@ def _expectation(buffer: Buffer, offset: int, end: int) -> Expectation:
 
 
 def _nat(buffer: Buffer, start: int, end: int) -> ExpectNat:
+    """Parse CTA_EXPECT_NAT."""
     direction = 0
     source: Tuple | None = None
     for kind, at, stop in _attributes(buffer, start, end):
@@ -131,11 +134,12 @@ def _nat(buffer: Buffer, start: int, end: int) -> ExpectNat:
 
 
 def _text(buffer: Buffer, start: int, end: int) -> str | None:
+    """Parse a NUL-terminated string attribute. Return None if it is empty."""
     return bytes(buffer[start:end]).split(b"\0")[0].decode("ascii", "replace") or None
 
 
 def build_expect_create(expectation: Expectation, *, seq: int = 0) -> bytes:
-    """A request that makes `expectation`, or refreshes it where it is."""
+    """Build a request that creates an expectation, or refreshes it if it exists."""
     expected = expectation.expected
     none = bytes(len(expected.src))
     mask = Tuple(
@@ -162,8 +166,8 @@ def build_expect_create(expectation: Expectation, *, seq: int = 0) -> bytes:
         parts.append(nl.nest(nl.CTA_EXPECT_NAT, len(inner)) + inner)
     if expectation.function is not None:
         parts.append(_string(nl.CTA_EXPECT_FN, expectation.function))
-    # Only the classes of a helper need its name (`ctnetlink_alloc_expect`), and some kernels give
-    # what is expected the helper that is named (docs/internals/state.md).
+    # The helper's name is needed only for a class (`ctnetlink_alloc_expect`), and some kernels
+    # assign the named helper to the expected flow (docs/internals/state.md).
     if expectation.helper is not None and expectation.policy_class:
         parts.append(_string(nl.CTA_EXPECT_HELP_NAME, expectation.helper))
     flags = nl.NLM_F_REQUEST | nl.NLM_F_CREATE
@@ -171,22 +175,22 @@ def build_expect_create(expectation: Expectation, *, seq: int = 0) -> bytes:
 
 
 def build_expect_delete(key: FlowKey, *, seq: int = 0) -> bytes:
-    """A request that deletes the expectation of this tuple; ENOENT if there is none."""
+    """Build a request that deletes the expectation with this tuple, or fails with ENOENT."""
     return _message(nl.EXP_DELETE, nl.NLM_F_REQUEST, seq, key.orig.family, _named(key))
 
 
 def build_expect_get(key: FlowKey, *, seq: int = 0) -> bytes:
-    """A request for one expectation, answered by it or by ENOENT."""
+    """Build a request that looks up one expectation, or fails with ENOENT."""
     return _message(nl.EXP_GET, nl.NLM_F_REQUEST, seq, key.orig.family, _named(key))
 
 
 def build_expect_dump(*, seq: int = 0) -> bytes:
-    """A request for all expectations of both families."""
+    """Build a request that dumps all expectations of both address families."""
     return _message(nl.EXP_GET, nl.NLM_F_REQUEST | nl.NLM_F_DUMP, seq, 0, [])
 
 
 def is_expect_delete_of_one(message: bytes) -> bool:
-    """A DELETE whose first attribute is the tuple of an expectation, of full size."""
+    """Return True if the message deletes a single expectation, named by a complete tuple."""
     if len(message) < nl.HEADER_BYTES + 4:
         return False
     length, kind = nl.NLA.unpack_from(message, nl.HEADER_BYTES)
@@ -199,6 +203,7 @@ def is_expect_delete_of_one(message: bytes) -> bool:
 
 
 def _named(key: FlowKey) -> list[bytes]:
+    """Return the tuple and zone attributes that identify an expectation."""
     parts = [_tuple(nl.CTA_EXPECT_TUPLE, key.orig)]
     if key.zone:
         parts.append(_u16(_H_ZONE, key.zone))
@@ -206,4 +211,5 @@ def _named(key: FlowKey) -> list[bytes]:
 
 
 def _string(kind: int, text: str) -> bytes:
+    """Encode a NUL-terminated string attribute."""
     return _padded(kind, text.encode("ascii") + b"\0")

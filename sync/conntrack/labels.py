@@ -1,8 +1,9 @@
-"""Does this node set labels (`ct label`)? Shell, by a request socket.
+"""Detects whether any rule on this node sets conntrack labels (`ct label`). Shell.
 
-Nothing tells it, and events carry labels only when they change. But only while some rule of the
-namespace sets a label has a new entry room for any (nf_conntrack_labels.h, nf_ct_labels_ext_add):
-so an entry with a label is made that no packet can meet, asked for, and deleted.
+The kernel does not report this, and events carry labels only when they change. But a new entry has
+room for labels only while some rule in the namespace sets one (nf_ct_labels_ext_add in
+nf_conntrack_labels.h). So the probe creates a labelled entry that no packet can match, reads it
+back, and deletes it.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ _ORIG = Tuple(AF_INET, IPPROTO_UDP, _LOCAL, _LOCAL, 9, 9)
 _PROBE = FlowEntry(
     FlowKey(0xFFFF, _ORIG), inverse(_ORIG), IPS_CONFIRMED, 1, labels=bytes([1]) + bytes(15)
 )
-"""To and from the discard port of the node itself, in the last zone."""
+"""A flow to and from the node's own discard port, in the last zone."""
 ASK_S = 10.0
-"""Whoever listens to conntrack events hears each question."""
+"""The interval between probes. Each probe is visible to every listener of conntrack events."""
 
 
 def probe_labels(requests: RequestSocket) -> bool | None:
-    """None if the kernel does not say, because its table is full. Raises KernelError."""
+    """Return whether new conntrack entries can have labels, by creating a test entry.
+
+    Return None if the table is full. Raises KernelError.
+    """
     (code,) = requests.execute([build_create(_PROBE)])
     if code not in (0, errno.EEXIST):
         return None
@@ -35,7 +39,7 @@ def probe_labels(requests: RequestSocket) -> bool | None:
 
 
 class LabelWatch:
-    """Asks at once, then now and then: rules come and go."""
+    """Caches whether this node sets conntrack labels, and probes again every `ASK_S`."""
 
     def __init__(self, probe: Callable[[], bool | None]) -> None:
         self._probe = probe
@@ -43,7 +47,7 @@ class LabelWatch:
         self._known = False
 
     def node_sets_any(self, *, now: float) -> bool:
-        """As of `ASK_S` ago at most."""
+        """Return True if this node sets conntrack labels, probing again if the answer is old."""
         if now >= self._ask_at:
             self._ask_at = now + ASK_S
             found = self._probe()

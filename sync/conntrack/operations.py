@@ -1,4 +1,4 @@
-"""What syncd asks of its kernel: the closed set of operations on conntrack entries. Pure."""
+"""The operations that hafw-syncd performs on the kernel's conntrack entries. Pure."""
 
 from __future__ import annotations
 
@@ -8,33 +8,36 @@ from hafw.flow import Expectation, FlowEntry, FlowKey
 
 
 class Create(msgspec.Struct, frozen=True):
-    """Insert as a pristine replica; if the kernel has an entry of the same translation already,
-    update it."""
+    """Operation: insert a pristine replica, or update an existing entry that has the same NAT."""
 
     entry: FlowEntry
 
 
 class Update(msgspec.Struct, frozen=True):
-    """Bring status, TCP state, mark and timeout of a replica up to date."""
+    """Operation: update the status, TCP state, mark and timeout of a replica."""
 
     entry: FlowEntry
 
 
 class Replace(msgspec.Struct, frozen=True):
-    """Delete whatever has the key and insert as a pristine replica, in one write; what the
-    registry knows it to expect is made again with it."""
+    """Operation: delete any entry with this key and insert a pristine replica, in one write.
+
+    The flow's known expectations are recreated with it.
+    """
 
     entry: FlowEntry
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """Delete the entry."""
+    """Operation: delete a conntrack entry."""
 
     key: FlowKey
 
 
 class Adopt(msgspec.Struct, frozen=True):
-    """A replica becomes ours: the top 16 bits of its mark, and a normal timeout if given."""
+    """Operation: adopt a replica, by setting the top 16 bits of its mark and optionally its
+    timeout.
+    """
 
     key: FlowKey
     mark: int
@@ -42,38 +45,43 @@ class Adopt(msgspec.Struct, frozen=True):
 
 
 class SetTimeout(msgspec.Struct, frozen=True):
-    """Give an adopted entry the timeout of the state it is in now."""
+    """Operation: set the timeout of a conntrack entry."""
 
     key: FlowKey
     timeout_s: int
 
 
 class Pristine(msgspec.Struct, frozen=True):
-    """Replace an entry of our own by a pristine one: no hold, its own timeout."""
+    """Operation: recreate one of this node's own entries without TCP windows.
+
+    The entry keeps its own timeout, not a replica's hold timeout.
+    """
 
     entry: FlowEntry
 
 
 class MakeStrict(msgspec.Struct, frozen=True):
-    """Clear BE_LIBERAL of a TCP entry: its windows are learnt."""
+    """Operation: clear BE_LIBERAL of a TCP entry whose windows the kernel has learned."""
 
     key: FlowKey
 
 
 class Loosen(msgspec.Struct, frozen=True):
-    """Make a TCP entry liberal, and forget that its windows were learnt. They stay."""
+    """Operation: make a TCP entry liberal and clear MAXACK_SET. The windows themselves are
+    kept.
+    """
 
     key: FlowKey
 
 
 class CreateExpectation(msgspec.Struct, frozen=True):
-    """Make an expectation, or refresh it. Its master must have come before."""
+    """Operation: create or refresh an expectation. Its master must already exist."""
 
     expectation: Expectation
 
 
 class RemoveExpectation(msgspec.Struct, frozen=True):
-    """Delete the expectation of this tuple."""
+    """Operation: delete the expectation with this tuple."""
 
     master: FlowKey
     key: FlowKey
@@ -95,7 +103,7 @@ KernelOp = (
 
 
 def op_key(op: KernelOp) -> FlowKey:
-    """The flow an operation is about."""
+    """Return the key of the flow that an operation concerns; for an expectation, its master."""
     match op:
         case Create(entry) | Update(entry) | Replace(entry) | Pristine(entry):
             return entry.key

@@ -1,8 +1,8 @@
-"""ctnetlink messages -> flow entries. Pure: bytes in, values out.
+"""Parses ctnetlink messages into flow entries and events. Pure.
 
-The kernel writes a tuple in one of four shapes; those are read with one precompiled struct and a
-comparison of the constant pieces. Anything else (another protocol, another order, a zone inside a
-tuple) takes the general walk. Both give the same answer; a test holds them equal.
+The kernel normally writes a tuple in one of four layouts, each of which is read with one
+precompiled struct and a comparison of its constant parts. Anything else (another protocol, another
+order, a zone inside a tuple) takes the general parser. A test checks that both agree.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ Buffer = bytes | bytearray | memoryview
 
 
 class MalformedMessageError(ValueError):
-    """A message is not what the kernel writes: truncated, or without a tuple. Never expected."""
+    """An error for a netlink message that the kernel would never write, such as a truncated
+    one.
+    """
 
 
 _nla = nl.NLA.unpack_from
@@ -39,7 +41,7 @@ _TCP_CONST = (nl.TCP_A, nl.TCP_B, nl.TCP_C, nl.TCP_D, nl.TCP_E)
 
 
 def attributes(buffer: Buffer, offset: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """(type, start of the payload, end of the payload) of each attribute."""
+    """Yield the type, payload start and payload end of each netlink attribute in a range."""
     while offset + 4 <= end:
         length, kind = _nla(buffer, offset)
         if length < 4 or offset + length > end:
@@ -51,12 +53,14 @@ def attributes(buffer: Buffer, offset: int, end: int) -> Iterator[tuple[int, int
 
 
 def value(fmt: struct.Struct, buffer: Buffer, start: int, end: int) -> int:
+    """Unpack an integer attribute. Raises MalformedMessageError if it is too short."""
     if end - start < fmt.size:
         raise MalformedMessageError(f"attribute of {end - start} bytes; expected {fmt.size}")
     return int(fmt.unpack_from(buffer, start)[0])
 
 
 def tcp_state(buffer: Buffer, start: int, end: int) -> TcpState | None:
+    """Parse CTA_PROTOINFO as a TCP state. Return None if it has none."""
     if end - start == 44:
         a, state, b, scale, c, scale_reply, d, flags, _, e, flags_reply, _ = _tcp_info(
             buffer, start
@@ -82,6 +86,7 @@ def tcp_state(buffer: Buffer, start: int, end: int) -> TcpState | None:
 
 
 def sctp_state(buffer: Buffer, start: int, end: int) -> SctpState | None:
+    """Parse CTA_PROTOINFO as an SCTP state. Return None if it has none."""
     state: int | None = None
     tags: dict[int, int] = {}
     for kind, at, stop in attributes(buffer, start, end):
@@ -103,6 +108,7 @@ def sctp_state(buffer: Buffer, start: int, end: int) -> SctpState | None:
 
 
 def synproxy(buffer: Buffer, start: int, end: int) -> SynProxy | None:
+    """Parse CTA_SYNPROXY. Return None if all its values are zero."""
     words = {
         kind: value(nl.VALUE_U32, buffer, at, stop)
         for kind, at, stop in attributes(buffer, start, end)
@@ -115,6 +121,7 @@ def synproxy(buffer: Buffer, start: int, end: int) -> SynProxy | None:
 
 
 def helper_name(buffer: Buffer, start: int, end: int) -> str | None:
+    """Parse the helper's name from CTA_HELP. Return None if there is no name."""
     for kind, at, stop in attributes(buffer, start, end):
         if kind == nl.CTA_HELP_NAME:
             # An empty name means that the helper is gone.
@@ -123,6 +130,7 @@ def helper_name(buffer: Buffer, start: int, end: int) -> str | None:
 
 
 def seqadj(buffer: Buffer, start: int, end: int) -> SeqAdj:
+    """Parse the TCP sequence adjustment of one direction."""
     position = before = after = 0
     for kind, at, stop in attributes(buffer, start, end):
         if kind == nl.CTA_SEQADJ_CORRECTION_POS:
@@ -135,7 +143,7 @@ def seqadj(buffer: Buffer, start: int, end: int) -> SeqAdj:
 
 
 class EventKind(IntEnum):
-    """What happened to the entry."""
+    """The type of a conntrack event."""
 
     NEW = 1
     UPDATE = 2
@@ -143,7 +151,9 @@ class EventKind(IntEnum):
 
 
 class CtEvent(msgspec.Struct, frozen=True):
-    """One event. `pid` is the port id of the socket that asked, 0 for packets and timers."""
+    """A conntrack event. `pid` is the port id of the socket that caused it, 0 for packets and
+    timers.
+    """
 
     kind: EventKind
     entry: FlowEntry
@@ -153,7 +163,7 @@ class CtEvent(msgspec.Struct, frozen=True):
 
 
 class DumpPart(msgspec.Struct, frozen=True):
-    """What one receive of a dump held. `errno` is None until the dump is over, then 0 if whole."""
+    """The entries in one part of a dump. `errno` is None until the end, then 0 on success."""
 
     entries: list[FlowEntry]
     errno: int | None
@@ -174,8 +184,10 @@ _WORDS = frozenset({nl.CTA_STATUS, nl.CTA_TIMEOUT, nl.CTA_MARK, nl.CTA_ID})
 
 
 def parse_events(buffer: Buffer) -> list[CtEvent]:
-    """The conntrack events in what was received, in order; messages of other kinds are skipped.
-    The reference of `sync.native._codec.read_events`. Raises MalformedMessageError."""
+    """Parse received data into conntrack events, in order, skipping other messages.
+
+    This is the reference for `sync.native._codec.read_events`. Raises MalformedMessageError.
+    """
     found = [flow_event(buffer, *message) for message in messages(buffer)]
     return [event for event in found if event is not None]
 
@@ -183,7 +195,10 @@ def parse_events(buffer: Buffer) -> list[CtEvent]:
 def flow_event(
     buffer: Buffer, kind: int, flags: int, pid: int, start: int, end: int
 ) -> CtEvent | None:
-    """What one of the `messages` tells of a flow. Raises MalformedMessageError."""
+    """Parse one item of `messages` as a flow event, or return None if it is not one.
+
+    Raises MalformedMessageError.
+    """
     if kind == nl.CT_NEW:
         # ctnetlink_conntrack_event: IPCT_NEW alone sets CREATE|EXCL.
         what = EventKind.NEW if flags & nl.NLM_F_CREATE else EventKind.UPDATE
@@ -196,7 +211,7 @@ def flow_event(
 
 
 def parse_dump(buffer: Buffer) -> DumpPart:
-    """The entries of one receive of a dump or a GET. Raises MalformedMessageError."""
+    """Parse one part of a conntrack dump, or a GET reply. Raises MalformedMessageError."""
     entries: list[FlowEntry] = []
     errno: int | None = None
     for kind, _flags, _pid, start, end in messages(buffer):
@@ -208,7 +223,10 @@ def parse_dump(buffer: Buffer) -> DumpPart:
 
 
 def dump_errno(buffer: Buffer) -> int | None:
-    """`DumpPart.errno` alone. Raises MalformedMessageError."""
+    """Return the errno that ends a dump in this data (0 on success), or None if the dump goes on.
+
+    Raises MalformedMessageError.
+    """
     errno: int | None = None
     for kind, _flags, _pid, start, end in messages(buffer):
         if kind in (nl.NLMSG_DONE, nl.NLMSG_ERROR):
@@ -217,7 +235,7 @@ def dump_errno(buffer: Buffer) -> int | None:
 
 
 def parse_errors(buffer: Buffer) -> list[tuple[int, int]]:
-    """(sequence, errno) of each NLMSG_ERROR in what was received; errno 0 is an acknowledgement.
+    """Return the sequence number and errno of each NLMSG_ERROR. Errno 0 is an acknowledgement.
 
     Raises MalformedMessageError.
     """
@@ -230,6 +248,7 @@ def parse_errors(buffer: Buffer) -> list[tuple[int, int]]:
 
 
 def _errno(buffer: Buffer, offset: int, end: int) -> int:
+    """Read the positive errno from the payload of NLMSG_ERROR or NLMSG_DONE."""
     # struct nlmsgerr begins with the negative errno; NLMSG_DONE of a dump carries one too.
     if end - offset < 4:
         raise MalformedMessageError(f"netlink error of {end - offset} bytes; expected at least 4")
@@ -237,7 +256,7 @@ def _errno(buffer: Buffer, offset: int, end: int) -> int:
 
 
 def messages(buffer: Buffer) -> Iterator[tuple[int, int, int, int, int]]:
-    """(type, flags, port id, start of the attributes, end) of each message."""
+    """Yield the type, flags, port id, attribute start and end of each netlink message."""
     offset, total = 0, len(buffer)
     while offset < total:
         if total - offset < nl.NLMSG_BYTES:
@@ -252,7 +271,7 @@ def messages(buffer: Buffer) -> Iterator[tuple[int, int, int, int, int]]:
 
 
 class _Extra:
-    """The attributes that few messages have."""
+    """Collects the rare attributes of a conntrack message while it is parsed."""
 
     __slots__ = (
         "adj_orig", "adj_reply", "helper", "labels", "master", "sctp", "synproxy", "zone",
@@ -276,7 +295,10 @@ class _Extra:
 
 
 def _entry(buffer: Buffer, offset: int, end: int) -> tuple[FlowEntry, int | None]:
-    """The entry and, if there is one, the event's time. The hot path: one loop, few calls."""
+    """Parse a conntrack message into its entry and, if present, the event's timestamp.
+
+    This is the hot path, so it is one loop with few calls.
+    """
     orig: Tuple | None = None
     reply: Tuple | None = None
     tcp: TcpState | None = None
@@ -342,6 +364,7 @@ def _entry(buffer: Buffer, offset: int, end: int) -> tuple[FlowEntry, int | None
 
 
 def _other(extra: _Extra, kind: int, buffer: Buffer, start: int, stop: int) -> None:
+    """Parse one rare attribute, such as the zone, helper or labels, into `extra`."""
     if kind == nl.CTA_ZONE:
         extra.zone = value(nl.VALUE_U16, buffer, start, stop)
     elif kind == nl.CTA_HELP:
@@ -361,7 +384,9 @@ def _other(extra: _Extra, kind: int, buffer: Buffer, start: int, stop: int) -> N
 
 
 def _tuple(buffer: Buffer, start: int, end: int) -> tuple[Tuple, int]:
-    """A tuple and the zone inside it (0 but for zones of one direction)."""
+    """Parse a tuple, and return it with the zone inside it (nonzero only for a directional
+    zone).
+    """
     length = end - start
     if length == 48:
         a, src, b, dst, c, proto, d, sport, e, dport = _v4_ports(buffer, start)
@@ -383,6 +408,7 @@ def _tuple(buffer: Buffer, start: int, end: int) -> tuple[Tuple, int]:
 
 
 def _tuple_general(buffer: Buffer, start: int, end: int) -> tuple[Tuple, int]:
+    """Parse a tuple of any layout, attribute by attribute, and return it with its zone."""
     src = dst = b""
     keys: dict[int, int] = {}
     zone = 0

@@ -1,16 +1,18 @@
-"""Flow entries -> ctnetlink requests. Pure: values in, bytes out.
+"""Builds ctnetlink requests from flow entries. Pure.
 
-*Creation and update are two kinds of message.* A creation states NAT in the only form that the
-kernel turns into a translating entry: CTA_TUPLE_REPLY is the plain inverse of ORIG, and
-CTA_NAT_SRC and CTA_NAT_DST are always both there, with min = max address and min = max key, so
-that a clash is EEXIST and never silently another port (`nf_nat_setup_info`, `get_unique_tuple`).
-A flow without NAT gets its identity as both: tried, it changes neither tuples nor the answer to a
-clash, sets the *_NAT_DONE bits that a nat chain sets, and keeps the flow in the table by source
-that later port allocations look at; 0.6 us of kernel time each.
-An update never carries NAT (EOPNOTSUPP). A DELETE always carries a tuple: without one it would
-flush the table (`ctnetlink_del_conntrack`).
+Creation and update are different messages. A creation states NAT in the only form that the kernel
+turns into a translating entry: CTA_TUPLE_REPLY is the plain inverse of ORIG, and both CTA_NAT_SRC
+and CTA_NAT_DST are present, each with a range of exactly one address and port. A clash then fails
+with EEXIST and never silently picks another port (`nf_nat_setup_info`, `get_unique_tuple`).
 
-The order of attributes is ours: the tuple comes first, which `is_delete_of_one` relies on.
+A flow without NAT gets the identity translation in both attributes. That changes neither its
+tuples nor the result of a clash. It sets the *_NAT_DONE bits as a nat chain would, and puts the
+flow into the by-source table that later port allocations consult. Each attribute costs 0.6 us of
+kernel time.
+
+An update never carries NAT (EOPNOTSUPP). A DELETE always carries a tuple, because without one it
+would flush the table (`ctnetlink_del_conntrack`). The tuple is always the first attribute, which
+`is_delete_of_one` relies on.
 """
 
 from __future__ import annotations
@@ -48,17 +50,18 @@ from hafw.flow import (
 from sync.conntrack import attributes as nl
 
 _OF_ONE_NODE = TCP_FLAG_DATA_UNACKNOWLEDGED | TCP_FLAG_MAXACK_SET
-"""What packets teach a kernel, and no other: octets under way, an ACK seen."""
+"""The TCP flags that a kernel learns from packets, and that are valid on that node only."""
 TCP_FLAGS_UPDATE_MASK = 0xFF & ~(TCP_FLAG_BE_LIBERAL | _OF_ONE_NODE)
-"""An update leaves alone what says whether this node has learnt the windows."""
+"""The TCP flags that an update writes. It keeps those that say whether windows are known here."""
 TIMEOUT_DEFAULT_S = 60
-"""A creation needs a timeout (EINVAL); this one if neither the entry nor the caller has any."""
+"""The timeout of a creation if neither entry nor caller gives one. The kernel requires one."""
 
 _CREATE_STATUS = IPS_SEEN_REPLY | IPS_ASSURED
 _ALWAYS = {IPPROTO_GRE: IPS_CONFIRMED | IPS_FIXED_TIMEOUT}
-"""Status bits of a creation. nf_conntrack_gre_packet refreshes a flow by timeouts that its own
-first packet has set: an entry of ours has none and would expire with the first packet that it
-carries. So its timeout is fixed: it lives as long as it was given, however many packets come."""
+"""The status bits of a creation, by protocol. nf_conntrack_gre_packet refreshes a flow with
+timeouts that its first packet has stored. A created entry has none and would expire at its first
+packet, so a GRE entry gets a fixed timeout that packets do not change.
+"""
 _H_ZONE = nl.attribute(nl.CTA_ZONE, 2)
 _H_STATUS = nl.attribute(nl.CTA_STATUS, 4)
 _H_TIMEOUT = nl.attribute(nl.CTA_TIMEOUT, 4)
@@ -82,13 +85,13 @@ def build_create(
     mark: int | None = None,
     with_master: bool = False,
 ) -> bytes:
-    """A request that creates `entry`, or fails with EEXIST if either of its tuples is taken.
+    """Build a request that creates `entry`, or fails with EEXIST if one of its tuples is taken.
 
-    `pristine` (TCP): BE_LIBERAL on both sides, MAXACK_SET and DATA_UNACKNOWLEDGED on neither, the
-    state in which a replica must start (docs/internals/kernel-facts.md). The timeout is the
-    greater of the entry's and `hold_s`; `mark` replaces the entry's. `with_master` states
-    CTA_TUPLE_MASTER, which fails with ENOENT if this node has no such flow; without it the entry
-    is a flow of its own.
+    With `pristine`, a TCP entry gets BE_LIBERAL on both sides and neither MAXACK_SET nor
+    DATA_UNACKNOWLEDGED, as a replica must start (docs/internals/kernel-facts.md). The timeout is
+    the greater of the entry's and `hold_s`. `mark` replaces the entry's mark. `with_master` adds
+    CTA_TUPLE_MASTER, which fails with ENOENT if this node does not have the master; without it the
+    flow is independent.
     """
     orig = entry.key.orig
     reply = entry.reply
@@ -143,15 +146,16 @@ def build_update(
     synproxy: SynProxy | None = None,
     labels: bytes | None = None,
 ) -> bytes:
-    """A request that changes an existing entry (ENOENT if there is none); never its NAT.
+    """Build a request that changes an existing entry, but never its NAT.
 
-    `mark` is (value, mask): new = old & ~mask | value. `status` may only add SEEN_REPLY and
-    ASSURED: to clear either is EBUSY. `expected` must say whether the entry in this kernel has
-    IPS_EXPECTED, or the kernel answers EBUSY; it matters only with `status`. `tcp_flags_mask`
-    says which flags of `tcp` are written; of a flow that is over see `_reopens`. The kernel works
-    through timeout, status, TCP, mark, sequence adjustment, synproxy, labels and stops at the
-    first error: a failing update is partly applied. Labels are ENOSPC on a node without a
-    `ct label` rule.
+    The request fails with ENOENT if there is no entry. `mark` is (value, mask): new = old & ~mask
+    | value. `status` can only add SEEN_REPLY and ASSURED; clearing either fails with EBUSY. With
+    `status`, `expected` must match the kernel entry's IPS_EXPECTED, or the request fails with
+    EBUSY. `tcp_flags_mask` selects the flags of `tcp` to write; see `_reopens` for closed flows.
+    Labels fail with ENOSPC on a node without a `ct label` rule.
+
+    The kernel applies timeout, status, TCP, mark, sequence adjustment, synproxy and labels in this
+    order and stops at the first error, so a failed update may be partly applied.
     """
     parts = _address(key)
     if status is not None:
@@ -180,22 +184,23 @@ def build_update(
 
 
 def clear_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
-    """A request that makes a TCP flow strict again; its state is not touched."""
+    """Build a request that makes a TCP flow strict, without changing its state."""
     return _tcp_flags(key, _LIBERAL_OFF, seq)
 
 
 def set_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
-    """One that makes it liberal, and clears MAXACK_SET."""
+    """Build a request that makes a TCP flow liberal and clears its MAXACK_SET flags."""
     return _tcp_flags(key, _LIBERAL_ON, seq)
 
 
 def _tcp_flags(key: FlowKey, change: bytes, seq: int) -> bytes:
+    """Build a request that applies the same flag change to both directions of a TCP flow."""
     parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, change]
     return _message(nl.CT_NEW, nl.NLM_F_REQUEST, seq, key.orig.family, parts)
 
 
 def build_delete(key: FlowKey, *, seq: int = 0) -> bytes:
-    """A request that deletes exactly the flow `key`. It cannot be built without a tuple."""
+    """Build a request that deletes exactly the flow `key`. It always contains a tuple."""
     assert isinstance(key, FlowKey), key
     message = _message(nl.CT_DELETE, nl.NLM_F_REQUEST, seq, key.orig.family, _address(key))
     assert is_delete_of_one(message), "a DELETE without a tuple would flush the table"
@@ -203,12 +208,12 @@ def build_delete(key: FlowKey, *, seq: int = 0) -> bytes:
 
 
 def build_get(key: FlowKey, *, seq: int = 0) -> bytes:
-    """A request for one entry, answered by it or by ENOENT."""
+    """Build a request that looks up one entry, or fails with ENOENT."""
     return _message(nl.CT_GET, nl.NLM_F_REQUEST, seq, key.orig.family, _address(key))
 
 
 def build_dump(*, seq: int = 0, mark: int | None = None, mask: int | None = None) -> bytes:
-    """A request for all entries of both families, or those whose ``mark & mask`` is `mark`."""
+    """Build a request that dumps all entries, or those whose ``mark & mask`` equals `mark`."""
     parts: list[bytes] = []
     if mark is not None:
         mask = 0xFFFFFFFF if mask is None else mask
@@ -218,13 +223,13 @@ def build_dump(*, seq: int = 0, mark: int | None = None, mask: int | None = None
 
 
 def tcp_is_learnt(entry: FlowEntry) -> bool:
-    """The node has seen an ACK in both directions, so the flow's windows are known here."""
+    """Return True if this kernel has seen an ACK in both directions, and so knows the windows."""
     tcp = entry.tcp
     return tcp is not None and bool(tcp.flags_orig & tcp.flags_reply & TCP_FLAG_MAXACK_SET)
 
 
 def is_delete_of_one(message: bytes) -> bool:
-    """A DELETE whose first attribute is an original tuple of full size."""
+    """Return True if the message deletes a single flow, named by a complete original tuple."""
     if len(message) < nl.HEADER_BYTES + 4:
         return False
     length, kind = nl.NLA.unpack_from(message, nl.HEADER_BYTES)
@@ -237,12 +242,14 @@ def is_delete_of_one(message: bytes) -> bool:
 
 
 def _message(kind: int, flags: int, seq: int, family: int, parts: list[bytes]) -> bytes:
+    """Join attributes into a ctnetlink message with its headers."""
     body = b"".join(parts)
     header = nl.HEADER.pack(nl.HEADER_BYTES + len(body), kind, flags, seq, 0, family, 0, 0)
     return header + body
 
 
 def _address(key: FlowKey) -> list[bytes]:
+    """Return the tuple and zone attributes that identify a flow."""
     parts = [_tuple(nl.CTA_TUPLE_ORIG, key.orig)]
     if key.zone:
         parts.append(_u16(_H_ZONE, key.zone))
@@ -250,6 +257,7 @@ def _address(key: FlowKey) -> list[bytes]:
 
 
 def _has_icmp(flow: Tuple) -> bool:
+    """Return True if the tuple's protocol is ICMP or ICMPv6."""
     return flow.proto in (IPPROTO_ICMP, IPPROTO_ICMPV6)
 
 
@@ -262,6 +270,7 @@ _TUPLE_HEADERS = {
 
 
 def _tuple(kind: int, flow: Tuple) -> bytes:
+    """Encode a tuple as a nested attribute of type `kind`."""
     family, proto, src, dst = flow.family, flow.proto, flow.src, flow.dst
     # struct would pad or cut an address silently.
     if family == AF_INET:
@@ -294,7 +303,7 @@ def _tuple(kind: int, flow: Tuple) -> bytes:
 
 
 def _nat(kind: int, address: bytes, key: int, orig: Tuple) -> bytes:
-    """One translation to exactly `address` and, where the protocol has one, `key`."""
+    """Encode a NAT range of exactly `address` and, if the protocol has ports or ids, `key`."""
     v4 = orig.family == AF_INET
     low, high = (nl.V4_NAT_MIN, nl.V4_NAT_MAX) if v4 else (nl.V6_NAT_MIN, nl.V6_NAT_MAX)
     if orig.proto in nl.PROTOS_WITH_PORTS or _has_icmp(orig):
@@ -308,9 +317,12 @@ def _nat(kind: int, address: bytes, key: int, orig: Tuple) -> bytes:
 
 
 def _reopens(tcp: TcpState) -> TcpState:
-    """As a replica has it. A SYN to a flow that is over makes a new entry, with its events, if
-    this kernel has seen the RST itself or the flow has CLOSE_INIT (`nf_conntrack_tcp_packet`);
-    else it brings the old one to life again. A RST sets no such flag."""
+    """Return the TCP state with CLOSE_INIT set if the connection is closed, as a replica needs.
+
+    A SYN on a closed flow creates a new entry, with events, only if this kernel has seen the RST
+    itself or the flow has CLOSE_INIT (`nf_conntrack_tcp_packet`). Otherwise it revives the old
+    entry. A RST does not set the flag.
+    """
     if tcp.state not in TCP_OVER:
         return tcp
     closed = TCP_FLAG_CLOSE_INIT
@@ -318,6 +330,7 @@ def _reopens(tcp: TcpState) -> TcpState:
 
 
 def _pristine(tcp: TcpState) -> TcpState:
+    """Return the TCP state that a new replica starts with: liberal, with no learned flags."""
     tcp = _reopens(tcp)
     keep, liberal = 0xFF & ~_OF_ONE_NODE, TCP_FLAG_BE_LIBERAL
     return TcpState(
@@ -330,6 +343,7 @@ def _pristine(tcp: TcpState) -> TcpState:
 
 
 def _tcp(tcp: TcpState, mask: int) -> bytes:
+    """Encode CTA_PROTOINFO for TCP. `mask` selects the flags that are written."""
     return _H_TCP + _tcp_info(
         nl.TCP_A, tcp.state, nl.TCP_B, tcp.wscale_orig, nl.TCP_C, tcp.wscale_reply,
         nl.TCP_D, tcp.flags_orig, mask, nl.TCP_E, tcp.flags_reply, mask,
@@ -337,6 +351,7 @@ def _tcp(tcp: TcpState, mask: int) -> bytes:
 
 
 def _sctp(sctp: SctpState) -> bytes:
+    """Encode CTA_PROTOINFO for SCTP."""
     # Some kernels index an array of timeouts with whatever state they are given.
     assert 0 <= sctp.state < len(SCTP_STATES), sctp
     inner = (
@@ -350,6 +365,7 @@ def _sctp(sctp: SctpState) -> bytes:
 
 
 def _synproxy(synproxy: SynProxy) -> bytes:
+    """Encode CTA_SYNPROXY."""
     inner = (
         _u32(nl.attribute(nl.CTA_SYNPROXY_ISN, 4), synproxy.isn)
         + _u32(nl.attribute(nl.CTA_SYNPROXY_ITS, 4), synproxy.its)
@@ -359,15 +375,18 @@ def _synproxy(synproxy: SynProxy) -> bytes:
 
 
 def _padded(kind: int, payload: bytes) -> bytes:
+    """Encode an attribute, padded to a multiple of four bytes."""
     return nl.attribute(kind, len(payload)) + payload + bytes(-len(payload) % 4)
 
 
 def _helper(name: str) -> bytes:
+    """Encode CTA_HELP with the helper's name."""
     inner = _padded(nl.CTA_HELP_NAME, name.encode("ascii") + b"\0")
     return nl.nest(nl.CTA_HELP, len(inner)) + inner
 
 
 def _seqadj(kind: int, adjustment: SeqAdj) -> bytes:
+    """Encode the TCP sequence adjustment of one direction."""
     inner = (
         _u32(nl.attribute(nl.CTA_SEQADJ_CORRECTION_POS, 4), adjustment.position)
         + _u32(nl.attribute(nl.CTA_SEQADJ_OFFSET_BEFORE, 4), adjustment.before & 0xFFFFFFFF)

@@ -1,4 +1,4 @@
-"""Choose entries of a table as the filters of `conntrack` do, with the kernel's help."""
+"""Selects conntrack entries as the filters of `conntrack` do, in the kernel where possible."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ STATUS = {
 
 
 def state_of(entry: FlowEntry) -> str | None:
+    """Return the name of an entry's TCP or SCTP state, or None for other protocols."""
     if entry.tcp is not None:
         return flow.TCP_STATES[entry.tcp.state]
     return None if entry.sctp is None else flow.SCTP_STATES[entry.sctp.state]
@@ -34,8 +35,11 @@ def state_of(entry: FlowEntry) -> str | None:
 
 @dataclass(frozen=True)
 class Filter:
-    """All that is given must match. `mark`: value and mask; `group`: an index; `spared`: no
-    flows of these hosts, which are packed addresses."""
+    """The criteria that select conntrack entries. An entry must match all that are given.
+
+    `mark` is a value and a mask, and `group` a group's index. Flows from or to the packed
+    addresses in `spared` never match.
+    """
 
     proto: tuple[int, ...] | None = None
     src: Network | None = None
@@ -62,31 +66,36 @@ class Filter:
 
     @cached_property
     def _networks(self) -> dict[int, Network]:
+        """The given networks by position: 0 src, 1 dst, 2 reply src, 3 reply dst."""
         given = (self.src, self.dst, self.reply_src, self.reply_dst)
         return {at: net for at, net in enumerate(given) if net is not None}
 
     @cached_property
     def _spans(self) -> list[tuple[int, bytes, bytes]]:
+        """The position and the first and last packed address of each given network."""
         return [(at, net[0].packed, net[-1].packed) for at, net in self._networks.items()]
 
     @cached_property
     def _ports(self) -> dict[int, range]:
+        """The given port ranges by position: 0 sport, 1 dport, 2 and 3 those of the reply."""
         given = (self.sport, self.dport, self.reply_port_src, self.reply_port_dst)
         return {at: ports for at, ports in enumerate(given) if ports is not None}
 
     @cached_property
     def _status_bits(self) -> int:
+        """The status bits that a matching entry must have."""
         nat = flow.IPS_SRC_NAT * self.src_nat | flow.IPS_DST_NAT * self.dst_nat
         return nat | sum({STATUS[name] for name in self.status or ()})
 
     @cached_property
     def families(self) -> list[int]:
-        """That can match."""
+        """The address families that can match this filter."""
         named: set[int] = {net.version for net in self._networks.values()}
         named |= {int(self.family[-1])} if self.family else set()
         return [family for version, family in _FAMILIES.items() if named <= {version}]
 
     def matches(self, entry: FlowEntry) -> bool:
+        """Return True if the entry meets all criteria. hafw's sentinel entries never match."""
         orig, reply = entry.key.orig, entry.reply
         for at, first, last in self._spans:
             if not first <= (orig.src, orig.dst, reply.src, reply.dst)[at] <= last:
@@ -115,7 +124,7 @@ class Filter:
         )
 
     def patterns(self) -> list[bytes]:
-        """Regular expressions of attributes that the kernel's message of such a flow has."""
+        """Return byte patterns that the netlink message of every matching flow contains."""
         found = [
             _pattern(nl.CTA_PROTO_SRC_PORT + at % 2, ports[0].to_bytes(2), ports[-1].to_bytes(2))
             for at, ports in self._ports.items()
@@ -126,14 +135,20 @@ class Filter:
         return found
 
     def _exact(self, side: int) -> tuple[list[bytes], list[int]]:
-        """Addresses and ports of the original (0) or reply (2) tuple that are no ranges."""
+        """Return the single addresses and ports given for the original (0) or reply (2) tuple.
+
+        A range or a missing value is returned as empty or 0.
+        """
         hosts = {at: first for at, first, last in self._spans if first == last}
         ports = {at: each[0] for at, each in self._ports.items() if len(each) == 1}
         both = (side, side + 1)
         return [hosts.get(at, b"") for at in both], [ports.get(at, 0) for at in both]
 
     def for_kernel(self, *, ungrouped: bool = False) -> list[DumpFilter]:
-        """The dumps that have all such flows, each once; or all that are of no group."""
+        """Return kernel dump filters that together cover every matching flow once.
+
+        With `ungrouped`, they cover only the flows that belong to no group.
+        """
         mark, mask = self.mark or (0, 0)
         if ungrouped or self.group:
             group = 0 if ungrouped else self.group or 0
@@ -149,7 +164,7 @@ class Filter:
         return [DumpFilter(family, mark, mask, self._status_bits, *tuples) for family in families]
 
     def key(self) -> FlowKey | None:
-        """If one of the tuples is given whole: no table needs to be walked through."""
+        """Return a key for a direct lookup if the filter specifies a whole tuple, else None."""
         if self.proto is None:
             return None
         family = self.families[0]
@@ -167,13 +182,18 @@ class Filter:
 
 
 class Readable(Protocol):
+    """A conntrack table, local or remote, that supports dumps and lookups."""
+
     def dump(self, only: DumpFilter) -> Iterator[bytes]: ...
     def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]: ...
 
 
 def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterator[FlowEntry]:
-    """The kernel leaves out what it can. All that it sends is compared again, so a kernel that
-    ignores a filter is only slower."""
+    """Yield the entries of a table that match a filter.
+
+    The kernel filters where it can. Its results are checked again, so a kernel that ignores a
+    filter is only slower.
+    """
     if key := wanted.key():
         yield from filter(wanted.matches, table.get([key]))
         return
@@ -182,14 +202,17 @@ def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterato
 
 
 def _pattern(kind: int, first: bytes, last: bytes) -> bytes:
-    """What both begin with, and the range of the next byte."""
+    """Build a regular expression for an attribute whose value is between `first` and `last`.
+
+    It matches their common prefix and the range of the next byte, so it may match too much.
+    """
     at = next((at for at in range(len(first)) if first[at] != last[at]), len(first) - 1)
     begun = re.escape(nl.attribute(kind, len(first)) + first[:at])
     return begun + rb"[\x%02x-\x%02x]" % (first[at], last[at])
 
 
 def having(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator[bytes]:
-    """Messages that contain all of these; parsing one costs more than all the rest."""
+    """Yield the raw messages of a dump that match all patterns, which is cheaper than parsing."""
     *others, rarest = [re.compile(each).search for each in sorted(patterns or [b""], key=len)]
     for chunk in table.dump(only):
         hit = rarest(chunk)
@@ -203,4 +226,5 @@ def having(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator
 
 
 def entry_of(message: bytes) -> FlowEntry:
+    """Parse a single conntrack message into its entry."""
     return parse_dump(message).entries[0]

@@ -1,8 +1,8 @@
-"""The shell around ctnetlink: one socket to hear events, one to make requests.
+"""The ctnetlink sockets: one for events and one for requests. Shell.
 
-Both live in the network namespace in which they were opened. The kernel works through a
-request inside the sending system call, so all errors of a batch are in the receive queue when the
-call returns: no acknowledgements are asked for, and silence is success.
+Both belong to the network namespace in which they were opened. The kernel processes a request
+inside the sending system call, so all errors of a batch are queued when the call returns. No
+acknowledgements are requested: no reply means success.
 """
 
 from __future__ import annotations
@@ -38,26 +38,30 @@ if TYPE_CHECKING:
     from sync.native._codec import Batch
 
 DUMP_BUFFER_BYTES = 64 << 10
-"""The kernel fills at most 32 kB a receive (netlink_dump in af_netlink.c)."""
+"""The kernel returns at most 32 kB per receive (netlink_dump in af_netlink.c)."""
 DUMP_TIMEOUT_S = 5.0
 GATHERED_BYTES = 1 << 20
-"""Some three thousand entries."""
+"""The size of a natively read chunk, about three thousand entries."""
 
 Gather = Callable[[int, int], tuple[bytes, int | None]]
-"""`sync.native._codec.receive_dump`."""
+"""The signature of `sync.native._codec.receive_dump`."""
 
 
 def by_receive(sock: socket.socket) -> Iterator[tuple[bytes, int | None]]:
-    """A piece and, in the last one, the errno with which the dump ended. Raises OSError and
-    MalformedMessageError."""
+    """Yield a dump's data one receive at a time, with the final errno or None if more follows.
+
+    Raises OSError and MalformedMessageError.
+    """
     while True:
         chunk = sock.recv(DUMP_BUFFER_BYTES)
         yield chunk, dump_errno(chunk)
 
 
 def gathered(sock: socket.socket, gather: Gather) -> Iterator[tuple[bytes, int | None]]:
-    """As `by_receive`, in pieces of up to `GATHERED_BYTES`: between two of them a busy interpreter
-    keeps a thread waiting for its lock, for milliseconds each time."""
+    """Yield a dump's data in chunks of up to `GATHERED_BYTES`, with the final errno or None.
+
+    Large chunks matter because the thread may wait milliseconds for the GIL between two of them.
+    """
     poll = select.poll()
     poll.register(sock, select.POLLIN)
     while True:
@@ -65,12 +69,12 @@ def gathered(sock: socket.socket, gather: Gather) -> Iterator[tuple[bytes, int |
         if chunk:
             yield chunk, error
         elif not poll.poll(DUMP_TIMEOUT_S * 1e3):
-            raise TimeoutError(errno.ETIMEDOUT, "nothing more comes of a dump")
+            raise TimeoutError(errno.ETIMEDOUT, "the dump has stalled")
 
 
 RCVBUF_BYTES = 16 << 20
 BATCH_MESSAGES_MAX = 128
-"""Messages in one system call; a longer list is sent in several. Their errors fit the buffer."""
+"""The messages per system call, few enough that their errors fit the receive buffer."""
 CONNTRACK_GROUPS = (1, 2, 3)
 """NFNLGRP_CONNTRACK_NEW, _UPDATE, _DESTROY."""
 EXPECTATION_GROUPS = (4, 5, 6)
@@ -85,7 +89,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Overrun(KernelError):  # noqa: N818 - the kernel's word for it, and not a failure
-    """Events were lost: the receive buffer was full. What is known of the table is not whole."""
+    """Raised when conntrack events were lost because the receive buffer was full (ENOBUFS)."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -98,6 +102,7 @@ class Overrun(KernelError):  # noqa: N818 - the kernel's word for it, and not a 
 
 
 def _open(groups: Sequence[int], rcvbuf_bytes: int, port: int = 0) -> socket.socket:
+    """Open a netfilter netlink socket subscribed to `groups`, on `port` if that port is free."""
     try:
         sock = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=None)
     except OSError as error:
@@ -117,8 +122,11 @@ def _open(groups: Sequence[int], rcvbuf_bytes: int, port: int = 0) -> socket.soc
 
 @contextmanager
 def _namespace_of(sock: socket.socket) -> Iterator[None]:
-    """Be in the network namespace of `sock`. In a daemon one is always there; a program that
-    entered it only to open `sock` must not dump another table without a word."""
+    """Enter the network namespace of `sock` for the duration of the block.
+
+    A daemon is already there. A program that entered the namespace only to open `sock` would
+    otherwise silently dump another table.
+    """
     theirs = home = -1
     try:
         theirs = fcntl.ioctl(sock.fileno(), _SIOCGSKNS)
@@ -144,18 +152,23 @@ def _namespace_of(sock: socket.socket) -> Iterator[None]:
 
 
 def _setns(fd: int) -> None:
+    """Move the calling thread into the network namespace of this descriptor."""
     if _libc.setns(fd, _CLONE_NEWNET) != 0:
         code = ctypes.get_errno()
         raise KernelError(code, "setns", "the network namespace of a conntrack socket")
 
 
 class _Socket:
-    """What both sockets share."""
+    """The base class of the event and request sockets: a closable netlink socket with a port
+    id.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self.port_id: int = sock.getsockname()[0]
-        """Our netlink port id: `CtEvent.pid` of what we asked for."""
+        """The netlink port id, which appears as `CtEvent.pid` in events that this socket
+        causes.
+        """
 
     def fileno(self) -> int:
         return self._sock.fileno()
@@ -171,7 +184,7 @@ class _Socket:
 
 
 class EventSocket(_Socket):
-    """Hears the conntrack events of this network namespace. Non-blocking."""
+    """A non-blocking socket that receives the conntrack events of its network namespace."""
 
     def __init__(
         self, *, rcvbuf_bytes: int = RCVBUF_BYTES, groups: Sequence[int] = CONNTRACK_GROUPS
@@ -183,8 +196,10 @@ class EventSocket(_Socket):
         self._overrun_pending = False
 
     def attach_filter(self, own_port: int) -> None:
-        """From now on neither the echo of what the socket of this port asks for, nor what can
-        never be published, is queued (`sync.conntrack.event_filter`). Raises KernelError."""
+        """Attach the filter that drops echoes of `own_port` and events that are never published.
+
+        See `sync.conntrack.event_filter`. Raises KernelError.
+        """
         program = event_filter(own_port)
         try:
             attach_filter(self._sock, program)
@@ -194,13 +209,15 @@ class EventSocket(_Socket):
             ) from error
 
     def drain(self, limit: int) -> list[CtEvent]:
-        """`drain_all` without the events of expectations."""
+        """Read up to `limit` pending events as `drain_all` does, and return those of flows
+        only.
+        """
         return [event for event in self.drain_all(limit) if isinstance(event, CtEvent)]
 
     def drain_all(self, limit: int) -> list[CtEvent | ExpectEvent]:
-        """Up to `limit` waiting events, oldest first; empty if none wait.
+        """Read up to `limit` pending flow and expectation events, oldest first.
 
-        Raises Overrun, after the events that were read before it have been returned.
+        Raises Overrun, but only after the events that precede the loss have been returned.
         """
         if self._overrun_pending:
             self._overrun_pending = False
@@ -208,7 +225,7 @@ class EventSocket(_Socket):
         view, recv_into = self._view, self._sock.recv_into
         filled, room = 0, len(view) - _MESSAGE_BYTES_MAX
         events: list[CtEvent | ExpectEvent] = []
-        for _ in range(limit):  # One message a datagram: events are not batched.
+        for _ in range(limit):  # Each datagram has one event.
             if filled > room:
                 events += parse_mixed_events(view[:filled])
                 filled = 0
@@ -232,10 +249,13 @@ class EventSocket(_Socket):
 
 
 class RequestSocket(_Socket):
-    """Makes requests. Not safe for two threads; a dump runs on a socket of its own."""
+    """A socket for conntrack lookups, writes and dumps. Not thread-safe.
+
+    Each dump runs on a socket of its own.
+    """
 
     def __init__(self, *, rcvbuf_bytes: int = 1 << 20, port: int = 0) -> None:
-        """It gets `port` if that is free."""
+        """The socket binds to the netlink port `port` if that is free."""
         super().__init__(_open((), rcvbuf_bytes, port))
         # Errors then carry the header of the request, not all of it.
         self._sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_CAP_ACK, 1)
@@ -244,9 +264,12 @@ class RequestSocket(_Socket):
         self._seq = 1
 
     def execute(self, messages: Sequence[bytes]) -> list[int]:
-        """One errno a message, 0 for success; later messages are tried whatever became of earlier
-        ones. The sequence numbers in `messages` are replaced. Raises KernelError only if the
-        socket itself fails: then it is not known which requests were done."""
+        """Send requests and return an errno for each, 0 for success.
+
+        A failed request does not stop later ones. The sequence numbers in `messages` are replaced.
+        Raises KernelError only if the socket itself fails; it is then unknown which requests were
+        applied.
+        """
         results: list[int] = []
         for start in range(0, len(messages), BATCH_MESSAGES_MAX):
             results += self._batch(messages[start : start + BATCH_MESSAGES_MAX])
@@ -256,7 +279,9 @@ class RequestSocket(_Socket):
         return self._sock.fileno()
 
     def execute_batch(self, batch: Batch) -> list[tuple[int, int]]:
-        """As `execute`, what the native codec has collected: (index, errno) of each refusal."""
+        """Send a batch that the native codec has built. Return the index and errno of each
+        failure.
+        """
         try:
             return batch.send(self._sock.fileno(), self._next(batch.messages))
         except OSError as error:
@@ -265,7 +290,9 @@ class RequestSocket(_Socket):
             ) from error
 
     def get(self, key: FlowKey) -> FlowEntry | None:
-        """The entry of `key` as it is now. Raises KernelError for any refusal but ENOENT."""
+        """Look up an entry. Return None if it does not exist; raise KernelError on other
+        errors.
+        """
         self._send(build_get(key, seq=self._next(1)))
         entry: FlowEntry | None = None
         for received in self._replies():
@@ -276,11 +303,11 @@ class RequestSocket(_Socket):
         return entry
 
     def dump(self, mark: int | None = None, mask: int | None = None) -> Iterator[list[FlowEntry]]:
-        """All entries, or those whose ``mark & mask`` equals `mark`, in chunks of one receive.
+        """Yield all entries, or those whose ``mark & mask`` equals `mark`, in chunks.
 
-        Runs on a socket of its own, so anything may be done between two chunks. Entries that
-        change during the dump may be seen before or after; one that lives throughout is not
-        missed, and may come twice. Raises KernelError if the dump breaks off.
+        The dump has its own socket, so other requests may be made between chunks. An entry that
+        changes during the dump may be seen in either state. One that exists throughout is never
+        missed, but may appear twice. Raises KernelError if the dump is interrupted.
         """
         for received in self._walk(build_dump(seq=1, mark=mark, mask=mask)):
             part = parse_dump(received)
@@ -292,11 +319,13 @@ class RequestSocket(_Socket):
                 return
 
     def dump_raw(self, mark: int, mask: int, gather: Gather | None = None) -> Iterator[bytes]:
-        """As `dump`, what the kernel sends: a receive each, or as much as `gather` takes."""
+        """Yield the unparsed data of a dump by mark, one receive or one `gather` at a time."""
         return self.dump_by(build_dump(seq=1, mark=mark, mask=mask), gather)
 
     def dump_by(self, request: bytes, gather: Gather | None = None) -> Iterator[bytes]:
-        """As `dump_raw`, by any request for a dump."""
+        """Send any dump request and yield its unparsed data, one receive or one `gather` at a
+        time.
+        """
         with self._dumping(request) as sock:
             for chunk, error in gathered(sock, gather) if gather else by_receive(sock):
                 yield chunk
@@ -306,7 +335,9 @@ class RequestSocket(_Socket):
                     return
 
     def get_expectation(self, key: FlowKey) -> Expectation | None:
-        """The expectation of this tuple as it is now. Raises KernelError as `get`."""
+        """Look up an expectation. Return None if it does not exist; raise KernelError
+        otherwise.
+        """
         self._send(build_expect_get(key, seq=self._next(1)))
         found: Expectation | None = None
         for received in self._replies():
@@ -317,7 +348,9 @@ class RequestSocket(_Socket):
         return found
 
     def dump_expectations(self) -> list[Expectation]:
-        """All expectations (the kernel bounds them: nf_conntrack_expect_max). Raises as `dump`."""
+        """Return all expectations, whose number nf_conntrack_expect_max limits. Raises
+        KernelError.
+        """
         found: list[Expectation] = []
         for received in self._walk(build_expect_dump(seq=1)):
             part = parse_expect_dump(received)
@@ -329,7 +362,9 @@ class RequestSocket(_Socket):
         return found
 
     def _walk(self, request: bytes) -> Iterator[memoryview]:
-        """The receives of a dump; the caller stops at its end."""
+        """Send a dump request and yield each receive. The caller must stop at the end of the
+        dump.
+        """
         with self._dumping(request) as sock:
             buffer = bytearray(DUMP_BUFFER_BYTES)
             view = memoryview(buffer)
@@ -338,7 +373,7 @@ class RequestSocket(_Socket):
 
     @contextmanager
     def _dumping(self, request: bytes) -> Iterator[socket.socket]:
-        """A socket of its own on which a dump has begun; what fails in here is a KernelError."""
+        """Start a dump on a new socket and provide that socket. OSError becomes KernelError."""
         with _namespace_of(self._sock):
             sock = _open((), RCVBUF_BYTES)
         try:
@@ -353,21 +388,23 @@ class RequestSocket(_Socket):
             sock.close()
 
     def namespace(self) -> AbstractContextManager[None]:
-        """To be in its network namespace."""
+        """Return a context manager that enters this socket's network namespace."""
         return _namespace_of(self._sock)
 
     def _next(self, count: int) -> int:
+        """Reserve `count` sequence numbers and return the first."""
         first = self._seq
         self._seq = (self._seq + count) & 0x7FFFFFFF
         return first
 
     def _batch(self, messages: Sequence[bytes]) -> list[int]:
+        """Send requests in one system call and return an errno for each."""
         first = self._next(len(messages))
         joined = bytearray()
         for index, message in enumerate(messages):
             length, kind = struct.unpack_from("=IH", message)
             assert length == len(message) and length % 4 == 0, message  # noqa: PT018
-            # The last barrier: such a message would flush the whole table.
+            # A last safeguard: a DELETE without a tuple would flush the whole table.
             assert kind != _CT_DELETE or is_delete_of_one(message), message
             assert kind != _EXP_DELETE or is_expect_delete_of_one(message), message
             at = len(joined)
@@ -390,6 +427,7 @@ class RequestSocket(_Socket):
             ) from error
 
     def _replies(self) -> Iterator[memoryview]:
+        """Yield the queued replies until the socket is empty."""
         view = memoryview(self._buffer)
         while True:
             try:

@@ -1,8 +1,7 @@
-"""A gateway's conntrack table as hafwctl uses it: dumps by the kernel's filters, look-ups, and
-deletions by tuple. Shell.
+"""A gateway's conntrack table for hafwctl: filtered dumps, lookups and deletions. Shell.
 
-No flush by filter is ever sent. It would not say how many it took, so a dump is needed anyway; and
-where a kernel ignores a part of the filter, it takes flows that nobody meant.
+A flush by filter is never sent. It would not report how many flows it deleted, so a dump is needed
+anyway. And a kernel that ignores part of the filter would delete other flows too.
 """
 
 from __future__ import annotations
@@ -32,7 +31,10 @@ _MESSAGES_PER_CHUNK = 200
 
 
 class TupleFilter(msgspec.Struct, frozen=True):
-    """Empty or 0: any. Addresses are IPv4: of IPv6 ones, some kernels show all the others."""
+    """The fields of one tuple that the kernel can filter a dump by. Empty or 0 matches anything.
+
+    Addresses are IPv4 only, because some kernels invert the match for IPv6 addresses.
+    """
 
     src: bytes = b""
     dst: bytes = b""
@@ -42,8 +44,10 @@ class TupleFilter(msgspec.Struct, frozen=True):
 
 
 class DumpFilter(msgspec.Struct, frozen=True):
-    """What a kernel can choose by. Tuples need a family, and ports a protocol. `status`: bits that
-    must be set."""
+    """A filter that the kernel applies to a conntrack dump.
+
+    Tuples need a family, and ports need a protocol. `status` has the bits that must be set.
+    """
 
     family: _Byte = 0
     mark: _Word = 0
@@ -53,10 +57,11 @@ class DumpFilter(msgspec.Struct, frozen=True):
     reply: TupleFilter = TupleFilter()
 
     def request(self) -> bytes:
-        said = {nl.CTA_MARK: self.mark, nl.CTA_MARK_MASK: self.mask} if self.mask else {}
+        """Build the ctnetlink dump request for this filter."""
+        values = {nl.CTA_MARK: self.mark, nl.CTA_MARK_MASK: self.mask} if self.mask else {}
         if self.status:
-            said |= {nl.CTA_STATUS: self.status, nl.CTA_STATUS_MASK: self.status}
-        body = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in said.items())
+            values |= {nl.CTA_STATUS: self.status, nl.CTA_STATUS_MASK: self.status}
+        body = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
         flags = b""
         # CTA_FILTER_ORIG_FLAGS and _REPLY_FLAGS have the numbers of their tuples.
         for kind, of in ((nl.CTA_TUPLE_ORIG, self.orig), (nl.CTA_TUPLE_REPLY, self.reply)):
@@ -73,12 +78,13 @@ class DumpFilter(msgspec.Struct, frozen=True):
 
 
 def _nest(kind: int, *values: bytes) -> bytes:
+    """Encode a nested attribute with the non-empty values, whose types count from 1."""
     inner = b"".join(attribute(at, value) for at, value in enumerate(values, 1) if value)
     return attribute(kind | nl.NLA_F_NESTED, inner)
 
 
 class Table:
-    """Of the network namespace in which it is made. All methods raise KernelError."""
+    """The conntrack table of the current network namespace. All methods raise KernelError."""
 
     def __init__(self, gather: Gather | None = None) -> None:
         self._requests = RequestSocket()
@@ -88,14 +94,19 @@ class Table:
         self._requests.close()
 
     def dump(self, only: DumpFilter) -> Iterator[bytes]:
+        """Yield the unparsed netlink data of the entries that pass a kernel filter."""
         return self._requests.dump_by(only.request(), self._gather)
 
     def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]:
-        """The kernel finds an entry by either of its tuples."""
+        """Return the existing entries for these keys. Either tuple of an entry finds it."""
         return list(filter(None, map(self._requests.get, keys)))
 
     def delete(self, keys: Sequence[FlowKey]) -> int:
-        """How many were there. Never a sentinel: hafw-syncd would put all flows back."""
+        """Delete flows and return how many existed.
+
+        Sentinels are skipped, because hafw-syncd would take their loss for a flush and restore
+        all.
+        """
         spared = set(SENTINELS.values())
         codes = self._requests.execute([build_delete(key) for key in keys if key not in spared])
         if refused := set(codes) - {0, errno.ENOENT}:
@@ -103,12 +114,14 @@ class Table:
         return codes.count(0)
 
     def network(self) -> Iterator[bytes]:
-        """Devices, addresses, routes and their rules, as rtnetlink's messages: what it takes to
-        tell these flows' ways (`hafw.trace.twin`)."""
+        """Yield rtnetlink dumps of the devices, addresses, routes and routing rules.
+
+        `hafw.trace.twin` needs them to reproduce how flows are routed.
+        """
         for kind in _NETWORK:
             dumped = dump(uapi.NETLINK_ROUTE, kind, DUMP_REQUESTS[kind], "the network")
             found = (message(answer, 0, body) for answer, body in dumped)
-            with self._requests.namespace():  # Where its socket is opened.
+            with self._requests.namespace():  # The first read opens the socket.
                 chunk = next(found, b"")
             while chunk:
                 yield chunk

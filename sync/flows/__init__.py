@@ -1,1 +1,1 @@
-"""What a node knows of every flow beyond what its kernel holds, and sums to compare it."""
+"""The registry of replicated flows, and the digests by which nodes compare their registries."""

@@ -1,15 +1,15 @@
-"""Digests: the holder says what it knows, a follower compares at the same place. Pure.
+"""Digests, by which a follower checks that it has the same flows as the holder. Pure.
 
-Once a second the holder puts the digest of its registry into its own stream, so that it stands at
-an exact place between the deltas. A follower that has a whole snapshot compares its registry when
-it has taken all before that place: the sums of a bucket are equal iff both know the same lives of
-the same flows in it. Buckets that differ are fetched anew, as a snapshot of these buckets alone::
+Once a second the holder puts the digest of its registry into its stream, so the digest has an
+exact position between the deltas. A follower with a complete snapshot compares its own registry at
+that position. The sums of a bucket are equal exactly if both nodes know the same incarnations of
+the same flows in it. Buckets that differ are fetched again, as a partial snapshot::
 
     clean --differs--> differing --fetched--> unproven --equal at the next digest--> clean
-                           ^                     |
+                           ^                    |
                            +---- still differs --+   (the second time: alarm, a full snapshot)
 
-A snapshot runs ahead of the stream, so that digests said before its end prove nothing.
+A snapshot runs ahead of the stream, so digests sent before its end are ignored.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from sync.wire.delta import GroupDigest, Version
 from sync.wire.flow_hash import BUCKETS
 
 BUCKETS_SAID = 32
-"""In one delta: about 270 bytes, for the smallest datagrams (`sync.peers.link_state`) carry it
-too."""
+"""The buckets per delta. The delta has about 270 bytes, and so fits the smallest datagram."""
 FAILURES_MAX = 2
-"""Repairs in a row that may fail to help; then all is fetched."""
+"""The number of consecutive unsuccessful repairs after which a full snapshot is fetched."""
 
 
 def say_digest(registry: FlowRegistry, group: int, epoch: int) -> list[GroupDigest]:
-    """The deltas that say the group's digest as of now."""
+    """Return the deltas that carry the group's current digest."""
     sums = tuple(total for total, _ in registry.digest(group))
     return [
         GroupDigest(group, first, sums[first : first + BUCKETS_SAID], Version(epoch, 0))
@@ -37,25 +36,25 @@ def say_digest(registry: FlowRegistry, group: int, epoch: int) -> list[GroupDige
 
 
 class DigestWatch(msgspec.Struct):
-    """What a follower knows of one group by digests."""
+    """A follower's record of one group's digest comparisons and of the repairs they cause."""
 
     differing: set[int] = msgspec.field(default_factory=set)
-    """Buckets, by the last digest."""
+    """The buckets that differed in the last digest."""
     missing: int = 0
-    """Flows that went from this kernel since the group was clean: the next digest shows them."""
+    """The number of replicas lost since the group was last clean. The next digest locates them."""
     clean_at: float | None = None
-    """When all buckets were equal last."""
+    """When all buckets were last equal."""
     repairs: int = 0
     repaired: int = 0
-    """Flows made, replaced or deleted by repairs."""
+    """The number of flows that repairs have created, replaced or deleted."""
     failures: int = 0
-    """Repairs in a row that did not help."""
+    """The number of consecutive repairs that did not help."""
     in_vain: int = 0
-    """How often nothing but a full snapshot was left."""
+    """How often repairs were given up for a full snapshot."""
     alarm: bool = False
-    """`FAILURES_MAX` was reached, and the group was not clean since."""
+    """True if `FAILURES_MAX` was reached and the group has not been clean since."""
     compared_at: float | None = None
-    """When all of a digest was compared last, at the holder's position `compared_seq`."""
+    """When a whole digest was last compared. Its stream position is `compared_seq`."""
     compared_seq: int = 0
     _valid_after: int = 0
     _under_way: bool = False
@@ -65,29 +64,31 @@ class DigestWatch(msgspec.Struct):
     _equal: set[int] = msgspec.field(default_factory=set)
 
     def compared(self, first: int, count: int, wrong: set[int], *, seq: int, now: float) -> None:
-        """The digest at `seq` says this of `count` buckets from `first` on."""
+        """Record that, of `count` buckets from `first`, those in `wrong` differ at position
+        `seq`.
+        """
         if self._under_way or seq <= self._valid_after:
             return
-        said = set(range(first, first + count))
+        covered = set(range(first, first + count))
         self._within = first + count < BUCKETS
-        self.differing = self.differing - said | wrong
-        self._prove(said, wrong)
+        self.differing = self.differing - covered | wrong
+        self._prove(covered, wrong)
         if first + count == BUCKETS:
             self.compared_at, self.compared_seq = now, seq
-        # A digest comes in parts, in order.
-        self._equal = said - wrong if first == 0 else self._equal | said - wrong
+        # A digest arrives in parts, in order.
+        self._equal = covered - wrong if first == 0 else self._equal | covered - wrong
         if len(self._equal) == BUCKETS:
             self._equal.clear()
             self.clean_at = now
             self.missing = 0
             self.alarm = False
 
-    def _prove(self, said: set[int], wrong: set[int]) -> None:
-        """Did the last repair help? Known when all of its buckets were compared again."""
+    def _prove(self, covered: set[int], wrong: set[int]) -> None:
+        """Decide whether the last repair helped, once all its buckets have been compared again."""
         if not self._unproven:
             return
         self._still_wrong = self._still_wrong or bool(self._unproven & wrong)
-        self._unproven -= said
+        self._unproven -= covered
         if not self._unproven:
             self.failures = self.failures + 1 if self._still_wrong else 0
             if self.hopeless:
@@ -95,24 +96,25 @@ class DigestWatch(msgspec.Struct):
                 self.alarm = True
 
     def note_missing(self, count: int = 1) -> None:
-        """Replicas went from this kernel, and from the registry."""
+        """Record that replicas have disappeared from the kernel and the registry."""
         self.missing += count
         self._equal.clear()
 
     @property
     def hopeless(self) -> bool:
-        """Nothing but a full snapshot is left."""
+        """Whether so many repairs have failed that a full snapshot is needed."""
         return self.failures >= FAILURES_MAX
 
     def repair_begins(self) -> None:
+        """Record the start of a repair. Digests are ignored until it ends."""
         self._under_way = True
 
     def repair_failed(self) -> None:
-        """It was broken off; the buckets differ as before."""
+        """Record that the repair was aborted. Its buckets still count as differing."""
         self._under_way = False
 
     def repair_ends(self, buckets: frozenset[int], flows: int, *, seq: int) -> None:
-        """All of `buckets` were fetched; `seq` is the holder's position after that."""
+        """Record that `buckets` were fetched. `seq` is the holder's stream position afterwards."""
         self._under_way = self._still_wrong = False
         self._valid_after = seq
         self._unproven = set(buckets)
@@ -122,8 +124,9 @@ class DigestWatch(msgspec.Struct):
         self.repaired += flows
 
     def begin_anew(self, *, seq: int) -> None:
-        """All of the group was fetched; `seq` as above. Digests of another sender count from the
-        beginning of what it sends."""
+        """Reset the comparison after a full snapshot or a new holder. Digests after `seq`
+        count.
+        """
         self._under_way = self._within = self._still_wrong = False
         self._valid_after = seq
         self._unproven.clear()
@@ -133,17 +136,18 @@ class DigestWatch(msgspec.Struct):
 
     @property
     def to_repair(self) -> frozenset[int]:
-        """Buckets that differ; none while only a part of a digest was heard, since one repair
-        fetches what all of it shows."""
+        """The buckets to fetch. Empty until the whole digest has arrived, so one repair covers
+        all.
+        """
         return frozenset() if self._within else frozenset(self.differing)
 
     @property
     def open_buckets(self) -> int:
-        """That differ, or are not known to be equal since their repair."""
+        """The number of buckets that differ, or that were repaired but not yet compared again."""
         return len(self.differing | self._unproven)
 
     def reason(self, holder: str) -> str:
-        """Why the group is not known to be as its holder has it; empty if it is."""
+        """Return why the group is not known to match its holder, or an empty string if it is."""
         if count := self.open_buckets:
             return f"{count} of {BUCKETS} digest buckets differ from {holder}, being repaired"
         if self.missing:

@@ -1,9 +1,9 @@
-"""The registry over the native table: 26 bytes a flow, and a Python object for few. Pure.
+"""The flow registry on top of the native table, which needs 26 bytes a flow. Pure.
 
-The table knows what every flow has, and labels, master and SCTP's state in an annex. What it has
-no room for is in a side table: helper, sequence adjustment, SYNPROXY, and a version with a count,
-which no release sends. Such flows, and the masters of expectations, are marked rich, and whoever
-works on the table itself leaves them to this class.
+The table stores what every flow has, and keeps labels, master and SCTP state in an annex. A Python
+side table stores the rest: helper, sequence adjustment, SYNPROXY, and a version with a nonzero
+count, which no release sends. Such flows, and the masters of expectations, are marked rich. Native
+code that works on the table directly leaves them to this class.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from sync.wire.delta import Version
 from sync.wire.flow_hash import FlowHash
 
 _TCP_STATE_MAX = 14
-"""The kernel has 10; the slot keeps four bits, 15 for none."""
+"""The kernel has 10 TCP states. A slot has four bits for the state, and 15 means none."""
 
 
 class _NativeHash(FlowHash):
-    """The same hashes, computed by the table."""
+    """A `FlowHash` that lets the native table compute the same hashes."""
 
     def __init__(self, secret: bytes, table: FlowTable) -> None:
         super().__init__(secret)
@@ -35,7 +35,9 @@ class _NativeHash(FlowHash):
 
 
 class _MarkedExpectations(ExpectTable):
-    """Marks each master in the table, so that it does not go without its expectations."""
+    """An expectation table that marks each master as rich, so that native code never removes
+    it.
+    """
 
     def __init__(self, table: FlowTable) -> None:
         super().__init__()
@@ -49,7 +51,7 @@ class _MarkedExpectations(ExpectTable):
 
 
 class NativeRegistry:
-    """A `FlowRegistry`."""
+    """The `FlowRegistry` that stores its records in the compact native hash table."""
 
     def __init__(self, hashes: FlowHash) -> None:
         self.table = FlowTable(hashes.secret)
@@ -65,7 +67,9 @@ class NativeRegistry:
         return self._flow(key) in self.table
 
     def _flow(self, key: FlowKey) -> int:
-        """Its hash; one event asks for the same flow several times."""
+        """Return a flow's hash. The last one is cached, because one event needs it several
+        times.
+        """
         if self._newest[0] is not key:
             self._newest = key, self.table.hash(key)
         return self._newest[1]

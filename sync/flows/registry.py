@@ -1,14 +1,14 @@
-"""The registry: what this node knows of every replicated flow beyond what its kernel holds.
+"""The registry: what this node knows about each replicated flow beyond its kernel entry. Pure.
 
-One record a flow, owned or replica: its incarnation (which life of the tuple it is), its ownership
-version, the contribution that its DESTROY must match, and what was last said of it. No tuples are
-kept: a record is found by the flow's 64-bit hash, so that nobody can ask for the flows of a group;
-who needs their tuples reads them from a dump of the kernel. What a pass or a snapshot has still to
-do is kept as *flags* on the records: set for all of a group, cleared one by one, counted, and the
-records that still have one dropped at the end.
+Each flow, owned or replica, has one record: its incarnation (which use of the tuple it is), its
+ownership version, the contribution that its DESTROY must match, and its last replicated state.
+Tuples are not stored. A record is found by the flow's 64-bit hash, so the flows of a group cannot
+be listed; their tuples come from a kernel dump. A pass or snapshot tracks its progress with
+*flags*: it sets a flag on all records of a group, clears it one by one, and finally drops the
+records that still have it.
 
-`FlowRegistry` is the interface; `Registry` is the reference for it, one Python object a flow. What
-few flows have (`Rich`) and expectations are Python objects in any implementation. Pure.
+`FlowRegistry` is the interface, and `Registry` its Python reference implementation. Rare
+attributes (`Rich`) and expectations are Python objects in every implementation.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from sync.wire.delta import Version
 from sync.wire.flow_hash import BUCKETS, FlowHash, bucket_of
 
 EXPECTATIONS_MAX = 65_536
-"""Far above the kernel's own bound (nf_conntrack_expect_max, 4096); beyond it none is added."""
+"""The limit on stored expectations, far above the kernel's nf_conntrack_expect_max of 4096."""
 
 
 class ExpectTable:
-    """By their own key and by master. A master that goes takes its expectations with it."""
+    """The known conntrack expectations, indexed by their own key and by their master flow."""
 
     def __init__(self) -> None:
         self._known: dict[FlowKey, Expectation] = {}
@@ -57,18 +57,18 @@ class ExpectTable:
         return self._known.get(key)
 
     def of(self, master: FlowKey) -> tuple[Expectation, ...]:
-        """What this flow expects, oldest first."""
+        """Return the expectations of a master flow, oldest first."""
         return tuple(self._known[key] for key in self._masters.get(master, ()))
 
     def masters(self) -> tuple[FlowKey, ...]:
-        """The flows that expect something."""
+        """Return the flows that have expectations."""
         return tuple(self._masters)
 
     def all(self) -> tuple[Expectation, ...]:
         return tuple(self._known.values())
 
     def put(self, expectation: Expectation) -> bool:
-        """False if there is no room."""
+        """Add or replace an expectation. Return False if the table is full."""
         key = expectation.key
         old = self._known.get(key)
         if old is None and len(self._known) >= EXPECTATIONS_MAX:
@@ -89,80 +89,86 @@ class ExpectTable:
         return old
 
     def remove_master(self, master: FlowKey) -> None:
+        """Remove all expectations of a master flow."""
         for key in self._masters.pop(master, ()):
             del self._known[key]
 
 
 PUBLISHED_STATUS = IPS_SEEN_REPLY | IPS_ASSURED | IPS_SEQ_ADJUST
-"""The status bits whose change is worth a delta, and all that is kept."""
+"""The status bits that the registry stores, and whose change causes a delta."""
 
 Digest = tuple[tuple[int, int], ...]
-"""Of a group: for each bucket the sum of the contributions mod 2^64, and the count of flows."""
+"""For each bucket of a group, the sum of its contributions mod 2^64 and its number of flows."""
 
 
 class Flag(IntEnum):
-    """Bits of `Record.flags`. Plain integers (an IntFlag is slow): combine them with ``|``."""
+    """The bits of `Record.flags`. They are plain integers because IntFlag is slow; combine with
+    ``|``.
+    """
 
     STALE = 1 << 0
-    """Its windows in this kernel may be out of date."""
+    """The flow's TCP windows in this kernel may be out of date."""
     UNSEEN = 1 << 1
-    """Known before the snapshot under way, which has not named it yet; nor has the stream."""
+    """Known before the running snapshot, and not yet seen in it or in the stream."""
     TOUCHED = 1 << 2
-    """A live delta named it since a snapshot was asked for."""
+    """Changed by a live delta since the running snapshot was requested."""
     UNPASSED = 1 << 3
-    """Known before our pass under way; neither its dump nor an event has shown it yet."""
+    """Known before the running pass, and not yet seen in its dump or in an event."""
     PASSED_BY = 1 << 4
-    """An event named it since our pass began: the dump may be older."""
+    """Has had an event since the running pass began, so the dump may be out of date."""
     ADOPTED = 1 << 5
-    """Given a timeout by its state in a dump; a later event of it must give one again."""
+    """Got its timeout from the state in a dump, so a later event must set the timeout again."""
     LIBERAL = 1 << 6
-    """Ours, and its windows are still to be learnt."""
+    """Held by this node, and its TCP windows have yet to be learned."""
     UNVERIFIED = 1 << 7
-    """Known when a verification began, and not shown by its dumps yet."""
+    """Known when a verification began, and not yet seen in its dumps."""
     HANDED = 1 << 8
-    """This node has handed it off, or forwards it for its director (`sync.handoff`)."""
+    """Handed off by this node, or forwarded by it for a director (`sync.handoff`)."""
     UNPROVED = 1 << 9
-    """Liberal since a hand-off: `sync.handoff.windows` makes it strict."""
+    """Liberal since a hand-off. `sync.handoff.windows` makes it strict."""
 
 
 OF_HANDOFF = Flag.HANDED | Flag.UNPROVED
-"""Nobody else makes such a flow strict."""
+"""The flags of flows that only the hand-off may make strict."""
 
 
 class Rich(msgspec.Struct, frozen=True):
-    """What few flows have."""
+    """The rare attributes of a flow: helper, master, sequence adjustment, labels, SCTP,
+    SYNPROXY.
+    """
 
     helper: str | None = None
     master: Tuple | None = None
     seqadj: tuple[SeqAdj, SeqAdj] | None = None
     labels: bytes | None = None
-    """None also where all are zero."""
+    """Also None if all label bits are zero."""
     sctp: SctpState | None = None
     synproxy: SynProxy | None = None
 
 
 PLAIN = Rich()
-"""Of every flow that is not rich: this one object."""
+"""The one shared object for all flows without rare attributes."""
 
 
 class Record(msgspec.Struct):
-    """One flow, as of the moment it was asked for: who holds one does not change it."""
+    """The registry's data about one flow at the time of a lookup. Callers must not modify it."""
 
     group: int
     incarnation: int
     version: Version
     contribution: int
     status: int
-    """Its `PUBLISHED_STATUS` bits."""
+    """The flow's `PUBLISHED_STATUS` bits."""
     tcp_state: int
-    """-1 if none is known."""
+    """The last known TCP state, or -1."""
     user_mark: int
-    """The low 16 bits of its mark."""
+    """The low 16 bits of the ct mark."""
     flags: int
     rich: Rich
 
     @property
     def is_rich(self) -> bool:
+        """Whether the flow has any rare attribute, such as a helper or labels."""
         return self.rich is not PLAIN
 
     @property
@@ -179,7 +185,7 @@ class Record(msgspec.Struct):
 
 
 def rich_of(entry: FlowEntry) -> Rich:
-    """One shared object if the flow has none of it."""
+    """Return an entry's rare attributes, or the shared `PLAIN` object if it has none."""
     labels = entry.labels if entry.labels is not None and any(entry.labels) else None
     if (
         entry.helper is None
@@ -194,11 +200,16 @@ def rich_of(entry: FlowEntry) -> Rich:
 
 
 class FlowRegistry(Protocol):
-    """What syncd asks of its registry. `flag` and `flags` are bits of `Flag`, one or several."""
+    """The interface of the store that has a record and flags for each replicated flow.
+
+    The arguments `flag` and `flags` are one or several bits of `Flag`.
+    """
 
     hashes: FlowHash
     expectations: ExpectTable
-    """A master that goes, or begins another life, takes its expectations along."""
+    """The expectations. They are removed when their master is removed or gets a new
+    incarnation.
+    """
 
     def __len__(self) -> int: ...
 
@@ -218,18 +229,20 @@ class FlowRegistry(Protocol):
         add: int = 0,
         clear: int = 0,
     ) -> None:
-        """Remember a flow's new life, or its state as of `version`; `stored` is its contribution
-        if that is known already. Of a flow that was known in this group the flags stay, but for
-        those of `clear`; those of `add` are set on any. An entry that does not say its TCP state
-        leaves the one known of the same incarnation."""
+        """Store a flow's new incarnation, or its state as of `version`.
+
+        `stored` is the flow's contribution, if the caller already has it. A flow that was known in
+        this group keeps its flags, except those in `clear`. The flags in `add` are always set. An
+        entry without a TCP state keeps the known state of the same incarnation.
+        """
 
     def remove(self, key: FlowKey) -> Record | None: ...
 
     def set(self, key: FlowKey, flags: int) -> bool:
-        """False if the flow is not known."""
+        """Set flags on a flow. Return False if the flow is not known."""
 
     def clear(self, key: FlowKey, flags: int) -> bool:
-        """False if the flow is not known."""
+        """Clear flags on a flow. Return False if the flow is not known."""
 
     def set_all(
         self,
@@ -239,22 +252,24 @@ class FlowRegistry(Protocol):
         unless: int = 0,
         buckets: Collection[int] | None = None,
     ) -> int:
-        """On all flows of the group, or of some buckets of it, that have none of the `unless`
-        bits; the count of these flows."""
+        """Set flags on the group's flows that have no flag of `unless`, and return their number.
+
+        With `buckets`, only the flows in these buckets are considered.
+        """
 
     def clear_all(self, group: int, flags: int) -> None: ...
 
     def count_flag(self, group: int, flag: int) -> int:
-        """Flows of the group with this one flag."""
+        """Return the number of the group's flows that have this single flag."""
 
     def drop_flagged(self, group: int, flag: int) -> int:
-        """Remove all flows of the group with this one flag; how many."""
+        """Remove the group's flows that have this single flag, and return their number."""
 
     def digest(self, group: int) -> Digest: ...
 
 
 class Registry:
-    """The reference."""
+    """The Python reference implementation of `FlowRegistry`, with one object per flow."""
 
     def __init__(self, hashes: FlowHash) -> None:
         self.hashes = hashes
@@ -276,7 +291,9 @@ class Registry:
         return self._get(self._flow(key))
 
     def _flow(self, key: FlowKey) -> int:
-        """Its hash; one event asks for the same flow several times."""
+        """Return a flow's hash. The last one is cached, because one event needs it several
+        times.
+        """
         if self._newest[0] is not key:
             self._newest = key, self.hashes.flow(key)
         return self._newest[1]
@@ -308,7 +325,7 @@ class Registry:
                 self.expectations.remove_master(entry.key)
             elif entry.tcp is None:
                 tcp_state = old.tcp_state
-            self._count_out(flow, old)
+            self._uncount(flow, old)
             if old.group != group:
                 del self._groups[old.group][flow]
         if group not in self._groups:
@@ -340,16 +357,18 @@ class Registry:
         flow = self._flow(key)
         record = self._get(flow)
         if record is not None:
-            self._take_out(flow, record)
+            self._delete(flow, record)
             self.expectations.remove_master(key)
         return record
 
-    def _take_out(self, flow: int, record: Record) -> None:
+    def _delete(self, flow: int, record: Record) -> None:
+        """Delete a record, and subtract it from the digest and the flag counts."""
         del self._group_of[flow]
         del self._groups[record.group][flow]
-        self._count_out(flow, record)
+        self._uncount(flow, record)
 
-    def _count_out(self, flow: int, record: Record) -> None:
+    def _uncount(self, flow: int, record: Record) -> None:
+        """Subtract a record from its group's digest and flag counts."""
         group, bucket = record.group, bucket_of(flow)
         self._sums[group][bucket] -= record.contribution
         self._counts[group][bucket] -= 1
@@ -392,18 +411,18 @@ class Registry:
         unless: int = 0,
         buckets: Collection[int] | None = None,
     ) -> int:
-        meant = [
+        selected = [
             record
             for flow, record in self._groups.get(group, {}).items()
             if not record.flags & unless and (buckets is None or bucket_of(flow) in buckets)
         ]
         for flag in Flag:
             if flags & flag:
-                new = sum(not record.flags & flag for record in meant)
+                new = sum(not record.flags & flag for record in selected)
                 self._flagged[group, flag] = self.count_flag(group, flag) + new
-        for record in meant:
+        for record in selected:
             record.flags |= flags
-        return len(meant)
+        return len(selected)
 
     def clear_all(self, group: int, flags: int) -> None:
         flags = sum(flag for flag in Flag if flags & flag and self.count_flag(group, flag))
@@ -425,13 +444,14 @@ class Registry:
             (flow, record) for flow, record in self._groups[group].items() if record.flags & flag
         ]
         for flow, record in gone:
-            self._take_out(flow, record)
+            self._delete(flow, record)
         for master in self.expectations.masters():
             if master not in self:
                 self.expectations.remove_master(master)
         return len(gone)
 
     def _count_flags(self, group: int, flags: int, by: int) -> None:
+        """Add `by` to the group's count of each flag in `flags`."""
         while flags:
             flag = flags & -flags
             flags ^= flag

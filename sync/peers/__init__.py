@@ -1,1 +1,1 @@
-"""The stream between nodes: links, order, loss and repair, and what peers have confirmed."""
+"""The replication stream between nodes: links, ordering, retransmission and acknowledgements."""

@@ -1,28 +1,27 @@
-"""Send replication over a user segment while all links to a peer are cut. Pure.
+"""Sends replication over a user segment while all links to a peer are cut. Pure.
 
-Deltas run over links. Segments belong to the users: of replication only probes cross them, until
-*all* links to a peer are cut. Then everything for that peer goes over one segment as well, by
-unicast: deltas, beacons, repairs, snapshots. Each node judges for itself, and for each peer::
+Replication normally runs over links, and only its probes cross the users' segments. When *all*
+links to a peer are cut, everything for that peer also goes over one segment, by unicast: deltas,
+beacons, retransmissions and snapshots. Each node decides this by itself, for each peer::
 
-              silent over all links, or it says that it is       (0.2 s)
-      LINKS ------------------------------------------------> DETOUR over a segment that is heard
+              silent on all links, or the peer reports so     (0.2 s)
+      LINKS ------------------------------------------------> DETOUR over a working segment
             <------------------------------------------------
-              heard over a link, and it hears us, for `BACK_S`
+              a link works in both directions for `BACK_S`
 
-* *Silence* is counted in the node's own attentive time, so that whoever was stopped himself does
-  not take his own pause for a cut. Links that bring multicast and no unicast (no probe for
-  `HEARD_S`) count as silent: repairs, proofs of a session and snapshots need it.
-* *A cut in one direction* is seen by one end only, so its beacon says whom it does not hear over
-  links (`deaf`), and these send over a segment too. What one says follows from what one hears over
-  links alone: two nodes cannot keep each other in a detour.
-* *Which segment*: the first of `sync.segments` over which the peer's probes come (two a second,
-  also at rest) and over which it says that ours do; it is kept while that is so.
-* *A dead peer* is silent, too. So a segment is used only if it brought a probe since the links
-  fell silent. Either end sends some when half of that silence has passed (`doubted`), so that the
-  proof is there when the links are given up; to whom it does not come nothing but questions go.
-* *The links are tried all the time*: nothing is taken away from them, so that no datagram is lost
-  at the way back. What was lost on the way there is repaired like any gap
-  (`sync.peers.incoming_stream`).
+* Silence is counted only while this process runs, so a pause of its own does not look like a cut.
+  Links that deliver multicast but no unicast (no probe for `HEARD_S`) count as silent, because
+  retransmissions, session challenges and snapshots need unicast.
+* A cut in one direction is visible at one end only. That end's beacon lists the peers that it
+  does not receive over links (`deaf`), and they use a segment too. The list depends only on what
+  arrives over links, so two nodes cannot keep each other in a detour.
+* The segment is the first of `sync.segments` over which probes arrive in both directions. Probes
+  are always sent twice a second. The segment is kept as long as it works.
+* A dead peer is silent too, so a segment is used only if it has delivered a probe since the links
+  fell silent. Both ends send extra probes after half of the silence (`doubted`), so that this
+  proof exists in time. A peer without it gets only challenges and other urgent messages.
+* The links stay in use all the time, so nothing is lost when they return. Datagrams lost at the
+  cut are retransmitted like any others (`sync.peers.incoming_stream`).
 """
 
 from __future__ import annotations
@@ -35,21 +34,21 @@ import msgspec
 from sync.peers.link_state import JUDGE_S, PROBE_S
 
 CUT_S = 0.2
-"""Of silence over all links; five beacons, where these are rare."""
+"""The silence on all links that counts as a cut, unless `CUT_BEACONS` beacons take longer."""
 CUT_BEACONS = 5
 DOUBTED_PROBES = 8
-"""In one silence, one with each beacon, so that a lossy segment brings one."""
+"""The extra probes per silence, one with each beacon, so that one passes even a lossy segment."""
 BACK_S = 1.0
 HEARD_S = 3.5 * PROBE_S
 TOLD_S = JUDGE_S + 3 * PROBE_S
-"""A peer goes on saying that it hears a way for `JUDGE_S` after it has ceased to."""
+"""A peer keeps reporting a path as working for `JUDGE_S` after the path has failed."""
 
 
 _SEGMENT = "segment "
 
 
 def segment_name(segment: str) -> str:
-    """A segment's name as a way; no link is named so."""
+    """Return a segment's path name, which cannot clash with the name of a link."""
     return _SEGMENT + segment
 
 
@@ -59,27 +58,33 @@ def segment_of(path: str) -> str:
 
 
 def is_segment(way: str) -> bool:
-    """Else it is a link."""
+    """Return True if a path name denotes a segment and not a link."""
     return way.startswith(_SEGMENT)
 
 
 class _Segment(msgspec.Struct):
+    """When a peer's probes arrived over one segment, and when the peer last confirmed ours."""
+
     heard_at: float
     first_at: float
-    """Since when it is heard without a pause."""
-    told_at: float | None = None
+    """Since when probes have arrived without interruption."""
+    confirmed_at: float | None = None
 
 
 class _Peer(msgspec.Struct):
+    """The detour state of one peer: how long its links have been silent, and the segment in
+    use.
+    """
+
     silent_s: float = 0.0
-    """Over all links."""
+    """The time since anything arrived over any link."""
     no_unicast_s: float = 0.0
-    """Since a probe came over a link."""
+    """The time since a probe arrived over a link."""
     unicast: bool = True
-    """One came since the last silence."""
-    says_deaf: bool = False
+    """True if a probe has arrived over a link since the last silence."""
+    reports_cut: bool = False
     asked: int = 0
-    """Probes for which this silence was the reason."""
+    """The number of extra probes sent during this silence."""
     good_s: float = 0.0
     away: bool = False
     over: str = ""
@@ -88,61 +93,70 @@ class _Peer(msgspec.Struct):
 
 
 class Detour:
-    """Of one node."""
+    """The state machine that decides, for each peer, whether a segment replaces the cut links."""
 
     def __init__(self, segments: Mapping[int, Sequence[str]], *, beacon_s: float) -> None:
-        """`segments`: those shared with each peer, the best first."""
+        """`segments` has the segments shared with each peer, in order of preference."""
         self._order = {peer_id: list(names) for peer_id, names in sorted(segments.items())}
         self._peers = {peer_id: _Peer() for peer_id in self._order}
         self._beacon_s = beacon_s
         self._cut_s = max(CUT_S, CUT_BEACONS * beacon_s)
         self._worked_at: float | None = None
         self.pressing = False
-        """A peer has just said that it is cut off, or been heard on a segment at last: what it
-        misses should reach it soon."""
+        """True if `work` should run at once: a peer has reported a cut, or was reached on a
+        segment.
+        """
         self.doubted: list[int] = []
-        """Peers to probe now on all segments: they may be dead, or cut off."""
+        """The peers to probe on all segments now, because they may be dead or cut off."""
         self.counters: Counter[str] = Counter()
 
-    # -- what is heard, and authentic
+    # -- authenticated input
 
     def on_beacon(self, peer_id: int, way: str | None, *, deaf: bool | None) -> None:
-        """`deaf`: it says that the peer hears us over no link; None: it is a copy, and says
-        nothing new."""
+        """Record a peer's beacon and the path it came by.
+
+        `deaf` is True if the peer receives this node over no link, and None for a duplicate
+        beacon.
+        """
         peer = self._peers.get(peer_id)
         if peer is None:
             return
         if way is not None and not is_segment(way):
             if peer.silent_s >= self._cut_s:
-                peer.no_unicast_s = 0.0  # Its probes have a chance to come now.
+                peer.no_unicast_s = 0.0  # Give its probes time to arrive.
             peer.silent_s = 0.0
         if deaf is not None:
-            peer.says_deaf = deaf
+            peer.reports_cut = deaf
             self.pressing |= deaf and not peer.away
 
     def on_probe(self, peer_id: int, way: str, heard: Collection[str], *, now: float) -> None:
-        """A new one. `heard`: the ways over which the peer hears ours."""
+        """Record a peer's new probe. `heard` has the paths on which the peer receives our
+        probes.
+        """
         peer = self._peers.get(peer_id)
         if peer is None:
             return
         for name, segment in peer.segments.items():
             if name in heard:
-                segment.told_at = now
+                segment.confirmed_at = now
         if not is_segment(way):
             peer.silent_s = peer.no_unicast_s = 0.0
             peer.unicast = True
         elif way in self._order[peer_id]:
             known = peer.segments.get(way)
             if known is None or now - known.heard_at > HEARD_S:
-                told_at = None if known is None else known.told_at
-                known = peer.segments[way] = _Segment(now, now, told_at)
+                confirmed_at = None if known is None else known.confirmed_at
+                known = peer.segments[way] = _Segment(now, now, confirmed_at)
             known.heard_at = now
             self.pressing |= peer.away and not peer.over
 
-    # -- what follows
+    # -- decisions
 
     def work(self, *, now: float) -> None:
-        """With each beacon, and when it is pressing."""
+        """Update each peer's silence, and begin, move or end its detour.
+
+        Call it with each beacon, and whenever `pressing` is set.
+        """
         self.pressing = False
         passed_s = 0.0
         if self._worked_at is not None:
@@ -152,9 +166,9 @@ class Detour:
         for peer_id, peer in self._peers.items():
             peer.silent_s += passed_s
             peer.no_unicast_s += passed_s
-            deaf = self._deaf_to(peer)
+            deaf = self._is_cut(peer)
             peer.unicast = peer.unicast and not deaf
-            if deaf or peer.says_deaf:
+            if deaf or peer.reports_cut:
                 peer.good_s = 0.0
                 if not peer.away:
                     peer.away = True
@@ -164,7 +178,7 @@ class Detour:
                 if peer.good_s >= BACK_S and peer.unicast:
                     peer.away = False
                     self.counters["detours_ended"] += 1
-            if peer.silent_s < self._cut_s / 2 and not peer.says_deaf:
+            if peer.silent_s < self._cut_s / 2 and not peer.reports_cut:
                 peer.asked = 0
             elif peer.asked < DOUBTED_PROBES:
                 peer.asked += 1
@@ -177,6 +191,9 @@ class Detour:
             )
 
     def _choose(self, peer_id: int, peer: _Peer, now: float) -> str:
+        """Return the best working segment to a peer, preferring the current one; or an empty
+        string.
+        """
         ranks = {
             name: rank
             for name in self._order[peer_id]
@@ -190,40 +207,47 @@ class Detour:
         return next((name for name, rank in ranks.items() if rank == best), "")
 
     def _proves_life(self, peer: _Peer, way: _Segment, now: float) -> bool:
-        """A link has just brought something, or the segment has since none did."""
+        """Return True if the peer is evidently alive: on a link recently, or on this segment
+        since.
+        """
         return (
             peer.silent_s < self._cut_s or now - way.heard_at < peer.silent_s - 2 * self._beacon_s
         )
 
-    def _deaf_to(self, peer: _Peer) -> bool:
+    def _is_cut(self, peer: _Peer) -> bool:
+        """Return True if no link has delivered anything from the peer lately, or no unicast."""
         return peer.silent_s >= self._cut_s or peer.no_unicast_s >= max(HEARD_S, self._cut_s)
 
     @property
     def deaf(self) -> list[int]:
-        """Peers of which no link brings anything, or no unicast: for the beacon."""
-        return [n for n, peer in self._peers.items() if self._deaf_to(peer)]
+        """The peers from which no link delivers anything, or no unicast. The beacon lists them."""
+        return [n for n, peer in self._peers.items() if self._is_cut(peer)]
 
     @property
     def multicast_alone(self) -> list[int]:
-        """Of these, those whose multicast comes."""
+        """The peers whose links deliver multicast but no unicast."""
         return [n for n in self.deaf if self._peers[n].silent_s < self._cut_s]
 
     @property
     def away(self) -> dict[int, str]:
-        """Peer -> segment, for all that the links do not reach; empty where no segment does."""
+        """The segment for each peer that the links do not reach; an empty string if none works."""
         return {n: peer.over for n, peer in self._peers.items() if peer.away}
 
     @property
     def asked_over(self) -> set[str]:
-        """Segments over which a peer may ask, while one stands in: all over which it is heard.
-        Each end chooses its own, so that may be another one than this node sends over."""
+        """The segments on which the snapshot server must listen: all that reach a detoured peer.
+
+        Each end chooses its own segment, so the peer may use another one than this node does.
+        """
         return {name for peer in self._peers.values() for name in peer.heard}
 
 
 def _rank(way: _Segment, now: float) -> int | None:
-    """0: it works both ways; 1: perhaps; None: it does not."""
+    """Rank a segment: 0 if it works both ways, 1 if that is not confirmed yet, None if it
+    fails.
+    """
     if now - way.heard_at > HEARD_S:
         return None
-    if way.told_at is None:
+    if way.confirmed_at is None:
         return 1 if now - way.first_at <= TOLD_S else None
-    return 0 if now - way.told_at <= TOLD_S else None
+    return 0 if now - way.confirmed_at <= TOLD_S else None

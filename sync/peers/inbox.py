@@ -1,8 +1,8 @@
-"""The receiving end: datagrams -> the stream core -> deltas; and the answers a sender owes.
+"""The receiving end of the stream: decrypts and orders datagrams, and answers control messages.
 
-Nothing is parsed before its tag holds, and nothing but a challenge is acted on unless it belongs
-to an accepted session and has not come before. A payload that cannot be decoded is dropped whole
-and counted: the peer is wrong, the node goes on.
+Nothing is parsed before its tag is verified. Except for a challenge, a message is acted on only if
+it belongs to an accepted session and is not a replay. A payload that cannot be decoded is dropped
+whole and counted, and the node carries on.
 """
 
 from __future__ import annotations
@@ -58,15 +58,18 @@ from sync.wire.delta import DeltaError
 from sync.wire.delta_codec import BY_REFERENCE, Deltas, Read
 
 CHALLENGES_ANSWERED_PER_S = 100
-"""To one peer."""
+"""The limit for each peer."""
 CHALLENGES_REMEMBERED_MAX = 4096
-"""Of one peer. The peer draws a nonce for each challenge, so a second one like it is a copy from
-another link or a recording, and what it asked for was said over all links."""
+"""The limit for each peer. A peer draws a new nonce for each challenge, so a repeated nonce is a
+copy from another link or a replay, and its answer was already sent over all links.
+"""
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """The deltas of one datagram, in order. `delay_from_ns`: the sender's stamp if its clock is
-    ours, else 0."""
+    """The decoded deltas of one received datagram, in order.
+
+    `delay_from_ns` is the sender's timestamp if both nodes share a clock, else 0.
+    """
 
     sender_id: int
     seq: int
@@ -79,7 +82,9 @@ Incoming = Arrived | SessionAccepted | StreamBroken
 
 
 class Inbox:
-    """All that peers send."""
+    """Authenticates the peers' datagrams, returns their deltas in order, and handles control
+    ones.
+    """
 
     def __init__(
         self,
@@ -113,25 +118,32 @@ class Inbox:
         self._answered: dict[int, OrderedDict[bytes, None]] = {}
         self.counters: Counter[str] = Counter()
         self.handoffs: list[tuple[int, int, Order | Answer]] = []
-        """With sender and session. The loop takes them when the deltas before are applied."""
+        """Received hand-off messages with their sender and session. The main loop takes them after
+        the preceding deltas are applied.
+        """
         self.peer_keys = PeerKeys()
         self.beacon_at: dict[int, float] = {}
-        """When a peer's last authentic beacon of an accepted session came."""
+        """When the last authentic beacon of each peer's accepted session arrived."""
         self._beacon: tuple[bytes | None, int] = None, 0
-        """The last of these, and its sender."""
+        """The last such beacon and its sender."""
         self.pace_heard = False
-        """One of a peer with a lower id has come. The loop resets it."""
+        """True if a beacon from a peer with a lower id has arrived. The main loop resets it."""
         self.epochs: dict[int, int] = {}
-        """Group -> the newest epoch that any peer's beacon named."""
+        """For each group, the newest epoch in any peer's beacon."""
         self._applied: dict[int, tuple[int, int, float]] = {}
-        """Sender -> session, seq, since when; beside it what of that was confirmed."""
+        """For each sender, the applied session and seq, and since when. `_confirmed` has the part
+        of that which is acknowledged.
+        """
         self._confirmed: dict[int, tuple[int, int, float]] = {}
 
     def on_datagram(
         self, datagram: bytes, *, now: float, way: Way | None = None
     ) -> list[Incoming]:
-        """`way`: how it came, if that is known."""
-        if datagram == self._beacon[0]:  # Each link brings one, and the first was proved.
+        """Process one datagram, and return the deltas and stream events that become deliverable.
+
+        `way` is the path on which the datagram arrived, if known.
+        """
+        if datagram == self._beacon[0]:  # A copy of a verified beacon, from another link.
             self.counters["control_repeated"] += 1
             self._reach.on_beacon(self._beacon[1], way, deaf=None, now=now)
             return []
@@ -139,7 +151,7 @@ class Inbox:
             header = parse_header(datagram, cluster_id=self._cluster_id, senders=self._peers)
             if header.type is MessageType.DELTAS and self._is_copy(header):
                 self.counters["datagrams_copies"] += 1
-                return []  # Each link brings one; dropping it needs no proof.
+                return []  # Each link delivers a copy, which can be dropped unverified.
             payload = self.opener.open_payload(header, datagram)
         except WireError as error:
             self.counters[f"refused_{error.reason}"] += 1
@@ -149,8 +161,8 @@ class Inbox:
                 self.peer_keys.on_other(header.sender_id, now)
             return []
         if header.type is MessageType.DELTAS:
-            # The epoch is authentic but may differ by datagram; the core hands the body back
-            # later, so it travels in front of it.
+            # The epoch can differ between datagrams, and the stream core may deliver the body
+            # later, so the epoch is stored in front of the body.
             body = STAMP.pack(header.epoch) + payload
             effects = self.stream.on_datagram(
                 header.sender_id, header.session, header.seq, body, now=now
@@ -163,14 +175,21 @@ class Inbox:
             return []
 
     def tick(self, *, now: float) -> list[Incoming]:
+        """Send the NACKs that are due, and return what becomes deliverable when a gap is given
+        up.
+        """
         return self._carry_out(self.stream.tick(now=now), now)
 
     def deadline(self) -> float | None:
+        """Return when `tick` is next due, or None."""
         return self.stream.deadline()
 
     def note_applied(self, whole: Callable[[int], bool], *, now: float) -> None:
-        """All that was delivered is in the kernel. `whole` tells whether all that a sender had
-        said before is there too: else nothing more is confirmed to it."""
+        """Record that everything delivered is in the kernel, which advances the acknowledgements.
+
+        A sender's acknowledgement advances only if `whole` returns True for it, meaning that its
+        earlier flows are here too.
+        """
         for sender_id in self._peers:
             view = self.stream.view(sender_id)
             if view is None:
@@ -184,7 +203,7 @@ class Inbox:
                 self._confirmed[sender_id] = self._applied[sender_id]
 
     def acks(self, *, now: float) -> dict[int, Ack]:
-        """What to tell the peers of what we have of them."""
+        """Return the acknowledgement for each peer's stream, for the next beacon."""
         acks: dict[int, Ack] = {}
         for sender_id, (session, seq, since) in self._confirmed.items():
             window = self._windows.get((sender_id, session, MessageType.BEACON))
@@ -193,7 +212,7 @@ class Inbox:
         return acks
 
     def comparable(self, sender_id: int, sent_ns: int) -> int:
-        """What a sender's clock said, if it is ours too; else 0."""
+        """Return a sender's timestamp if the sender shares this node's clock, else 0."""
         same_clock = self._boot != 0 and self._boots.get(sender_id) == self._boot
         return sent_ns if same_clock else 0
 
@@ -202,12 +221,13 @@ class Inbox:
     def _on_control(
         self, datagram: bytes, header: Header, payload: bytes, now: float, way: Way | None
     ) -> list[Incoming]:
+        """Handle an authenticated beacon, probe, challenge, reply, NACK or hand-off message."""
         control = decode_control(header.type, payload)
         sender_id, session = header.sender_id, header.session
         accepted = self.stream.accepted_session(sender_id) == session
         match control:
             case Challenge(nonce):
-                self._answer(sender_id, nonce, now)
+                self._answer_challenge(sender_id, nonce, now)
             case ChallengeReply(nonce, stated, seq):
                 if stated != session:
                     raise WireError("bad_payload", "CHALLENGE_REPLY of another session")
@@ -233,7 +253,7 @@ class Inbox:
                 )
                 return self._carry_out(effects, now)
             case Probe():
-                # (One for another node, or heard before, is a recording.)
+                # A probe for another node, or one that was seen before, is a replay.
                 meant = accepted and control.to == self._node_id
                 if meant and way is not None and self._fresh(header):
                     size = HEADER_BYTES + header.payload_bytes + TAG_BYTES
@@ -248,18 +268,21 @@ class Inbox:
                 elif stated != self._outbox.session:
                     self.counters["nacks_other_session"] += 1
                 elif self._fresh(header):
-                    self._repair(sender_id, ranges, header.seq, now)
+                    self._retransmit(sender_id, ranges, header.seq, now)
             case _:
                 assert_never(control)
         return []
 
     def _on_ack(self, peer_id: int, ack: Ack | None, now: float) -> None:
+        """Apply a peer's acknowledgement, and release the datagrams that all peers have
+        confirmed.
+        """
         outbox = self._outbox
         if ack is None or ack.session != outbox.session:
             return
         if ack.seq > outbox.position or ack.beacon > outbox.beacons_said:
-            # The peer has heard what this process has not said: it was set back, to a snapshot
-            # of its machine, or it has a double. Peers would drop what it says as old.
+            # The peer has received more than this process has sent: the machine was restored from
+            # a snapshot, or cloned. The peers would drop this session's datagrams as old.
             self.counters["session_set_back"] += 1
             outbox.begin_session()
             return
@@ -268,13 +291,14 @@ class Inbox:
             outbox.ring.release(min(outbox.ledger.acked(peer) or 0 for peer in self._peers))
 
     def _is_copy(self, header: Header) -> bool:
+        """Return True if a DELTAS datagram with this header has already been delivered."""
         view = self.stream.view(header.sender_id)
         return (
             view is not None and view.session == header.session and header.seq <= view.applied_seq
         )
 
     def _fresh(self, header: Header) -> bool:
-        """Not a replay within an accepted session (or a copy from another link)."""
+        """Record a control message's seq, and return False if it is a replay or a duplicate."""
         key = (header.sender_id, header.session, header.type)
         window = self._windows.get(key)
         if window is None:
@@ -285,13 +309,15 @@ class Inbox:
         return fresh
 
     def _refill(self, now: float) -> None:
+        """Reset the budget for answering challenges, once a second."""
         if now - self._budget_at >= 1.0:
             self._budget_at = now
             self._challenges_left.clear()
 
-    def _answer(self, sender_id: int, nonce: bytes, now: float) -> None:
-        # A replayed challenge only makes us say our session and seq once more. It must not use up
-        # what is kept for the peer's own: each is answered once, and new ones at a bounded rate.
+    def _answer_challenge(self, sender_id: int, nonce: bytes, now: float) -> None:
+        """Answer a peer's challenge with this node's session and position, within a rate limit."""
+        # A replayed challenge is harmless, but must not use up the budget for the peer's real
+        # ones. So each nonce is answered once, and new nonces at a bounded rate.
         answered = self._answered.setdefault(sender_id, OrderedDict())
         if nonce in answered:
             answered.move_to_end(nonce)
@@ -310,11 +336,14 @@ class Inbox:
         reply = ChallengeReply(nonce, self._outbox.session, self._outbox.position)
         self._transport.unicast_everywhere(sender_id, self._outbox.seal(reply))
 
-    def _repair(self, sender_id: int, ranges: list[tuple[int, int]], seq: int, now: float) -> None:
+    def _retransmit(
+        self, sender_id: int, ranges: list[tuple[int, int]], seq: int, now: float
+    ) -> None:
+        """Retransmit the datagrams that a peer's NACK asks for."""
         outbox, transport = self._outbox, self._transport
         repair = outbox.repairer.answer(sender_id, ranges, now=now)
-        # The asker takes the next link with each NACK, and `seq` grows by one: so every way there
-        # meets every way back, were each link to work in one direction only.
+        # The peer takes the next link for each NACK, and `seq` grows by one. So every pair of
+        # links is tried, even if each link works in one direction only.
         attempt = seq // max(transport.link_count, 1)
         for wanted in repair.seqs:
             datagram = outbox.ring.get(wanted)
@@ -327,6 +356,7 @@ class Inbox:
     # -- effects of the stream core
 
     def _carry_out(self, effects: list[StreamEffect], now: float) -> list[Incoming]:
+        """Send the stream core's challenges and NACKs, and return the items for the follower."""
         incoming: list[Incoming] = []
         for effect in effects:
             match effect:
@@ -352,13 +382,14 @@ class Inbox:
         return incoming
 
     def _decode(self, effect: Deliver) -> Arrived | StreamBroken:
+        """Decode a delivered datagram's deltas. Report a broken stream if they are invalid."""
         body = effect.body
         try:
             (epoch,) = STAMP.unpack_from(body)
             (sent_ns,) = STAMP.unpack_from(body, STAMP.size)
             deltas = self._read(body[2 * STAMP.size :], epoch)
         except (DeltaError, struct.error) as error:
-            # A hole in what we know of this sender: its snapshot fills it.
+            # This leaves a gap in the sender's flows, which a snapshot fills.
             reason = error.reason if isinstance(error, DeltaError) else "truncated"
             self.counters[f"quarantined_{reason}"] += 1
             seq = effect.seq

@@ -1,24 +1,24 @@
-"""The replication stream: order, loss, repair and the proof that a sender's session is alive.
+"""Orders each peer's stream, requests lost datagrams, and verifies that a session is live. Pure.
 
-Theory of operation. A *session* is one run of one node's syncd, named by 8 random bytes. Its
-datagrams carry ``seq`` = 1, 2, 3, ... and reach a receiver over several links, so that they come
-twice, late, out of order, or not at all. Invariants of `StreamReceiver`:
+A *session* is one run of a node's hafw-syncd, identified by 8 random bytes. Its datagrams have
+``seq`` = 1, 2, 3, ... and travel over several links, so they can arrive twice, late, out of order,
+or not at all. `StreamReceiver` guarantees:
 
-* nothing of a session is delivered before the session is *accepted*: its sender has answered a
-  fresh random challenge, so a recording of an earlier run can never be accepted;
-* within an accepted session, datagrams are delivered exactly once and in order of seq, except
-  across a `StreamBroken`, which says that some are lost for good and a snapshot is needed;
-* one session a sender: accepting another retires the one before, for ever.
+* Nothing of a session is delivered until the session is *accepted*: its sender has answered a
+  fresh random challenge. So a recording of an earlier run is never accepted.
+* Within an accepted session, datagrams are delivered exactly once and in order, except across a
+  `StreamBroken`, which means that some are lost for good and a snapshot is needed.
+* A sender has one session. Accepting another retires the previous one permanently.
 
 ::
 
-    unknown --heard--> challenged --reply--> accepted --another accepted--> retired
-                         ^   |                  |
-                         +---+ every 50 ms      +-- gap --1 ms--> NACK, 2, 4 .. 64 ms --> broken
+    unknown --seen--> challenged --reply--> accepted --another accepted--> retired
+                       ^     |                  |
+                       +-----+ every 50 ms      +-- gap --1 ms--> NACK, 2, 4 .. 64 ms --> broken
 
-A gap is seen by a later datagram or by the high-water mark in the sender's beacon; a sender's ring
-(`sync.peers.ring`) answers NACKs with the identical ciphertext. Of several receivers that miss the
-same datagram, the first to ask gets it for all. Pure: `now` in seconds, randomness injected.
+A gap is detected by a later datagram, or by the high-water mark in the sender's beacon. The sender
+answers a NACK with the identical ciphertext from its ring (`sync.peers.ring`). If several
+receivers miss the same datagram, the first NACK gets it retransmitted to all.
 """
 
 from __future__ import annotations
@@ -29,26 +29,28 @@ from collections.abc import Callable
 import msgspec
 
 CHALLENGE_INTERVAL_S = 0.05
-"""At most one challenge a sender in this time, however many datagrams ask for one, and however
-soon they are answered; after a few tries in vain it doubles, up to a second."""
+"""The shortest interval between challenges to one sender. After a few unanswered challenges it
+doubles, up to a second.
+"""
 CHALLENGE_VALID_S = 2.0
-"""An answer that comes later than this does not count: it may have been held back."""
+"""The time limit for a reply. A later one may have been held back by an attacker."""
 NACK_FIRST_S = 0.001
-"""Grace for a datagram that is only late on one of the links."""
+"""The wait before the first NACK, in case the datagram is only late on one of the links."""
 NACK_SPREAD_S = 0.002
-"""With more than two nodes the first NACK waits up to this much longer, each for a time of its
-own: the repair that one of them asks for goes to all, and those that hear it need not ask."""
+"""With more than two nodes, the first NACK is delayed by a random time up to this. The
+retransmission for the earliest NACK goes to all, so the other nodes need not ask.
+"""
 NACK_BACKOFF_S_MAX = 0.064
 NACK_ATTEMPTS_MAX = 14
-"""NACKs without any progress before the gap is given up (about 0.6 s)."""
+"""The number of NACKs without progress after which a gap is given up (about 0.6 s)."""
 NACK_RANGES_MAX = 64
 REORDER_DATAGRAMS_MAX = 4096
-"""Datagrams held behind a gap; at the bound the gap is given up."""
+"""The number of datagrams buffered behind a gap. With more, the gap is given up."""
 RETIRED_SESSIONS_MAX = 64
 
 
 class Deliver(msgspec.Struct, frozen=True):
-    """The next datagram of an accepted session, exactly once, in order."""
+    """Effect: deliver the next datagram of an accepted session, exactly once and in order."""
 
     sender_id: int
     session: int
@@ -57,14 +59,14 @@ class Deliver(msgspec.Struct, frozen=True):
 
 
 class SendChallenge(msgspec.Struct, frozen=True):
-    """Ask a sender, by unicast, to prove its session."""
+    """Effect: ask a sender, by unicast, to prove that its session is live."""
 
     sender_id: int
     nonce: bytes
 
 
 class SendNack(msgspec.Struct, frozen=True):
-    """Ask a sender, by unicast, for lost datagrams. `attempt` chooses the link."""
+    """Effect: ask a sender, by unicast, to retransmit datagrams. `attempt` selects the link."""
 
     sender_id: int
     session: int
@@ -73,7 +75,9 @@ class SendNack(msgspec.Struct, frozen=True):
 
 
 class SessionAccepted(msgspec.Struct, frozen=True):
-    """The session is alive; deliveries begin after `position`. A snapshot must follow."""
+    """Effect: a sender's session is verified. Delivery starts after `position`; a snapshot is
+    needed.
+    """
 
     sender_id: int
     session: int
@@ -81,7 +85,7 @@ class SessionAccepted(msgspec.Struct, frozen=True):
 
 
 class StreamBroken(msgspec.Struct, frozen=True):
-    """Datagrams `first` to `last` are lost for good; deliveries go on after them."""
+    """Effect: datagrams `first` to `last` are lost for good, and delivery continues after them."""
 
     sender_id: int
     session: int
@@ -94,7 +98,7 @@ StreamEffect = Deliver | SendChallenge | SendNack | SessionAccepted | StreamBrok
 
 
 class StreamView(msgspec.Struct, frozen=True):
-    """What is known of one sender, for status and for the judgement "synced"."""
+    """A read-only summary of one sender's stream, for the status and for deciding "synced"."""
 
     session: int
     applied_seq: int
@@ -104,6 +108,8 @@ class StreamView(msgspec.Struct, frozen=True):
 
 
 class _Session(msgspec.Struct):
+    """The receive state of one accepted session: position, reorder buffer and NACK timer."""
+
     session: int
     delivered: int
     high_water: int
@@ -115,27 +121,35 @@ class _Session(msgspec.Struct):
     attempt: int = 0
 
 
-class _Proof(msgspec.Struct):
-    """An open challenge. It names no session: the sender answers with the one it lives in, so
-    a flood of replayed sessions cannot keep the live one from being asked."""
+class _Challenges(msgspec.Struct):
+    """The outstanding challenges to one sender.
+
+    A challenge names no session, and the sender answers with its current one. So a flood of
+    replayed sessions cannot prevent the live one from being challenged.
+    """
 
     nonces: dict[bytes, float]
-    """Nonce -> when it was sent; answers to the last few count, for `CHALLENGE_VALID_S`."""
+    """When each of the last few nonces was sent. A reply is valid for `CHALLENGE_VALID_S`."""
     attempt: int
     next_at: float
 
 
 class StreamReceiver:
-    """The receiving end of every peer's stream. Feed it authenticated datagrams only."""
+    """The state machine that orders each peer's datagrams, sends NACKs and challenges sessions.
+
+    Pass it authenticated datagrams only.
+    """
 
     def __init__(
         self, *, draw_nonce: Callable[[], bytes], spread: Callable[[], float] = lambda: 0.0
     ) -> None:
-        """`spread` draws from 0 to 1: this receiver's share of `NACK_SPREAD_S`."""
+        """`spread` returns a random number from 0 to 1, the fraction of `NACK_SPREAD_S` to
+        wait.
+        """
         self._draw_nonce = draw_nonce
         self._spread = spread
         self._accepted: dict[int, _Session] = {}
-        self._proofs: dict[int, _Proof] = {}
+        self._proofs: dict[int, _Challenges] = {}
         self._asked_at: dict[int, float] = {}
         self._answered: dict[int, bytes] = {}
         self._retired: dict[int, OrderedDict[int, None]] = {}
@@ -144,26 +158,32 @@ class StreamReceiver:
     # -- views
 
     def accepted_session(self, sender_id: int) -> int | None:
+        """Return the id of the sender's accepted session, or None."""
         session = self._accepted.get(sender_id)
         return None if session is None else session.session
 
     def view(self, sender_id: int) -> StreamView | None:
+        """Return the state of the sender's accepted session, or None if there is none."""
         s = self._accepted.get(sender_id)
         if s is None:
             return None
         return StreamView(s.session, s.delivered, s.high_water, s.heard_at, s.gap_since)
 
     def standings(self) -> list[tuple[int, int, int, bool]]:
-        """(sender, session, delivered, plain) of each accepted session; plain: nothing of it is
-        missing, so that the next datagram alone can be delivered, and `taken_until` said."""
+        """Return (sender, session, delivered seq, gapless) for each accepted session.
+
+        For a gapless session, the caller may deliver the next datagrams itself and then call
+        `taken_until`.
+        """
         return [
             (sender_id, s.session, s.delivered, s.gap_since is None and not s.buffered)
             for sender_id, s in self._accepted.items()
         ]
 
     def taken_until(self, sender_id: int, seq: int, *, now: float) -> None:
-        """All up to `seq` was delivered in order, without this class, of a session that was
-        plain: as if it had come through `on_datagram`."""
+        """Advance a gapless session to `seq`, after the native codec has delivered its
+        datagrams.
+        """
         s = self._accepted[sender_id]
         assert s.gap_since is None, s
         assert not s.buffered, s
@@ -177,7 +197,7 @@ class StreamReceiver:
     def on_datagram(
         self, sender_id: int, session: int, seq: int, body: bytes, *, now: float
     ) -> list[StreamEffect]:
-        """A DELTAS datagram."""
+        """Accept a DELTAS datagram: deliver it, buffer it, or challenge its unknown session."""
         s = self._accepted.get(sender_id)
         if s is None or s.session != session:
             self.counters["deltas_unaccepted_session"] += 1
@@ -201,7 +221,7 @@ class StreamReceiver:
     def on_beacon(
         self, sender_id: int, session: int, high_water: int, low_water: int, *, now: float
     ) -> list[StreamEffect]:
-        """The sender's marks: all it has sent, and the oldest it can still repair."""
+        """Detect gaps from a beacon's newest sent seq and oldest retransmittable seq."""
         s = self._accepted.get(sender_id)
         if s is None or s.session != session:
             return self._challenge(sender_id, session, now)
@@ -214,7 +234,7 @@ class StreamReceiver:
         return []
 
     def on_sign(self, sender_id: int, session: int, *, now: float) -> list[StreamEffect]:
-        """Some other datagram of this session: if it is not accepted, its sender is asked."""
+        """Challenge the sender of any other datagram if its session is not the accepted one."""
         s = self._accepted.get(sender_id)
         if s is None or s.session != session:
             return self._challenge(sender_id, session, now)
@@ -223,11 +243,14 @@ class StreamReceiver:
     def on_challenge_reply(
         self, sender_id: int, session: int, nonce: bytes, position: int, *, now: float
     ) -> list[StreamEffect]:
-        """The answer to our challenge, sealed under the session's own key."""
+        """Accept the sender's session if the reply matches a recent challenge.
+
+        The reply must have been authenticated with that session's key.
+        """
         proof = self._proofs.get(sender_id)
         sent_at = None if proof is None else proof.nonces.get(nonce)
         if sent_at is None and self._answered.get(sender_id) == nonce:
-            return []  # The same answer over another link.
+            return []  # A copy of the reply, from another link.
         if sent_at is None or now - sent_at > CHALLENGE_VALID_S:
             self.counters["challenge_replies_refused"] += 1
             return []
@@ -235,7 +258,7 @@ class StreamReceiver:
         self._answered[sender_id] = nonce
         old = self._accepted.get(sender_id)
         if old is not None and old.session == session:
-            # Somebody replayed another session of this sender: it lives in the known one.
+            # Another session of this sender was replayed. The known one is still live.
             return []
         if old is not None:
             self._retire(sender_id, old.session)
@@ -246,11 +269,12 @@ class StreamReceiver:
     # -- time
 
     def deadline(self) -> float | None:
-        """When `tick` is next due, or None."""
+        """Return when `tick` is next due, or None."""
         times = [s.nack_at for s in self._accepted.values() if s.nack_at is not None]
         return min(times, default=None)
 
     def tick(self, *, now: float) -> list[StreamEffect]:
+        """Send the NACKs that are due, and give up gaps that stay unanswered."""
         effects: list[StreamEffect] = []
         for sender_id in sorted(self._accepted):
             s = self._accepted[sender_id]
@@ -267,9 +291,12 @@ class StreamReceiver:
             s.nack_at = now + min(backoff, NACK_BACKOFF_S_MAX)
         return effects
 
-    # -- inside
+    # -- internals
 
     def _challenge(self, sender_id: int, session: int, now: float) -> list[StreamEffect]:
+        """Return a challenge for an unaccepted session, unless it is retired or one was just
+        sent.
+        """
         retired = self._retired.get(sender_id)
         if retired is not None and session in retired:
             self.counters["datagrams_retired_session"] += 1
@@ -283,19 +310,20 @@ class StreamReceiver:
         nonces = {} if proof is None else dict(list(proof.nonces.items())[-3:])
         nonces[nonce] = now
         wait = min(CHALLENGE_INTERVAL_S * (1 << min(max(attempt - 4, 0), 5)), 1.0)
-        self._proofs[sender_id] = _Proof(nonces, attempt, now + wait)
+        self._proofs[sender_id] = _Challenges(nonces, attempt, now + wait)
         self._asked_at[sender_id] = now
         self.counters["challenges_sent"] += 1
         return [SendChallenge(sender_id, nonce)]
 
     def _retire(self, sender_id: int, session: int) -> None:
+        """Remember a sender's replaced session, so that its datagrams are ignored."""
         retired = self._retired.setdefault(sender_id, OrderedDict())
         retired[session] = None
         while len(retired) > RETIRED_SESSIONS_MAX:
-            retired.popitem(last=False)  # It would only be challenged again, never accepted.
+            retired.popitem(last=False)  # It would be challenged again, but never accepted.
 
     def _advance(self, sender_id: int, s: _Session, now: float) -> list[StreamEffect]:
-        """Deliver what is contiguous now, then watch or clear the gap."""
+        """Deliver the buffered datagrams that are now in sequence, and update the gap timer."""
         effects: list[StreamEffect] = []
         while (body := s.buffered.pop(s.delivered + 1, None)) is not None:
             s.delivered += 1
@@ -307,11 +335,13 @@ class StreamReceiver:
         return effects
 
     def _progressed(self, s: _Session, now: float) -> None:
+        """Restart the gap timer and the NACK back-off after a delivery."""
         s.gap_since = s.nack_at = None
         s.attempt = 0
         self._watch_gap(s, now)
 
     def _watch_gap(self, s: _Session, now: float) -> None:
+        """Schedule the first NACK if a gap has opened, or cancel it if nothing is missing."""
         if s.delivered >= s.high_water:
             s.gap_since = s.nack_at = None
             s.attempt = 0
@@ -322,6 +352,7 @@ class StreamReceiver:
             s.attempt = 0
 
     def _missing(self, s: _Session) -> tuple[tuple[int, int], ...]:
+        """Return the ranges of missing sequence numbers, for a NACK."""
         ranges: list[tuple[int, int]] = []
         first = s.delivered + 1
         for seq in [*sorted(s.buffered), s.high_water + 1]:
@@ -333,8 +364,11 @@ class StreamReceiver:
         return tuple(ranges)
 
     def _give_up(self, sender_id: int, s: _Session, reason: str, now: float) -> list[StreamEffect]:
+        """Skip a gap that cannot be filled, report the stream as broken, and deliver what
+        follows.
+        """
         first = s.delivered + 1
-        # Resume at the first datagram at hand, or at the first that can still be repaired.
+        # Resume at the first buffered datagram, or the first that can still be retransmitted.
         resume = min(s.buffered, default=s.high_water + 1)
         if s.low_water > first:
             resume = min(resume, s.low_water)

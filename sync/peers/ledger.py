@@ -1,13 +1,14 @@
-"""What the peers have confirmed of this session: flows at risk, and how long a delta took. Pure.
+"""Tracks the peers' acknowledgements, the flows at risk, and replication delays. Pure.
 
-Peers say in each beacon up to which datagram they have applied, and since when. A flow is *at
-risk* from its first publication until the slowest peer that follows has applied it: should this
-node die now, that peer would not have it. A delay runs from the sealing of a datagram to the
-peer's having applied it, measured by this node's clock alone: what the peer says it has waited
-since is taken off, so that the beacon's period does not count. The way back of the beacon does,
-which makes it an upper bound.
+Each beacon of a peer reports up to which datagram the peer has applied, and how long ago. A flow
+is *at risk* from its first publication until the peer has applied it: if this node died now, that
+peer would not have the flow.
 
-`Delays` measures the other direction: from a peer's sealing until it is applied here.
+The delay from sealing a datagram until a peer has applied it is measured with this node's clock
+alone. The time that the peer waited for its beacon is subtracted. The beacon's transit time is
+included, so the result is an upper bound.
+
+`ReceiveDelays` measures the other direction, from a peer's sealing until this node has applied.
 """
 
 from __future__ import annotations
@@ -17,25 +18,28 @@ from typing import Protocol
 
 
 class Delays:
-    """Measured only where sender and receiver have the same clock (one kernel)."""
+    """Measures the time from a peer's sending until its deltas are in this node's kernel.
+
+    This works only if both nodes share a clock, as in a lab on one kernel.
+    """
 
     def __init__(self) -> None:
         self._windows: dict[int, DelayWindow] = defaultdict(DelayWindow)
         self._waiting: list[tuple[int, int, int]] = []
 
     def arrived(self, sender_id: int, sent_ns: int, applied_ns: int = 0) -> None:
-        """A datagram was delivered; 0 if it says no comparable time."""
+        """Record a delivered datagram's send time. It is ignored if `sent_ns` is 0."""
         if sent_ns:
             self._waiting.append((sender_id, sent_ns, applied_ns))
 
     def applied(self, now_ns: int, *, now: float) -> None:
-        """All that was delivered is in the kernel. `now_ns` is of the sender's clock."""
+        """Record the delays of all delivered datagrams, which were in the kernel by `now_ns`."""
         for sender_id, sent_ns, applied_ns in self._waiting:
             self._windows[sender_id].add(((applied_ns or now_ns) - sent_ns) / 1e6, now)
         self._waiting.clear()
 
     def percentiles(self, sender_id: int, now: float) -> tuple[float | None, float | None]:
-        """The median and the 99th of a hundred, in ms."""
+        """Return the median and p99 delay of a sender in milliseconds, or None without samples."""
         window = self._windows.get(sender_id)
         return (None, None) if window is None else window.percentiles(now)
 
@@ -45,7 +49,7 @@ DELAY_WINDOW_S = 60.0
 
 
 class DelayWindow:
-    """Delays of the last minute, in milliseconds."""
+    """A sliding window of the last minute's delay samples, in milliseconds."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque(maxlen=DELAY_SAMPLES)
@@ -54,6 +58,9 @@ class DelayWindow:
         self._samples.append((now, delay_ms))
 
     def percentiles(self, now: float) -> tuple[float | None, float | None]:
+        """Return the median and p99 of the samples in the window, or None for both if it is
+        empty.
+        """
         values = sorted(ms for at, ms in self._samples if now - at <= DELAY_WINDOW_S)
         if not values:
             return None, None
@@ -61,16 +68,18 @@ class DelayWindow:
 
 
 class SentTimes(Protocol):
-    """What was sent in one session, as far back as the ring goes."""
+    """The send time and published-flow count of each datagram that is still in the ring."""
 
     @property
     def high_water(self) -> int: ...
     def sent(self, seq: int) -> tuple[int, float] | None:
-        """Flows ever published up to it, and when it was sealed; None: not in the ring."""
+        """Return the flows published up to datagram `seq` and its send time; None if not in the
+        ring.
+        """
 
 
 class SentBook:
-    """The reference of `SentTimes`, by seq as in `SendRing`."""
+    """The Python implementation of `SentTimes`: a ring of send times, indexed like `SendRing`."""
 
     def __init__(self, datagrams: int) -> None:
         self._size = datagrams
@@ -78,6 +87,7 @@ class SentBook:
         self.high_water = 0
 
     def note(self, seq: int, published: int, *, now: float) -> None:
+        """Record the next datagram's send time and the number of flows published so far."""
         assert seq == self.high_water + 1, (seq, self.high_water)
         if len(self._slots) < self._size:
             self._slots.append((published, now))
@@ -86,17 +96,24 @@ class SentBook:
         self.high_water = seq
 
     def sent(self, seq: int) -> tuple[int, float] | None:
+        """Return the flows published up to datagram `seq` and its send time; None if not in the
+        ring.
+        """
         if not max(1, self.high_water - len(self._slots) + 1) <= seq <= self.high_water:
             return None
         return self._slots[(seq - 1) % self._size]
 
 
 class Ledger:
-    """One session of this node. Bounded: of what left the ring only the count is known."""
+    """Tracks how much of this node's session each peer has acknowledged, and with what delay.
+
+    Memory is bounded: for datagrams that have left the ring, only a count is kept.
+    """
 
     def __init__(self, datagrams: int, published: int, times: SentTimes | None = None) -> None:
-        """`published`: flows before this session; a snapshot brings them. `times` keeps the last
-        `datagrams`; without it they are told by `sent`."""
+        """`published` is the number of flows published before this session, which snapshots cover.
+        `times` has the last `datagrams` send times; without it, the caller must call `sent`.
+        """
         self._size = datagrams
         self._before = published
         self._book = SentBook(datagrams)
@@ -106,16 +123,17 @@ class Ledger:
 
     @property
     def published(self) -> int:
-        """Flows published up to the last datagram."""
+        """The number of flows published up to the last datagram."""
         last = self._times.sent(self._times.high_water)
         return self._before if last is None else last[0]
 
     def sent(self, seq: int, published: int, *, now: float) -> None:
+        """Record that datagram `seq` was sent, with the number of flows published so far."""
         assert self._times is self._book, "the sender keeps the times itself"
         self._book.note(seq, published, now=now)
 
     def on_ack(self, peer_id: int, seq: int, age_s: float, *, now: float) -> None:
-        """The peer has applied all up to `seq`, for `age_s` now."""
+        """Record that a peer applied everything up to `seq`, `age_s` seconds ago."""
         if seq > self._times.high_water or seq <= self._acked.get(peer_id, -1):
             return
         self._acked[peer_id] = seq
@@ -125,12 +143,15 @@ class Ledger:
             window.add(max(now - age_s - times[1], 0.0) * 1e3, now)
 
     def acked(self, peer_id: int) -> int | None:
-        """The newest seq that the peer confirmed; None if it never spoke of this session."""
+        """Return the newest seq that the peer has acknowledged in this session, or None."""
         return self._acked.get(peer_id)
 
     def at_risk(self, peer_id: int) -> int:
-        """Flows first published in this session that the peer has not confirmed. At least, if
-        what it last confirmed has left the ring."""
+        """Return the number of flows first published in this session that the peer has not
+        confirmed.
+
+        This is a lower bound if the peer's last acknowledged datagram has left the ring.
+        """
         acked = self._acked.get(peer_id, 0)
         high = self._times.high_water
         if acked >= high:

@@ -1,22 +1,22 @@
-"""Which ways to each peer work: is multicast heard, and how large may a datagram be? Pure.
+"""Discovers, for each path to a peer, whether multicast works and the datagram size limit. Pure.
 
-A switch may drop multicast (IGMP snooping without a querier), and a switch or tunnel on the way
-may have a smaller MTU than the devices at both ends. Neither tells: beacons pass and full
-datagrams never, or the other way round. So every link shared with a peer is probed by unicast,
-with the smallest and the largest datagram, and each node says in its own probes what it hears of
-the peer over each link::
+A switch may drop multicast (IGMP snooping without a querier), and a switch or tunnel may have a
+smaller MTU than the devices at both ends. Neither fault is reported: beacons pass and full
+datagrams do not, or the reverse. So every link shared with a peer is probed by unicast, with the
+smallest and the largest datagram. Each node's probes report what it receives from the peer on each
+link.
 
-    peer's beacons by multicast, its probes by unicast --heard--> judged --said--> the peer
+A node that learns that a link delivers its unicast but not its multicast also sends by unicast to
+that peer. A node that learns that only smaller datagrams arrive reduces its datagram size on all
+links, because each datagram goes over all of them.
 
-Whoever is told that a link brings its unicast but not its multicast sends over it by unicast too,
-to that peer. Whoever is told that only smaller datagrams arrive makes its own no larger, on all
-links, since each datagram goes over all of them. Nothing is judged before a way has been heard
-for `JUDGE_S`, and what is not judged is not said: the last word stays in force, until the peer has
-named other ways for `FORGET_S` and not this one. That one is dead, and no limit for the others.
+A path is reported only after it has been observed for `JUDGE_S`. The last report stays in force
+until the peer has listed other paths, but not this one, for `FORGET_S`. The path then counts as
+dead, and no longer limits the others.
 
-Segments, which carry nothing else until all links are cut (`sync.peers.detour`), are probed in the
-same way, without multicast: so it is known before whether they would do, and their MTU counts
-always.
+Segments carry nothing else until all links are cut (`sync.peers.detour`), but are probed in the
+same way, without multicast. So it is known in advance whether they work, and their MTU always
+applies.
 """
 
 from __future__ import annotations
@@ -28,53 +28,58 @@ import msgspec
 from sync.wire.datagram import DATAGRAM_BYTES_MAX
 
 SIZES = (DATAGRAM_BYTES_MAX, 1280, 1024, 768, 548)
-"""Of datagrams. The last is what every IPv4 host must take (RFC 791: 576 with its headers)."""
+"""The datagram sizes to try. Every IPv4 host must accept the last (RFC 791: 576 with headers)."""
 HEADERS_BYTES = 28
-"""Of IPv4 and UDP: what an MTU counts beside the datagram."""
+"""The size of the IPv4 and UDP headers, which count towards the MTU."""
 PROBE_S = 0.5
 JUDGE_S = 4.0
-"""What has not come for this long, while other probes have, does not arrive: eight in a row."""
+"""A size or multicast counts as failed if it is missing this long (eight probes) while others
+arrive.
+"""
 FORGET_S = 30.0
-"""Longer than a restart of the peer or of a switch."""
+"""When a path that the peer no longer reports is forgotten. Longer than a peer or switch
+restart.
+"""
 ALARM_S = 30.0
-"""What a peer said longer ago is no alarm any more: it is gone, and that is leased's business."""
+"""An older report raises no alarm. The peer is then gone, which hafw-leased reports."""
 
 Way = tuple[str, bool]
-"""How a datagram came: the link or segment, and whether by multicast."""
+"""The path on which a datagram arrived: the link or segment, and whether by multicast."""
 Heard = tuple[int, bool]
-"""Of a peer over one link: its largest probe that arrives, and whether its multicast does."""
+"""What arrives from a peer on one link: its largest probe, and whether its multicast does."""
 
 
 class ProbeOver(msgspec.Struct, frozen=True):
-    """Send a probe of this size over this link."""
+    """Effect: send a probe of this size to a peer over this link."""
 
     peer_id: int
     link: str
     bytes: int
 
 
-class _Way(msgspec.Struct):
-    """One link to one peer."""
+class _PathState(msgspec.Struct):
+    """The probe results of one link to one peer, in both directions."""
 
     first_at: float | None = None
-    """Since when its unicast is heard without a pause."""
+    """Since when the peer's unicast has arrived without interruption."""
     heard_at: float = 0.0
     sizes: dict[int, float] = msgspec.field(default_factory=dict)
-    """Size of a probe -> when one was heard last."""
+    """When a probe of each size last arrived."""
     multicast_at: float | None = None
     told: Heard | None = None
-    """What the peer hears of us."""
-    told_at: float = 0.0
-    unsaid_s: float = 0.0
-    """For how long the peer has named other ways, and not this one."""
+    """What the peer reports receiving from this node."""
+    reported_at: float = 0.0
+    unreported_s: float = 0.0
+    """For how long the peer has reported other paths but not this one."""
 
     @property
     def whole(self) -> bool:
+        """Whether the peer reports that datagrams of the full size arrive."""
         return self.told is not None and self.told[0] >= SIZES[0]
 
 
 class Paths:
-    """All ways of one node."""
+    """Tracks, for each link and segment to each peer, the usable datagram size and multicast."""
 
     def __init__(
         self,
@@ -83,24 +88,27 @@ class Paths:
         unicast: bool,
         segments: Mapping[int, Iterable[str]] | None = None,
     ) -> None:
-        """`links`: of each peer, those shared with it; and `segments`, by other names. `unicast`:
-        multicast is not used."""
+        """`links` and `segments` have the path names shared with each peer. `unicast` is True if
+        multicast is not used at all.
+        """
         self._segments = {
             (peer_id, name) for peer_id, names in (segments or {}).items() for name in names
         }
         of_links = {(peer_id, name) for peer_id, names in links.items() for name in names}
-        self._ways = {where: _Way() for where in sorted(of_links | self._segments)}
+        self._ways = {where: _PathState() for where in sorted(of_links | self._segments)}
         self._unicast = unicast
         self._probe_at = 0.0
         self.probed = False
-        """A probe has come, so what follows may have changed. Its reader resets it."""
+        """True if a probe has arrived, so that the results may have changed. The reader resets
+        it.
+        """
         self._named_at: dict[int, float] = {}
-        """Peer -> when it named any way last."""
+        """When each peer last reported any path."""
 
-    # -- what is heard
+    # -- input
 
     def on_multicast(self, peer_id: int, link: str, *, now: float) -> None:
-        """An authentic beacon, or a copy of it."""
+        """Record that an authentic beacon, or a copy of one, arrived by multicast on a link."""
         way = self._ways.get((peer_id, link))
         if way is not None:
             way.multicast_at = now
@@ -108,7 +116,9 @@ class Paths:
     def on_probe(
         self, peer_id: int, link: str, size: int, heard: Mapping[str, Heard], *, now: float
     ) -> None:
-        """In an authentic datagram of this size. `heard`: what the peer hears of us."""
+        """Record an authentic probe of this size, and the peer's report `heard` of what it
+        receives.
+        """
         self.probed = True
         way = self._ways.get((peer_id, link))
         if way is not None:
@@ -119,35 +129,40 @@ class Paths:
             way.heard_at = now
             way.sizes[size] = now
         if not heard:
-            return  # It has just started, or hears nothing of us.
+            return  # The peer has just started, or receives nothing from this node.
         passed_s = min(now - self._named_at.get(peer_id, now), 2 * PROBE_S)
         self._named_at[peer_id] = now
         for (peer, link), way in self._ways.items():
             if peer != peer_id:
                 continue
-            said = heard.get(link)
-            if said is not None:
-                way.told, way.told_at, way.unsaid_s = (max(said[0], SIZES[-1]), said[1]), now, 0.0
+            report = heard.get(link)
+            if report is not None:
+                way.told, way.reported_at, way.unreported_s = (
+                    (max(report[0], SIZES[-1]), report[1]),
+                    now,
+                    0.0,
+                )
             else:
-                way.unsaid_s += passed_s
-                if way.unsaid_s >= FORGET_S:
+                way.unreported_s += passed_s
+                if way.unreported_s >= FORGET_S:
                     way.told = None
 
-    # -- what to say
+    # -- output
 
     def hears(self, peer_id: int, *, now: float) -> dict[str, Heard]:
-        """For a probe to this peer."""
+        """Return what this node receives from a peer on each path, to be reported in a probe."""
         return {
             link: (
                 max(size for size, at in way.sizes.items() if now - at <= JUDGE_S),
                 way.multicast_at is not None and now - way.multicast_at <= JUDGE_S,
             )
             for (peer, link), way in self._ways.items()
-            if peer == peer_id and self._judged(way, now)
+            if peer == peer_id and self._is_reportable(way, now)
         }
 
     @staticmethod
-    def _judged(way: _Way, now: float) -> bool:
+    def _is_reportable(way: _PathState, now: float) -> bool:
+        """Return True if the path currently delivers probes, and has for long enough to report."""
         return (
             way.first_at is not None
             and now - way.first_at >= JUDGE_S
@@ -155,7 +170,9 @@ class Paths:
         )
 
     def due(self, *, now: float) -> list[ProbeOver]:
-        """The probes to send now. All sizes, unless the peer has said that the largest comes."""
+        """Return the probes to send now: all sizes, or only the extremes if the largest
+        arrives.
+        """
         if now < self._probe_at:
             return []
         self._probe_at = now + PROBE_S
@@ -165,18 +182,18 @@ class Paths:
             for size in ((SIZES[0], SIZES[-1]) if way.whole else SIZES)
         ]
 
-    # -- what follows
+    # -- results
 
     @property
     def datagram_bytes(self) -> int:
-        """No datagram should be larger."""
+        """The largest datagram size that all working paths carry."""
         return min(
             (w.told[0] for w in self._ways.values() if w.told is not None), default=SIZES[0]
         )
 
     @property
     def by_unicast(self) -> frozenset[tuple[int, str]]:
-        """(peer, link) where all must be sent by unicast."""
+        """The (peer, link) pairs on which everything must be sent by unicast."""
         return frozenset(
             where
             for where, way in self._ways.items()
@@ -185,15 +202,17 @@ class Paths:
         )
 
     def small(self, *, now: float) -> list[tuple[int, str, int]]:
-        """(peer, link, bytes) where larger datagrams do not arrive, lately."""
+        """Return (peer, link, size limit) for each path recently reported to drop large
+        datagrams.
+        """
         return [
             (*where, way.told[0])
             for where, way in self._ways.items()
-            if way.told is not None and not way.whole and now - way.told_at <= ALARM_S
+            if way.told is not None and not way.whole and now - way.reported_at <= ALARM_S
         ]
 
     def unheard(self, *, now: float) -> list[tuple[int, str]]:
-        """(peer, link) where our multicast does not arrive, lately, though it should."""
+        """Return the (peer, link) pairs recently reported not to deliver this node's multicast."""
         return [
             where
             for where, way in self._ways.items()
@@ -201,5 +220,5 @@ class Paths:
             and where not in self._segments
             and way.told is not None
             and not way.told[1]
-            and now - way.told_at <= ALARM_S
+            and now - way.reported_at <= ALARM_S
         ]

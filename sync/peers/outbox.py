@@ -1,11 +1,12 @@
-"""The sending end: deltas -> sealed datagrams -> every link and the ring. Also the beacon.
+"""The sending end of the stream: packs deltas into encrypted datagrams, and sends the beacon.
 
-A datagram is flushed when the next delta would not fit and at the end of each turn of the main
-loop, so that no delta waits for company. Its payload is 8 bytes of CLOCK_BOOTTIME (when it was
-sealed: receivers on the same kernel measure the delay by it), then the deltas.
+A datagram is sent when the next delta would not fit, and at the end of each turn of the main loop,
+so that no delta waits for others. It goes over every link and into the retransmission ring. Its
+payload is 8 bytes of CLOCK_BOOTTIME, by which receivers on the same kernel measure the delay,
+followed by the deltas.
 
-`NativeOutbox` has one native object seal, keep and send the deltas; control datagrams are sealed
-by the same sealer, one by one.
+In `NativeOutbox`, one native object encrypts, stores and sends the deltas. Control datagrams use
+the same sealer, one at a time.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from sync.wire.delta_codec import encode_delta
 
 STAMP = struct.Struct(">Q")
 DELTAS_BYTES_MAX = PAYLOAD_BYTES_MAX - STAMP.size
-"""Of deltas in one datagram."""
+"""The room for deltas in one datagram."""
 
 
 def deltas_room(datagram_bytes: int) -> int:
-    """Bytes of deltas in a datagram of this size."""
+    """Return the number of bytes available for deltas in a datagram of this size."""
     assert HEADER_BYTES + TAG_BYTES + STAMP.size < datagram_bytes <= DATAGRAM_BYTES_MAX
     return datagram_bytes - HEADER_BYTES - TAG_BYTES - STAMP.size
 
 
 class Outbox:
-    """Everything this node says on the stream."""
+    """Batches, encrypts, numbers and sends this node's deltas and control messages."""
 
     def __init__(
         self,
@@ -54,13 +55,15 @@ class Outbox:
         boot: int,
         first_said: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`new_sealer` draws a session; `first_said` is how many flows were ever published."""
+        """`new_sealer` starts a random session. `first_said` returns the number of flows ever
+        published.
+        """
         self._new_sealer = new_sealer
         self._to_all = to_all
         self._ring_datagrams = ring_datagrams
         self._peers = peers
         self._boot = boot
-        self._first_said = first_said
+        self._count_published = first_said
         self._pending: list[bytes] = []
         self._pending_bytes = 0
         self.room = DELTAS_BYTES_MAX
@@ -69,16 +72,17 @@ class Outbox:
         self.begin_session()
 
     def begin_session(self) -> None:
-        """Be a new sender: every peer asks for proof and fetches a snapshot."""
+        """Start a new session, which makes every peer challenge this node and fetch a snapshot."""
         self.sealer = self._new_sealer()
-        self._said = self._first_said()
-        self.ring, self.ledger = self._begin_stream(self._said)
+        self._published = self._count_published()
+        self.ring, self.ledger = self._begin_stream(self._published)
         self.repairer = Repairer(self.ring, peers=self._peers, counters=self.counters)
         self._repairs_from = 1
         self._control_seq: Counter[MessageType] = Counter()
         self.counters["sessions_begun"] += 1
 
     def _begin_stream(self, published: int) -> tuple[KeptDatagrams, Ledger]:
+        """Create the retransmission ring and the acknowledgement tracker of a new session."""
         self._sent = SendRing(self._ring_datagrams)
         return self._sent, Ledger(self._ring_datagrams, published)
 
@@ -88,20 +92,21 @@ class Outbox:
 
     @property
     def beacons_said(self) -> int:
-        """The newest seq of a beacon of this session."""
+        """The seq of this session's newest beacon."""
         return self._control_seq[MessageType.BEACON]
 
     @property
     def position(self) -> int:
-        """The newest seq sent. Flush first for it to cover everything published."""
+        """The seq of the newest datagram sent. Call `flush` first if it must cover all deltas."""
         return self.ring.high_water
 
     def put(self, delta: Delta) -> None:
+        """Encode a delta and queue it for the next datagram."""
         epoch = delta.version.epoch
         self.put_encoded(epoch, encode_delta(delta, header_epoch=epoch), 1)
 
     def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
-        """Whole deltas of one epoch, written for a header that says it, that fit one datagram."""
+        """Queue `count` encoded deltas, which must fit one datagram whose header has `epoch`."""
         if epoch != self._epoch:
             self.flush()
             self._epoch = epoch
@@ -109,12 +114,15 @@ class Outbox:
             self.flush()
         self._pending.append(deltas)
         self._pending_bytes += len(deltas)
-        self._said = self._first_said()
+        self._published = self._count_published()
         self.counters["deltas_sent"] += count
 
     def fit(self, datagram_bytes: int) -> None:
-        """Datagrams to come are no larger, but for a delta that is alone and does not fit. Those
-        that were larger are not promised any more: they would be asked for again and again."""
+        """Limit the size of future datagrams. A single larger delta is still sent.
+
+        If the limit shrinks, earlier datagrams are no longer offered for retransmission, because
+        they might be requested again and again without ever arriving.
+        """
         self.flush()
         room = deltas_room(datagram_bytes)
         if room < self.room:
@@ -122,6 +130,7 @@ class Outbox:
         self.room = room
 
     def flush(self) -> None:
+        """Send the queued deltas as one datagram, and keep it for retransmission."""
         if not self._pending:
             return
         seq = self.ring.high_water + 1
@@ -132,17 +141,17 @@ class Outbox:
         self._pending_bytes = 0
         datagram = self.sealer.seal(MessageType.DELTAS, seq, self._epoch, payload)
         self._sent.push(seq, datagram)
-        self.ledger.sent(seq, self._said, now=time.monotonic())
+        self.ledger.sent(seq, self._published, now=time.monotonic())
         self.counters["datagrams_sent"] += 1
         self.counters["bytes_sent"] += len(datagram)
         self._to_all(datagram)
 
     def tally(self) -> Counter[str]:
-        """The counters, as of now."""
+        """Return the current counters of sent datagrams, bytes and deltas."""
         return self.counters
 
     def seal(self, control: Control) -> bytes:
-        """A control datagram of this session."""
+        """Return a control message as an encrypted datagram of this session."""
         kind = control_type(control)
         self._control_seq[kind] += 1
         return self.sealer.seal(kind, self._control_seq[kind], 0, encode_control(control))
@@ -154,6 +163,9 @@ class Outbox:
         keys: Mapping[int, int],
         deaf: Sequence[int] = (),
     ) -> None:
+        """Send a beacon to all peers, with the stream's position, epochs, acknowledgements and
+        keys.
+        """
         ring = self.ring
         now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         low_water = max(ring.low_water, self._repairs_from)
@@ -164,7 +176,7 @@ class Outbox:
 
 
 class NativeOutbox(Outbox):
-    """Everything this node says on the stream."""
+    """An `Outbox` in which the native codec encrypts, stores and sends the deltas."""
 
     def __init__(
         self,
@@ -177,8 +189,7 @@ class NativeOutbox(Outbox):
         boot: int,
         first_said: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`failed` takes what could not be sent: place of the link in `Sender.aim`, errno and how
-        many datagrams."""
+        """`failed` receives send errors, each as (index in `Sender.aim`, errno, datagrams)."""
         self.sender = Sender(ring_datagrams)
         self._failed = failed
         super().__init__(
@@ -196,7 +207,7 @@ class NativeOutbox(Outbox):
         return self.sender, Ledger(self._ring_datagrams, published, self.sender)
 
     def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
-        self.sender.published = self._first_said()
+        self.sender.published = self._count_published()
         self.sender.put(epoch, deltas, count)
 
     def fit(self, datagram_bytes: int) -> None:
@@ -208,7 +219,9 @@ class NativeOutbox(Outbox):
         self.note_failures()
 
     def note_failures(self) -> None:
-        """After each native call that may have sent."""
+        """Report the native sender's send errors. Call it after each native call that may have
+        sent.
+        """
         if self.sender.failed:
             self._failed(self.sender.take_failures())
 

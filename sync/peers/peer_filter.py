@@ -1,9 +1,7 @@
-"""The socket filter of a sync link or segment: what does not come from a peer's address is dropped
-before it is queued. Pure.
+"""The classic BPF filter that drops datagrams from any address other than a peer's. Pure.
 
-It proves nothing, for an address can be forged; the tag proves. But whoever floods from another
-address costs syncd nothing and fills no queue of its. Classic BPF as in
-`sync.conntrack.event_filter`.
+This is not authentication, because an address can be forged; the datagram's tag does that. But a
+flood from another address costs hafw-syncd nothing and fills none of its queues.
 """
 
 from __future__ import annotations
@@ -15,13 +13,15 @@ from hafw.socket_filter import Line, assemble
 
 _LD_WORD, _JEQ, _RET = 0x20, 0x15, 0x06
 _NETWORK = 0xFFF00000
-"""SKF_NET_OFF: a UDP socket's filter begins at the UDP header; this is the IP header."""
+"""SKF_NET_OFF, the offset of the IP header. A UDP socket's filter starts at the UDP header."""
 _SOURCE_AT, _SOURCE_AT_V6 = 12, 8
 _WHOLE = 0xFFFFFFFF
 
 
 def peer_filter(addresses: Collection[str]) -> bytes:
-    """The program: datagrams of these addresses, all of one family, pass, at most 250 of them."""
+    """Assemble a socket filter that accepts only these source addresses: up to 250, of one
+    family.
+    """
     assert len(addresses) <= 250, "a jump reaches 255 instructions"
     sources = [ip_address(address) for address in sorted(addresses)]
     longer = [address for address in sources if isinstance(address, IPv6Address)]
@@ -30,12 +30,13 @@ def peer_filter(addresses: Collection[str]) -> bytes:
         return _filter_v6(longer)
     lines: list[Line | str] = [(_LD_WORD, "", "", _NETWORK + _SOURCE_AT)]
     lines += [(_JEQ, "pass", "", int(IPv4Address(address))) for address in sorted(addresses)]
-    # (assemble puts "pass" next, and this must not fall into it.)
+    # `assemble` puts "pass" next, so an explicit jump must prevent falling through.
     lines.append((_JEQ, "drop", "drop", 0))
     return assemble(lines)
 
 
 def _filter_v6(sources: list[IPv6Address]) -> bytes:
+    """Assemble the socket filter that accepts only these IPv6 source addresses."""
     lines: list[Line | str] = []
     for place, source in enumerate(sources):
         for at in range(0, 16, 4):

@@ -1,4 +1,4 @@
-"""Which sync keys the peers have: by what they say in their beacons, and seal with. Pure."""
+"""Tracks which sync keys the peers have, from their beacons and rejected datagrams. Pure."""
 
 from __future__ import annotations
 
@@ -7,11 +7,15 @@ from collections.abc import Mapping
 import msgspec
 
 UNKNOWN_KEY_S = 10.0
-"""A datagram under a key that this node has not is remembered this long."""
+"""How long a datagram that was encrypted with an unknown key is remembered."""
 
 
 class PeerKeysView(msgspec.Struct, frozen=True):
-    """`opens`: fingerprints by key id; `since`: when it began to seal with `seals`."""
+    """The keys of one peer.
+
+    `seals` is the id of the key it has encrypted with since `since`. `opens` has the fingerprints
+    of the keys it accepts, by id.
+    """
 
     seals: int
     since: float
@@ -19,7 +23,11 @@ class PeerKeysView(msgspec.Struct, frozen=True):
 
 
 class PeerKeys:
-    """Fed with authentic beacons of accepted sessions only, and with refusals, which are not."""
+    """Records the sync keys that each peer uses and accepts, and recent key mismatches.
+
+    The beacons passed to it must be authentic and of accepted sessions. Mismatches are
+    unauthenticated by nature.
+    """
 
     def __init__(self) -> None:
         self._views: dict[int, PeerKeysView] = {}
@@ -27,6 +35,7 @@ class PeerKeys:
         self._other: dict[int, float] = {}
 
     def on_beacon(self, peer_id: int, key_id: int, opens: Mapping[int, int], now: float) -> None:
+        """Record the keys in a peer's authentic beacon, and clear its mismatches."""
         known = self._views.get(peer_id)
         since = known.since if known is not None and known.seals == key_id else now
         self._views[peer_id] = PeerKeysView(key_id, since, opens)
@@ -34,21 +43,28 @@ class PeerKeys:
         self._other.pop(peer_id, None)
 
     def on_unknown(self, peer_id: int, key_id: int, now: float) -> None:
+        """Record that a peer's datagram named a key id that this node does not have."""
         self._unknown[peer_id] = key_id, now
 
     def on_other(self, peer_id: int, now: float) -> None:
-        """It seals with another key of a number that this node has."""
+        """Record that a peer's datagram failed authentication, as with another key of the same
+        id.
+        """
         self._other[peer_id] = now
 
     def view(self, peer_id: int) -> PeerKeysView | None:
+        """Return a peer's keys according to its last beacon, or None."""
         return self._views.get(peer_id)
 
     def seals(self, peer_id: int) -> int | None:
+        """Return the id of the key that a peer encrypts with, or None if it is not known."""
         view = self._views.get(peer_id)
         return None if view is None else view.seals
 
     def strangers(self, *, now: float) -> dict[int, int]:
-        """Peer -> the key id under which it spoke lately, and which this node has not."""
+        """Return the key id for each peer that recently used a key that this node does not
+        have.
+        """
         return {
             peer_id: key_id
             for peer_id, (key_id, at) in sorted(self._unknown.items())
@@ -56,7 +72,7 @@ class PeerKeys:
         }
 
     def others(self, *, now: float) -> list[int]:
-        """Peers that spoke lately under another key of the same number."""
+        """Return the peers that recently used a different key with the id of a local key."""
         return [
             peer_id for peer_id, at in sorted(self._other.items()) if now - at <= UNKNOWN_KEY_S
         ]

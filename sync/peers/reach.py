@@ -1,4 +1,4 @@
-"""How this node and its peers reach each other, by what each beacon and probe shows. Pure."""
+"""Passes each beacon and probe to the link state and to the detour. Pure."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from sync.peers.link_state import Heard, Paths, Way
 
 
 class Reach(msgspec.Struct, frozen=True):
-    """Of one node."""
+    """The link state and the detour together, which both learn from each beacon and probe."""
 
     paths: Paths
     detour: Detour
 
     def on_beacon(self, peer_id: int, way: Way | None, *, deaf: bool | None, now: float) -> None:
-        """An authentic one. `deaf`: it says that its sender hears this node over no link; None: it
-        is a copy, over another way."""
+        """Record an authentic beacon and the path it came by.
+
+        `deaf` is True if the sender receives this node over no link, and None for a duplicate.
+        """
         if way is not None and way[1]:
             self.paths.on_multicast(peer_id, way[0], now=now)
         self.detour.on_beacon(peer_id, way and way[0], deaf=deaf)
@@ -26,6 +28,6 @@ class Reach(msgspec.Struct, frozen=True):
     def on_probe(
         self, peer_id: int, way: Way, size: int, heard: Mapping[str, Heard], *, now: float
     ) -> None:
-        """A new one, in a datagram of this size. `heard`: what its sender hears of this node."""
+        """Record a new probe of this size, and its report `heard` of what the sender receives."""
         self.paths.on_probe(peer_id, way[0], size, heard, now=now)
         self.detour.on_probe(peer_id, way[0], heard, now=now)

@@ -1,14 +1,14 @@
-"""What a sender keeps for repair, and how it answers those who ask. Pure.
+"""The sender's retransmission buffer, and its policy for answering NACKs. Pure.
 
-Every receiver that misses a datagram asks for it, and with more than two nodes they mostly miss
-the same one (it was lost before the switch parted it). So a repair goes to all, and is not sent
-again for `REPAIR_HOLD_S`: who asked meanwhile hears it, and who does not asks again after that.
-A long gap is one node's own trouble (it was paused, its link was cut): it alone gets what it
-asks for.
+Every receiver that misses a datagram sends a NACK. With more than two nodes they usually miss the
+same datagram, which was lost before the switch copied it. So a retransmission goes to all peers,
+and is not repeated within `REPAIR_HOLD_S`; a receiver that still misses it asks again. A long gap
+concerns one node only (it was paused, or its link was cut), so only that node gets the
+retransmissions.
 
-All repairs together keep to a rate. Most of them sent for the second time mean that they do not
-arrive: then the rate is halved, else doubled, between `REPAIRS_PER_S_MIN` and `_MAX`. Else a
-link that is full would be filled with repairs of what it dropped.
+Retransmissions are rate-limited, so that they do not fill a congested link. The rate is halved if
+most of them are requested a second time, and doubled otherwise, between `REPAIRS_PER_S_MIN` and
+`REPAIRS_PER_S_MAX`.
 """
 
 from __future__ import annotations
@@ -22,23 +22,22 @@ import msgspec
 REPAIR_DATAGRAMS_MAX = 256
 """Datagrams re-sent for one NACK; the receiver asks again for the rest."""
 REPAIR_HOLD_S = 0.0015
-"""Less than what a receiver waits before it asks again (`sync.peers.incoming_stream`: 2 ms, then
-longer)."""
+"""How long a retransmission suppresses another. Less than the 2 ms between a receiver's NACKs."""
 SHARED_GAP_MAX = 64
 """A NACK for more datagrams than this is answered to its sender alone."""
 REPAIR_MEMORY_S = 0.5
-"""A repair asked for again within this time has not arrived."""
+"""A datagram that is requested again within this time counts as a lost retransmission."""
 REPAIRS_PER_S_MAX = 20_000
 REPAIRS_PER_S_MIN = 200
 REPAIRS_BURST = 1024
-"""At the greatest rate; less in proportion, but some."""
+"""The burst at the highest rate. It shrinks with the rate, down to `REPAIRS_BURST_MIN`."""
 REPAIRS_BURST_MIN = 16
 RATE_STEP_S = 0.02
-"""The rate changes at most this often: longer than the way there and back."""
+"""The shortest interval between rate changes, which is longer than a round trip."""
 
 
 class KeptDatagrams(Protocol):
-    """The last datagrams of a session."""
+    """The interface of a ring that keeps a session's last datagrams for retransmission."""
 
     @property
     def low_water(self) -> int: ...
@@ -46,11 +45,11 @@ class KeptDatagrams(Protocol):
     def high_water(self) -> int: ...
     def get(self, seq: int) -> bytes | None: ...
     def release(self, until: int) -> None:
-        """Nobody will ask for these any more."""
+        """Free the datagrams up to `until`, which all peers have acknowledged."""
 
 
 class SendRing:
-    """The last `size` sealed datagrams of this session, by seq, for repair."""
+    """A ring buffer of the session's last `size` encrypted datagrams, for retransmission."""
 
     def __init__(self, size: int) -> None:
         assert size > 0, size
@@ -58,19 +57,21 @@ class SendRing:
         self._slots: list[bytes] = []
         self._released = 0
         self.high_water = 0
-        """The newest seq sent; 0 = nothing yet."""
+        """The newest seq sent, or 0."""
 
     @property
     def low_water(self) -> int:
-        """The oldest seq that can still be repaired; high_water + 1 if there is none."""
+        """The oldest seq that can still be retransmitted; `high_water` + 1 if there is none."""
         return max(self._released, self.high_water - len(self._slots)) + 1
 
     def release(self, until: int) -> None:
+        """Free the datagrams up to `until`, which all peers have acknowledged."""
         for seq in range(self.low_water, min(until, self.high_water) + 1):
             self._slots[(seq - 1) % self._size] = b""
             self._released = seq
 
     def push(self, seq: int, datagram: bytes) -> None:
+        """Store the next datagram, overwriting the oldest if the ring is full."""
         assert seq == self.high_water + 1, (seq, self.high_water)
         if len(self._slots) < self._size:
             self._slots.append(datagram)
@@ -79,20 +80,25 @@ class SendRing:
         self.high_water = seq
 
     def get(self, seq: int) -> bytes | None:
+        """Return the datagram with this seq, or None if it is not in the ring."""
         if not self.low_water <= seq <= self.high_water:
             return None
         return self._slots[(seq - 1) % self._size]
 
 
 class Repair(msgspec.Struct, frozen=True):
-    """What to send again. `to_all`: by multicast; else to the asker, over one link."""
+    """The datagrams to retransmit: to all peers if `to_all`, else to the requester over one
+    link.
+    """
 
     seqs: list[int]
     to_all: bool
 
 
 class Repairer:
-    """Answers the NACKs of a session's receivers."""
+    """Chooses the datagrams to retransmit for each NACK, with duplicate suppression and a rate
+    limit.
+    """
 
     def __init__(
         self, ring: KeptDatagrams, *, peers: int, counters: Counter[str] | None = None
@@ -100,7 +106,7 @@ class Repairer:
         self._ring = ring
         self._peers = peers
         self._sent: dict[int, tuple[float, int]] = {}
-        """Seq -> when it was last repaired, and for whom: 0 for all. In the order of time."""
+        """For each seq, when it was last retransmitted and to whom (0 for all). Oldest first."""
         self._rate = float(REPAIRS_PER_S_MAX)
         self._rate_at = 0.0
         self._tokens = float(REPAIRS_BURST)
@@ -108,8 +114,11 @@ class Repairer:
         self.counters: Counter[str] = Counter() if counters is None else counters
 
     def answer(self, peer_id: int, ranges: Iterable[tuple[int, int]], *, now: float) -> Repair:
-        """For a NACK of `peer_id`. What left the ring is only counted: the beacon's low-water
-        mark tells the receiver so."""
+        """Return the datagrams to retransmit for a peer's NACK.
+
+        Datagrams that have left the ring are only counted. The beacon's low-water mark tells the
+        receiver that they are lost.
+        """
         self._refill(now)
         self.counters["nacks_received"] += 1
         low, high = self._ring.low_water, self._ring.high_water
@@ -124,7 +133,7 @@ class Repairer:
             for seq in range(start, end + 1):
                 if len(wanted) >= REPAIR_DATAGRAMS_MAX:
                     break
-                if self._held(seq, peer_id, now):
+                if self._is_suppressed(seq, peer_id, now):
                     self.counters["repairs_suppressed"] += 1
                 else:
                     wanted.append(seq)
@@ -141,11 +150,15 @@ class Repairer:
         self.counters["repairs_sent"] += len(wanted)
         return Repair(wanted, to_all)
 
-    def _held(self, seq: int, peer_id: int, now: float) -> bool:
+    def _is_suppressed(self, seq: int, peer_id: int, now: float) -> bool:
+        """Return True if this datagram was just retransmitted to this peer, so it is
+        suppressed.
+        """
         at, whom = self._sent.get(seq, (-1.0, 0))
         return whom in (0, peer_id) and at >= 0 and now - at < REPAIR_HOLD_S
 
     def _adapt(self, again: int, sent: int, now: float) -> None:
+        """Halve the retransmission rate if most datagrams were repeats, else double it."""
         if not sent or now - self._rate_at < RATE_STEP_S:
             return
         rate = self._rate / 2 if 2 * again > sent else self._rate * 2
@@ -153,6 +166,7 @@ class Repairer:
         self._rate_at = now
 
     def _refill(self, now: float) -> None:
+        """Refill the token bucket, and forget old retransmissions."""
         burst = max(REPAIRS_BURST * self._rate / REPAIRS_PER_S_MAX, REPAIRS_BURST_MIN)
         earned = max(now - self._filled_at, 0.0) * self._rate
         self._tokens = min(self._tokens + earned, burst)

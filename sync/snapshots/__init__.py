@@ -1,1 +1,1 @@
-"""All flows of a group at once, for a node that does not have them."""
+"""Snapshots: the transfer of all flows of a group to a node that does not have them."""

@@ -1,6 +1,7 @@
-"""The follower's end of a snapshot: one DEALER, one group at a time, another link at each retry.
+"""The follower's end of a snapshot transfer: one ZeroMQ DEALER socket, one group at a time.
 
-It only carries messages; `sync.groups.follower` applies them and says when to give up.
+This module only carries messages. `sync.groups.follower` applies them, and decides when to retry
+over another link or give up.
 """
 
 from __future__ import annotations
@@ -26,12 +27,16 @@ from sync.snapshots.messages import (
 from sync.wire.socket_options import is_ipv6, literal
 
 REPLY_BYTES_MAX = 256 << 10
-"""Of one frame. A chunk is a slice of a dump, 128 kB at most, and a delta is shorter than the
-kernel's message of its entry."""
+"""The limit for one frame. A chunk encodes at most 128 kB of a dump, and a delta is shorter than
+the kernel's message for its entry.
+"""
 
 
 def connect(sock: zmq.Socket[bytes], own: str, address: str, port: int, key: bytes) -> None:
-    """To the snapshot server of a peer that seals with `key`. Raises zmq.ZMQError."""
+    """Connect a socket to a peer's snapshot server with CURVE keys derived from the sync `key`.
+
+    Raises zmq.ZMQError.
+    """
     pair = curve_keys(key, "client")
     sock.linger = 0
     sock.rcvhwm = 256
@@ -40,12 +45,12 @@ def connect(sock: zmq.Socket[bytes], own: str, address: str, port: int, key: byt
     sock.curve_publickey = pair.public
     sock.curve_secretkey = pair.secret
     sock.setsockopt(zmq.IPV6, is_ipv6(address))
-    # From its own address of that way: it is what the peer's firewall lets in.
+    # Bind to the local address of this path, because the peer's firewall accepts only that.
     sock.connect(f"tcp://{literal(own)}:0;{literal(address)}:{port}")
 
 
 class SnapshotClient:
-    """At most one request is open."""
+    """Requests snapshots from a holder and receives the replies. One request is open at a time."""
 
     def __init__(
         self,
@@ -57,8 +62,9 @@ class SnapshotClient:
         port: int,
         seals: Callable[[int], int | None],
     ) -> None:
-        """`ways_to` tells the ways to a peer: name, own address, the peer's. `seals` tells
-        which key a peer seals with, None if that is not known."""
+        """`ways_to` returns the name, local address and peer address of each path to a peer.
+        `seals` returns the id of the key that a peer encrypts with, or None if that is unknown.
+        """
         self._context = context
         self._ring = ring
         self._seals = seals
@@ -76,7 +82,7 @@ class SnapshotClient:
 
     @property
     def request(self) -> int:
-        """Number of the newest request; answers to older ones are not for anybody."""
+        """The number of the newest request. Replies to older requests are discarded."""
         return self._request
 
     def ask(
@@ -88,9 +94,11 @@ class SnapshotClient:
         buckets: frozenset[int] | None = None,
         failures: int = 0,
     ) -> bool:
-        """Ask for the group, or for some buckets of it after so many repairs in vain, over link
-        `attempt`; an open connection of that link serves again.
-        False if there is no socket to be had (counted)."""
+        """Request a snapshot of a group, or of some buckets, over the link that `attempt` selects.
+
+        `failures` is the number of preceding repairs that did not help. An open connection over
+        that link is reused. Return False if no socket could be opened.
+        """
         self._request += 1
         if not self._open(holder_id, attempt):
             return False
@@ -102,7 +110,10 @@ class SnapshotClient:
         return True
 
     def go_on(self, holder_id: int, group: int, *, attempt: int, have: int) -> bool:
-        """Ask to go on with the open request at chunk `have`, over link `attempt`. As `ask`."""
+        """Resume the open request at chunk `have`, on a new connection over link `attempt`.
+
+        Return False if no socket could be opened.
+        """
         self.close()
         if not self._open(holder_id, attempt):
             return False
@@ -111,6 +122,7 @@ class SnapshotClient:
         return True
 
     def _open(self, holder_id: int, attempt: int) -> bool:
+        """Ensure a connection to the holder over the selected link. Return False on failure."""
         ways = self._ways_to(holder_id)
         _, own, address = ways[attempt % len(ways)]
         key_id = self._seals(holder_id)
@@ -133,14 +145,18 @@ class SnapshotClient:
         connect(sock, own, address, self._port, key)
 
     def use_keys(self, ring: Keyring) -> None:
-        """For connections to come."""
+        """Set the keyring for future connections."""
         self._ring = ring
 
     def credit(self, applied: int, *, done: bool = False) -> None:
+        """Acknowledge the chunks below `applied`, so that the server may send more.
+
+        With `done`, the request is finished.
+        """
         self._send(SnapshotCredit(self._request, applied, done))
 
     def receive(self) -> SnapshotReply | None:
-        """The next answer to the open request, or None."""
+        """Return the next reply to the open request without blocking, or None."""
         while self._socket is not None:
             try:
                 frames = self._socket.recv_multipart(zmq.NOBLOCK)

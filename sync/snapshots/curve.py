@@ -1,9 +1,9 @@
-"""The CURVE keys of snapshots, derived from the cluster's sync keys. Pure but for libzmq's curve.
+"""Derives the CURVE keys for snapshots from the cluster's sync keys. Pure, except for libzmq.
 
-Each sync key gives two key pairs, one label each, the same on every node. A server speaks with
-the pair of the key that it seals with, and lets in whoever has the client's pair of any key that
-it opens with; a client takes the key that the server seals its datagrams with. So a rotation
-needs nothing more to be told.
+Each sync key yields a server and a client key pair, which are the same on every node. A server
+uses the pair of its active sync key, and accepts the client pair of every key in its keyring. A
+client uses the key with which the server encrypts its datagrams. So a key rotation needs no
+further signalling.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from zmq.utils import z85
 
 
 class CurveKeys(msgspec.Struct, frozen=True):
-    """Z85 keys of one end."""
+    """A CURVE key pair, in Z85 encoding."""
 
     public: bytes
     secret: bytes
 
 
 def curve_keys(master: bytes, end: str) -> CurveKeys:
-    """The key pair of `end` ("server" or "client"), the same on every node of the cluster."""
+    """Derive the "server" or "client" key pair from a sync key. It is the same on every node."""
     info = b"hafw snapshot 1 " + end.encode()
     secret = z85.encode(HKDF(SHA256(), 32, salt=None, info=info).derive(master))
     return CurveKeys(zmq.curve_public(secret), secret)
 
 
 def client_keys(keys: Mapping[int, bytes]) -> frozenset[bytes]:
-    """The public keys, as ZAP shows them, of clients that have one of these sync keys."""
+    """Return the raw public client keys that derive from these sync keys, as ZAP presents them."""
     return frozenset(z85.decode(curve_keys(key, "client").public) for key in keys.values())

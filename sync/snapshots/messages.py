@@ -1,5 +1,6 @@
-"""The messages of a snapshot (`sync.snapshots.server` has their order), and how a dump's entries
-are joined with the registry to make them. Pure.
+"""The messages of the snapshot protocol, and the conversion of dumped entries to deltas. Pure.
+
+`sync.snapshots.server` describes the order of the messages.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from sync.wire.flow_hash import bucket_of
 
 
 class Asked(Protocol):
-    """What was asked for: a group, or some buckets of it (empty: all)."""
+    """The scope of a snapshot request: a group, and some of its buckets (empty for all)."""
 
     @property
     def group(self) -> int: ...
@@ -25,7 +26,10 @@ class Asked(Protocol):
 
 
 def join_entry(registry: FlowRegistry, asked: Asked, entry: FlowEntry) -> Upsert | None:
-    """None: not asked for, not known, or known as another life."""
+    """Combine a dumped entry with its registry record into a snapshot delta.
+
+    Return None if the flow was not requested, is unknown, or is known as another incarnation.
+    """
     if not _is_asked_for(registry, asked, entry.key):
         return None
     record = registry.get(entry.key)
@@ -39,33 +43,41 @@ def join_entry(registry: FlowRegistry, asked: Asked, entry: FlowEntry) -> Upsert
 def join_expectation(
     registry: FlowRegistry, asked: Asked, expectation: Expectation
 ) -> ExpectUpsert | None:
-    """As `join_entry`, by its master."""
+    """Combine a dumped expectation with its master's record into a snapshot delta.
+
+    Return None if the master was not requested or is unknown.
+    """
     record = registry.get(expectation.master)
     if record is None or record.group != asked.group:
         return None
     if not _is_asked_for(registry, asked, expectation.master):
         return None
     if expectation.expected.family != expectation.master.orig.family:
-        return None  # `Publisher.expected` does not say it either.
+        return None  # `Publisher.expected` does not publish it either.
     return ExpectUpsert(expectation, record.incarnation, record.version, True)
 
 
 def _is_asked_for(registry: FlowRegistry, asked: Asked, key: FlowKey) -> bool:
+    """Return True if the flow is in one of the requested buckets, or all were requested."""
     return not asked.buckets or bucket_of(registry.hashes.flow(key)) in asked.buckets
 
 
 CHUNKS_IN_FLIGHT = 16
 ASK_BYTES_MAX = 4096
-"""Of one frame to the server, the CURVE handshake included: libzmq makes room for what a frame
-announces before anybody is authenticated, and hangs up on more than this."""
+"""The limit for one frame to the server, including the CURVE handshake. libzmq allocates what a
+frame announces before authentication, and disconnects a client that exceeds this.
+"""
 HANDSHAKE_MS = 2000
-"""A connection that is no member's by then is closed; 30 s is libzmq's default."""
+"""A connection that has not authenticated by then is closed. libzmq's default is 30 s."""
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
-    """`buckets`: one byte for each bucket that a repair is about; empty: the whole group.
-    `failures`: repairs of it in a row that did not help. `have`: go on with this request at that
-    chunk, over another connection; 0: begin."""
+    """A follower's request for a snapshot of a group.
+
+    `buckets` has one byte for each bucket to repair, and is empty for the whole group. `failures`
+    counts the consecutive repairs that did not help. A nonzero `have` resumes this request at that
+    chunk, on another connection.
+    """
 
     request: int
     node_id: int
@@ -76,7 +88,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
 
 
 class SnapshotCredit(msgspec.Struct, frozen=True, tag=True):
-    """All chunks below `applied` are applied; `done`: and the end has come."""
+    """A follower's acknowledgement of all chunks below `applied`. `done` finishes the request."""
 
     request: int
     applied: int
@@ -84,28 +96,38 @@ class SnapshotCredit(msgspec.Struct, frozen=True, tag=True):
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, tag=True):
+    """The server's first reply: its session, stream position and epoch at the start of the
+    dump.
+    """
+
     request: int
     node_id: int
     session: int
     seq: int
     epoch: int
     flows: int = 0
-    """That the group has now. The first release does not say."""
+    """The group's current number of flows. The first release does not send it."""
 
 
 class SnapshotRefused(msgspec.Struct, frozen=True, tag=True):
+    """The server's reply that it will not serve a request, with the reason."""
+
     request: int
     reason: str
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, tag=True):
+    """One numbered part of a snapshot, with encoded deltas."""
+
     request: int
     index: int
     deltas: bytes
 
 
 class SnapshotEnd(msgspec.Struct, frozen=True, tag=True):
-    """`seq`: the stream's position when the dump had ended."""
+    """The server's last reply: the totals, and the stream position `seq` at the end of the
+    dump.
+    """
 
     request: int
     chunks: int
@@ -114,25 +136,27 @@ class SnapshotEnd(msgspec.Struct, frozen=True, tag=True):
 
 
 class TableDump(msgspec.Struct, frozen=True, tag=True):
-    """Of hafwctl (`sync.snapshots.table_server`), as the next three. Begins a dump of the entries,
-    or (None) of devices and routes."""
+    """hafwctl's request to start a dump of conntrack entries, or of devices and routes if None.
+
+    `sync.snapshots.table_server` answers it.
+    """
 
     only: DumpFilter | None
 
 
 class TableMore(msgspec.Struct, frozen=True, tag=True):
-    """The next chunk of that dump."""
+    """hafwctl's request for the next chunk of its running dump."""
 
 
 class TableKeys(msgspec.Struct, frozen=True, tag=True):
-    """Look these flows up, or delete them."""
+    """hafwctl's request to look up or delete these flows."""
 
     keys: list[FlowKey]
     delete: bool = False
 
 
 class TableAnswer(msgspec.Struct, frozen=True, tag=True):
-    """To each of those. Without a `chunk` the dump is over."""
+    """The reply to a table request from hafwctl. In a dump, an empty `chunk` marks the end."""
 
     chunk: bytes = b""
     entries: list[FlowEntry] = []
@@ -150,14 +174,15 @@ _replies: msgspec.msgpack.Decoder[SnapshotReply] = msgspec.msgpack.Decoder(Snaps
 
 
 def encode_snapshot(message: SnapshotAsk | SnapshotReply | TableAnswer) -> bytes:
+    """Encode a snapshot or table message as MessagePack."""
     return _encoder.encode(message)
 
 
 def decode_ask(payload: bytes) -> SnapshotAsk:
-    """Raises msgspec.DecodeError."""
+    """Decode a client's message to the snapshot server. Raises msgspec.DecodeError."""
     return _asks.decode(payload)
 
 
 def decode_reply(payload: bytes) -> SnapshotReply:
-    """Raises msgspec.DecodeError."""
+    """Decode the snapshot server's reply to a follower. Raises msgspec.DecodeError."""
     return _replies.decode(payload)

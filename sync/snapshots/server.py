@@ -1,8 +1,8 @@
-"""Full copies of a group's flows, served over ZeroMQ with CURVE. The server, and the protocol.
+"""The snapshot server, which sends all flows of a group over ZeroMQ with CURVE.
 
 ::
 
-    client (follower)                           server (the holder)
+    client (follower)                                  server (the holder)
       SnapshotRequest(group, buckets) ---------->
       <--------------------- SnapshotHead(position, epoch)     or SnapshotRefused(reason)
       <--------------------- SnapshotChunk(index, deltas) ...  at most `CHUNKS_IN_FLIGHT`
@@ -10,21 +10,22 @@
       <--------------------- SnapshotEnd(chunks, position)
       SnapshotCredit(applied, done) ------------->
 
-The position is the stream's when the dump began: what changes later comes as live deltas, which
-win over the snapshot. A repair (`sync.flows.digests`) asks for some buckets of the flow hash
-alone. The server reads its kernel and joins each entry with its registry; entries that the
-registry does not know (not worth a replica yet) or knows as another life are left out. Expected
-flows come after all others, so that their masters are there, and then the expectations; children
-beyond `CHILDREN_LATE_MAX` come as the dump shows them, and may stay without a master. It serves a
-group only while it holds it and has said all of its flows under its own epoch.
+The head has the stream position at the start of the dump. Later changes arrive as live deltas,
+which take precedence over the snapshot. A repair (`sync.flows.digests`) requests only some
+buckets. A node serves a group only while it holds it and has published all its flows under its own
+epoch.
 
-A broken connection ends nothing. The client asks, over another link, to go on with its request at
-the chunk that it has not got; the server keeps a request, and what of it was sent and not
-acknowledged, for `JOB_SILENT_S`.
+The server dumps its kernel and combines each entry with its registry record. It omits entries that
+the registry does not know (not publishable yet) or knows as another incarnation. Expected flows
+are sent after all others, so that their masters exist, and the expectations come last. Children
+beyond `CHILDREN_LATE_MAX` are sent in dump order, and may remain without a master.
 
-Both CURVE secrets derive from the cluster's sync keys (`sync.snapshots.curve`); the ZAP handler
-lets only the derived clients in. So whoever has a sync key, and nobody else, may read the flows,
-and end them: hafwctl asks by the same socket (`sync.snapshots.table_server`).
+If the connection breaks, the client resumes its request at the first missing chunk, over another
+link. The server keeps a request and its unacknowledged chunks for `JOB_SILENT_S`.
+
+Both CURVE secrets derive from the cluster's sync keys (`sync.snapshots.curve`), and the ZAP
+handler accepts only the derived clients. So exactly the holders of a sync key can read the flows.
+They can also delete flows, because hafwctl uses the same socket (`sync.snapshots.table_server`).
 """
 
 from __future__ import annotations
@@ -68,24 +69,28 @@ from sync.wire.socket_options import literal, segment_bytes, segmented
 
 
 class Serving(msgspec.Struct, frozen=True):
-    """What the server asks the rest of syncd. `start` flushes the stream and returns (session,
-    seq, epoch), or why the group is not served now. `position` flushes it and says where it is.
-    `check_again`: a repair of the group did not help; our own registry may be wrong."""
+    """The callbacks that hafw-syncd provides to the snapshot server.
+
+    `start` flushes the stream and returns (session, seq, epoch), or why the group cannot be
+    served. `position` flushes the stream and returns its position. `check_again` reports that a
+    repair of a group did not help, so that this node's own registry may be wrong.
+    """
 
     start: Callable[[int], tuple[int, int, int] | str]
     dump: Callable[[int], Dumper]
     position: Callable[[], int]
     check_again: Callable[[int], None]
     plain: Callable[[bytes, int, Collection[int]], tuple[bytes, int, list[bytes]]] | None = None
-    """If dumps are raw: of a chunk, an epoch and buckets, the deltas of what is plain, how many,
-    and the messages of the rest."""
+    """Encodes a raw dump chunk natively, given the epoch and buckets. Returns the deltas of the
+    ordinary flows, their number, and the messages of the other flows.
+    """
 
 
 class Job(msgspec.Struct):
-    """One request of one node."""
+    """The server's state of one snapshot that it is sending to one node."""
 
     identity: bytes
-    """Its connection."""
+    """The ZeroMQ identity of the client's connection."""
     request: int
     group: int
     epoch: int
@@ -95,31 +100,36 @@ class Job(msgspec.Struct):
     sent: int = 0
     applied: int = 0
     unacknowledged: deque[SnapshotChunk] = msgspec.field(default_factory=deque)
-    """From `applied` on, `CHUNKS_IN_FLIGHT` at most."""
+    """The sent chunks from `applied` on, at most `CHUNKS_IN_FLIGHT`."""
     broken: bool = False
-    """The connection took no more: wait for the client to ask over another."""
+    """True if sending failed. The job then waits for the client to resume on another
+    connection.
+    """
     ended: SnapshotEnd | None = None
     flows: int = 0
     children: list[Delta] = msgspec.field(default_factory=list)
     late: list[Delta] | None = None
-    """What is left to send once the dump is through."""
+    """The children and expectations that remain to be sent after the dump."""
 
 
 JOBS_MAX = 4
 CHILDREN_LATE_MAX = 20_000
 LATE_PER_CHUNK = 100
 JOB_SILENT_S = 30.0
-"""The request of a client that says nothing for this long is dropped."""
+"""A request is dropped if its client is silent for this long."""
 
 
 SILENT_GIVES_WAY_S = 3.0
-"""Where all slots are taken, one whose client says nothing for this long (it would ask anew, over
-another link) makes room for another node's request."""
+"""If all slots are taken, a request whose client has been silent for this long makes room for
+another node. A live client would have reconnected by then.
+"""
 
 
 class SnapshotServer:
-    """ROUTER on every own link address (and on those of segments that stand in for links), and the
-    ZAP handler in front of it."""
+    """Serves snapshots of held groups to authenticated followers, and table requests to hafwctl.
+
+    It listens on each link address, and on the segments that replace cut links.
+    """
 
     def __init__(
         self,
@@ -138,7 +148,7 @@ class SnapshotServer:
         self._registry = registry
         self._serving = serving
         self._jobs: dict[int, Job] = {}
-        """By node: it has one request open at a time."""
+        """The open request of each node, which has at most one."""
         self._port = port
         self._stand_ins: set[str] = set()
         self._endpoints = {self._endpoint(address): False for address in addresses}
@@ -158,7 +168,7 @@ class SnapshotServer:
         self._router.setsockopt(zmq.ZAP_DOMAIN, b"hafw")
         self._router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         self._sealing: bytes | None = None
-        # No probe is larger than this, so nothing says that the path carries the device's MTU.
+        # No probe is larger than this, so it is not known that the path carries the device's MTU.
         self._segment: int | None = segment_bytes(DATAGRAM_BYTES_MAX)
         self.use_keys(ring)
 
@@ -168,11 +178,11 @@ class SnapshotServer:
 
     @property
     def busy(self) -> bool:
-        """A chunk could be sent now."""
+        """Whether a chunk could be sent now."""
         return any(self._sendable(job) for job in self._jobs.values())
 
     def bind(self) -> list[Condition]:
-        """Bind what is not bound yet (call it now and then); the problems left."""
+        """Bind the endpoints that are still unbound, and return the errors. Call it regularly."""
         problems: list[Condition] = []
         for endpoint, bound in self._endpoints.items():
             if bound:
@@ -190,8 +200,9 @@ class SnapshotServer:
         return f"tcp://{literal(address)}:{self._port}"
 
     def stand_in(self, addresses: set[str]) -> None:
-        """Listen on these own addresses as well, and on no others of segments any more. What is
-        connected stays."""
+        """Set the segment addresses to listen on in addition to the links. Open connections
+        stay.
+        """
         if addresses == self._stand_ins:
             return
         for address in sorted(self._stand_ins - addresses):
@@ -203,6 +214,7 @@ class SnapshotServer:
         self.bind()
 
     def _bind(self, endpoint: str) -> None:
+        """Listen on one endpoint, with the TCP segment size limit if there is one."""
         self._router.setsockopt(zmq.IPV6, "[" in endpoint)
         if self._segment is None:
             self._router.bind(endpoint)
@@ -211,18 +223,21 @@ class SnapshotServer:
         try:
             self._router.setsockopt(zmq.USE_FD, listening.fileno())
             self._router.bind(endpoint)
-            listening.detach()  # libzmq's now.
+            listening.detach()  # libzmq now owns the descriptor.
         finally:
             self._router.setsockopt(zmq.USE_FD, -1)
             listening.close()
 
     def use_segments(self, segment: int | None) -> None:
-        """Of TCP, for connections to come, both ways: no larger; None: as the device has it."""
+        """Limit the TCP segment size of future connections, in both directions; None for no
+        limit.
+        """
         if segment != self._segment:
             self._segment = segment
-            self._unbind()
+            self._rebind()
 
-    def _unbind(self) -> None:
+    def _rebind(self) -> None:
+        """Close and reopen all listening endpoints, so that new socket options take effect."""
         for endpoint, bound in self._endpoints.items():
             if bound:
                 self._router.unbind(endpoint)
@@ -230,14 +245,16 @@ class SnapshotServer:
         self.bind()
 
     def use_keys(self, ring: Keyring) -> None:
-        """Let in who has one of these keys. A connection that is open stays open; a new one is
-        answered with the key that this node seals with (libzmq takes it at bind)."""
+        """Accept clients with any key of this keyring, and serve with its active key.
+
+        Open connections stay. The endpoints are rebound, because libzmq reads the key at bind.
+        """
         self._client_keys = client_keys(ring.by_id)
         if self._sealing == ring.sealing.key:
             return
         self._sealing = ring.sealing.key
         self._router.curve_secretkey = curve_keys(self._sealing, "server").secret
-        self._unbind()
+        self._rebind()
 
     def close(self) -> None:
         for node_id in list(self._jobs):
@@ -248,13 +265,13 @@ class SnapshotServer:
         self._zap.close()
 
     def cancel_group(self, group: int) -> None:
-        """The group is not ours any more."""
+        """Refuse and drop the running snapshots of a group that this node no longer holds."""
         for node_id, job in [item for item in self._jobs.items() if item[1].group == group]:
             self._refuse(job.identity, job.request, "the group is not held any more")
             self._drop(node_id)
 
     def on_readable(self, *, now: float) -> None:
-        """Answer the ZAP handler, then requests and credit."""
+        """Process the pending authentication requests, then the clients' requests and credits."""
         while (frames := self._receive(self._zap)) is not None:
             self._authenticate(frames)
         while (frames := self._receive(self._router)) is not None:
@@ -271,13 +288,14 @@ class SnapshotServer:
                 case SnapshotRequest(have=0):
                     self._begin(identity, message, now)
                 case SnapshotRequest():
-                    self._go_on(identity, message, now)
+                    self._resume(identity, message, now)
                 case SnapshotCredit():
                     self._on_credit(identity, message, now)
                 case _ if self._tables is not None:
                     self._tables.on_ask(identity, message, now=now)
 
     def _on_credit(self, identity: bytes, message: SnapshotCredit, now: float) -> None:
+        """Apply a client's acknowledgement to its job, and drop the job if it is done."""
         for node_id, job in self._jobs.items():
             if (job.identity, job.request) == (identity, message.request):
                 self._acknowledge(job, message.applied, now)
@@ -286,13 +304,14 @@ class SnapshotServer:
                 return
 
     def _acknowledge(self, job: Job, applied: int, now: float) -> None:
+        """Discard a job's chunks below `applied`, and note that its client is alive."""
         job.heard_at = now
         while job.applied < applied and job.unacknowledged:
             job.unacknowledged.popleft()
             job.applied += 1
 
     def work(self, *, now: float) -> None:
-        """Send at most one chunk for each client."""
+        """Send table replies, drop silent clients, and send at most one chunk to each client."""
         if self._tables is not None:
             for identity, answer in self._tables.answers(now=now):
                 self._send(identity, answer)
@@ -304,13 +323,15 @@ class SnapshotServer:
                 self._step(node_id, job)
 
     def _has_room(self, job: Job) -> bool:
+        """Return True if the job's connection and flow-control window allow another chunk."""
         return not (job.broken or job.ended) and len(job.unacknowledged) < CHUNKS_IN_FLIGHT
 
     def _sendable(self, job: Job) -> bool:
+        """Return True if the job has data ready and may send it."""
         return (job.dumper.ready or bool(job.late)) and self._has_room(job)
 
-    def _go_on(self, identity: bytes, message: SnapshotRequest, now: float) -> None:
-        """The client has all chunks below `have`, and comes over another connection."""
+    def _resume(self, identity: bytes, message: SnapshotRequest, now: float) -> None:
+        """Resume a job on the client's new connection, and resend its chunks from `have` on."""
         job = self._jobs.get(message.node_id)
         known = job is not None and (job.request, job.group) == (message.request, message.group)
         if job is None or not known or not job.applied <= message.have <= job.sent:
@@ -320,19 +341,20 @@ class SnapshotServer:
         job.identity, job.broken = identity, False
         for chunk in job.unacknowledged:
             self.counters["snapshot_chunks_again"] += 1
-            self._say(job, chunk)
+            self._send_to_job(job, chunk)
         if job.ended is not None:
-            self._say(job, job.ended)
+            self._send_to_job(job, job.ended)
         return None
 
-    def _say(self, job: Job, message: SnapshotReply) -> None:
-        """Over its connection, while that works."""
+    def _send_to_job(self, job: Job, message: SnapshotReply) -> None:
+        """Send a message to a job's client. A failure marks the connection as broken."""
         if not job.broken:
             job.broken = not self._send(job.identity, message)
 
     def _begin(self, identity: bytes, message: SnapshotRequest, now: float) -> None:
+        """Start a job for a new request and send its head, or refuse the request."""
         self._drop(message.node_id)
-        if not self._slot(now):
+        if not self._find_slot(now):
             return self._refuse(identity, message.request, f"{JOBS_MAX} snapshots under way")
         start = self._serving.start(message.group)
         if isinstance(start, str):
@@ -359,8 +381,8 @@ class SnapshotServer:
             self._serving.check_again(message.group)
         return None
 
-    def _slot(self, now: float) -> bool:
-        """Is one free, or can one be made?"""
+    def _find_slot(self, now: float) -> bool:
+        """Return True if a job slot is free, dropping a silent client's job if necessary."""
         taken = {node: job.heard_at for node, job in self._jobs.items() if job.ended is None}
         if len(taken) < JOBS_MAX:
             return True
@@ -372,6 +394,7 @@ class SnapshotServer:
         return True
 
     def _step(self, node_id: int, job: Job) -> None:
+        """Send a job's next chunk: from the dump, then children and expectations, then the end."""
         chunk = job.dumper.take_any()
         if chunk is not None:
             self._send_joined(job, chunk)
@@ -391,9 +414,10 @@ class SnapshotServer:
             else:
                 position = self._serving.position()
                 job.ended = SnapshotEnd(job.request, job.sent, job.flows, position)
-                self._say(job, job.ended)
+                self._send_to_job(job, job.ended)
 
     def _send_joined(self, job: Job, chunk: list[FlowEntry] | bytes) -> None:
+        """Encode one chunk of the dump, natively where possible, and send it."""
         plain, flows = b"", 0
         if isinstance(chunk, bytes):
             assert self._serving.plain is not None, "a raw dump, and nothing that reads it"
@@ -403,16 +427,20 @@ class SnapshotServer:
         self._send_chunk(job, self._joined(job, chunk), plain)
 
     def _send_chunk(self, job: Job, deltas: list[Delta], plain: bytes = b"") -> None:
+        """Send deltas, after the already encoded ones in `plain`, as the job's next chunk."""
         job.flows += sum(isinstance(delta, Upsert) for delta in deltas)
-        said = [encode_delta(delta, header_epoch=job.epoch) for delta in deltas]
-        payload = b"".join((plain, *said))
+        encoded = [encode_delta(delta, header_epoch=job.epoch) for delta in deltas]
+        payload = b"".join((plain, *encoded))
         chunk = SnapshotChunk(job.request, job.sent, payload)
         job.unacknowledged.append(chunk)
         job.sent += 1
         self.counters["snapshot_chunks_sent"] += 1
-        self._say(job, chunk)
+        self._send_to_job(job, chunk)
 
     def _joined(self, job: Job, entries: list[FlowEntry]) -> list[Delta]:
+        """Convert dumped entries to deltas. Children are set aside to be sent after their
+        masters.
+        """
         deltas: list[Delta] = []
         for entry in entries:
             delta = join_entry(self._registry, job, entry)
@@ -427,11 +455,13 @@ class SnapshotServer:
         self._send(identity, SnapshotRefused(request, reason))
 
     def _drop(self, node_id: int) -> None:
+        """Cancel a node's job, if it has one."""
         job = self._jobs.pop(node_id, None)
         if job is not None:
             job.dumper.cancel()
 
     def _send(self, identity: bytes, message: SnapshotReply | TableAnswer) -> bool:
+        """Send a message to a client without blocking. Return False if that fails."""
         try:
             self._router.send_multipart([identity, encode_snapshot(message)], zmq.NOBLOCK)
         except zmq.ZMQError:
@@ -440,8 +470,11 @@ class SnapshotServer:
         return True
 
     def _authenticate(self, frames: list[bytes]) -> None:
-        """RFC 27 (ZAP): identity, empty, version, request, domain, address, peer identity,
-        mechanism, credentials."""
+        """Answer a ZAP request (ZeroMQ RFC 27), accepting only clients with a cluster key.
+
+        The frames are: identity, empty, version, request, domain, address, peer identity,
+        mechanism, credentials.
+        """
         if len(frames) < 8:
             return
         identity, request, mechanism = frames[0], frames[3], frames[7]

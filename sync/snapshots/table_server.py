@@ -1,8 +1,8 @@
-"""Lets hafwctl on another gateway use this one's conntrack table (`sync.conntrack.table`). Shell.
+"""Serves this gateway's conntrack table to hafwctl on another gateway. Shell.
 
-Each question has one answer, and is small: a chunk of a dump, or a few keys. Choosing among the
-entries is left to hafwctl, so that no turn of hafw-syncd grows long. Deletions go by a socket of
-their own, and so hafw-syncd hears of them as of anybody's order.
+Each request has one small reply: a chunk of a dump, or the result for a few keys. hafwctl filters
+the entries itself, so that no turn of hafw-syncd takes long. Deletions use a separate netlink
+socket, so hafw-syncd sees them like those of any other program.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ from sync.conntrack.table import Table
 from sync.snapshots.messages import TableAnswer, TableAsk, TableDump, TableKeys
 
 DUMPS_MAX = 4
-"""One more ends the dump that has been silent longest."""
+"""The limit on concurrent dumps. A further one ends the dump that has been idle longest."""
 SILENT_S_MAX = 300.0
-"""Somebody may be reading a list in a pager."""
+"""How long an idle dump is kept. The user may be reading the list in a pager."""
 
 
 class _Dump(msgspec.Struct):
+    """One client's running dump. `owed` is True while the client waits for a chunk."""
+
     dumper: Dumper
     asked_at: float
     owed: bool = True
 
 
 class TableServer:
-    """Clients are told apart by their connections."""
+    """Answers hafwctl's dump, lookup and delete requests, with one dump per client connection."""
 
     def __init__(self, table: Table, in_thread: Callable[[Iterator[bytes]], Dumper]) -> None:
         self._table = table
@@ -44,6 +46,7 @@ class TableServer:
         self._table.close()
 
     def on_ask(self, client: bytes, ask: TableAsk, *, now: float) -> None:
+        """Handle a client's request. `answers` returns the reply when it is ready."""
         if isinstance(ask, TableKeys):
             self._answers.append((client, self._by_keys(ask)))
         elif isinstance(ask, TableDump):
@@ -55,10 +58,14 @@ class TableServer:
         elif client in self._dumps:
             self._dumps[client].asked_at, self._dumps[client].owed = now, True
         else:
-            self._answers.append((client, TableAnswer(error="the dump was given up: ask again")))
+            self._answers.append(
+                (client, TableAnswer(error="the dump has expired: run the command again"))
+            )
 
     def answers(self, *, now: float) -> list[tuple[bytes, TableAnswer]]:
-        """Those that are ready, and for whom."""
+        """Return the replies that are ready, each with its client, and drop finished or idle
+        dumps.
+        """
         ready, self._answers = self._answers, []
         for client, dump in list(self._dumps.items()):
             if dump.owed and isinstance(chunk := dump.dumper.take_any(), bytes):
@@ -71,8 +78,9 @@ class TableServer:
         return ready
 
     def _by_keys(self, ask: TableKeys) -> TableAnswer:
-        if not all(map(_is_possible, ask.keys)):
-            return TableAnswer(error="no flow can have such a tuple")
+        """Look up or delete the requested flows, and return the reply."""
+        if not all(map(_is_valid_key, ask.keys)):
+            return TableAnswer(error="invalid flow tuple")
         try:
             if ask.delete:
                 return TableAnswer(deleted=self._table.delete(ask.keys))
@@ -81,11 +89,15 @@ class TableServer:
             return TableAnswer(error=str(error))
 
     def _drop(self, client: bytes) -> None:
+        """Cancel a client's dump, if it has one."""
         if (dump := self._dumps.pop(client, None)) is not None:
             dump.dumper.cancel()
 
 
-def _is_possible(key: FlowKey) -> bool:
+def _is_valid_key(key: FlowKey) -> bool:
+    """Return True if the key's addresses, protocol, ports and zone are within their valid
+    ranges.
+    """
     of = key.orig
     return (
         len(of.src) == len(of.dst) == {AF_INET: 4, AF_INET6: 16}.get(of.family)

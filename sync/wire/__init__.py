@@ -1,1 +1,1 @@
-"""What replication datagrams hold: their frame and key, deltas, control messages. Pure."""
+"""The wire format of replication: datagram framing and keys, deltas and control messages. Pure."""

@@ -1,4 +1,4 @@
-"""What the syncds say to each other beside deltas: sealed payloads, msgpack arrays. Pure."""
+"""The control messages between hafw-syncd daemons, encoded as MessagePack arrays. Pure."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ Fingerprint = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True):
-    """What a node has of another's session: all DELTAS up to `seq` are applied, for `age_us`
-    now, and `beacon` is the newest beacon heard."""
+    """A node's acknowledgement of a peer's session, sent in its beacon.
+
+    All DELTAS up to `seq` were applied `age_us` ago. `beacon` is the newest beacon received.
+    """
 
     session: Seq
     seq: Seq
@@ -39,14 +41,14 @@ class Ack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):
-    """Every `sync.beacon_ms`, by multicast: a lost tail shows here, and a silent sender.
+    """The message that each node multicasts every `sync.beacon_ms`, to reveal loss and silence.
 
-    `high_water` is the last DELTAS seq sent; `send_ns` the sender's CLOCK_BOOTTIME, meaningful to
-    others only as a difference; `epochs` the newest epoch known, by group index. `low_water` is
-    the oldest seq that can still be repaired. `boot` tells senders on one kernel, whose clock is
-    the receiver's own, from others: 64 bits of its boot id, 0 if not known. `acks` is what the
-    sender has of each peer; `keys` the sync keys it opens, by id: fingerprints. `deaf` are the
-    peers that it hears over no link (`sync.peers.detour`).
+    `high_water` is the last DELTAS seq sent, and `low_water` the oldest that can still be
+    retransmitted. `send_ns` is the sender's CLOCK_BOOTTIME. `epochs` has the newest known epoch of
+    each group. `boot` is 64 bits of the boot id, or 0; it shows whether sender and receiver share
+    a clock. `acks` acknowledges each peer's stream. `keys` has the fingerprints of the sync keys
+    that the sender accepts. `deaf` lists the peers that it receives over no link
+    (`sync.peers.detour`).
     """
 
     high_water: Seq
@@ -60,7 +62,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True):
-    """By unicast to a sender: resend these of your `session`. Ranges include both ends."""
+    """A unicast request to retransmit datagrams of `session`. The ranges are inclusive."""
 
     session: Seq
     ranges: Annotated[
@@ -69,14 +71,16 @@ class Nack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True):
-    """By unicast to the sender of a session not yet accepted: prove that you are alive now."""
+    """A unicast request that the sender of an unaccepted session prove that it is live."""
 
     nonce: Nonce
 
 
 class ChallengeReply(msgspec.Struct, frozen=True, array_like=True):
-    """The answer, by unicast: `session` is mine, and `seq` is the last DELTAS I had sent. What
-    came before it is a snapshot's business."""
+    """The unicast reply to a challenge, with the sender's session and its last DELTAS seq.
+
+    The receiver gets everything up to that seq from a snapshot.
+    """
 
     nonce: Nonce
     session: Seq
@@ -84,10 +88,11 @@ class ChallengeReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True):
-    """By unicast over one link or segment, twice a second, as large as a datagram may be and as
-    small: what does not arrive shows what the way there cannot carry. `heard` is what arrives of
-    the node `to` over each of them: its largest probe, and whether its multicast does
-    (`sync.peers.link_state`)."""
+    """A padded unicast datagram that tests which sizes a link or segment carries, twice a second.
+
+    `heard` reports what the sender receives from the node `to` on each path: the largest probe,
+    and whether multicast arrives (`sync.peers.link_state`).
+    """
 
     to: NodeId
     heard: Annotated[dict[LinkName, tuple[DatagramBytes, bool]], msgspec.Meta(max_length=WAYS_MAX)]
@@ -95,9 +100,12 @@ class Probe(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """A flow: the director's number for it, its original tuple (`sync.handoff.programs`), and its
-    contribution. `path` is how the director routes it (`sync.handoff.routing`); 0 if the
-    director's release does not say."""
+    """A flow that a director offers to an owner.
+
+    `flow` is the director's number for it, `orig` its packed original tuple, and `life` its
+    contribution. `path` is how the director routes it (`sync.handoff.routing`), or 0 from a
+    release without paths.
+    """
 
     flow: Seq
     orig: Annotated[bytes, msgspec.Meta(max_length=40)]
@@ -106,7 +114,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """By unicast from a director to an owner (`sync.handoff.director`)."""
+    """A director's unicast message to an owner, with flows to release and flows to take over."""
 
     to: NodeId
     group: GroupIndex
@@ -117,9 +125,12 @@ class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class End(msgspec.Struct, frozen=True, array_like=True):
-    """Take this flow back: it closes, and is in this state; or, with 0, its entry is gone.
-    `doubtful`: the kernel did not know the windows, so anybody may have sent that.
-    `other_path`: the flow is alive, but the owner would not route it as the director does."""
+    """An owner's request that the director take a flow back.
+
+    The flow is closing and is in `tcp_state`, or its entry is gone if that is 0. `doubtful` means
+    that the kernel did not know the windows, so the closing packet may be forged. `other_path`
+    means that the flow is alive, but the owner would route it differently.
+    """
 
     flow: Seq
     tcp_state: Annotated[int, msgspec.Meta(ge=0, le=8)] = 0
@@ -128,9 +139,12 @@ class End(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """To the order of this number, which was carried out if it named this run. `why_not`: the
-    owner can have no flows. `macs`: of its links, by their names. `compares_paths`: its release
-    refuses an offer whose `path` is not its own."""
+    """An owner's reply to an order, with the refused offers and the flows that have ended.
+
+    The order was carried out if it named this `run`. `why_not` is why the owner cannot take flows.
+    `macs` has the MAC addresses of its links, sorted by link name. `compares_paths` is True if its
+    release refuses an offer whose `path` differs from its own.
+    """
 
     to: NodeId
     group: GroupIndex
@@ -158,7 +172,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def control_type(control: Control) -> MessageType:
-    """The datagram type that carries it."""
+    """Return the datagram type that carries this control message."""
     match control:
         case Beacon():
             return MessageType.BEACON
@@ -177,38 +191,45 @@ def control_type(control: Control) -> MessageType:
 
 
 def encode_control(control: Control) -> bytes:
-    """The payload to seal under `control_type`."""
+    """Encode a control message as the payload of a datagram of its `control_type`."""
     return _encoder.encode(control)
 
 
 def nack_ranges(datagram_bytes: int) -> int:
-    """How many ranges a NACK in a datagram of this size may name."""
+    """Return the number of ranges that fit into a NACK in a datagram of this size."""
     # msgpack: an array of two, the session, the head of an array; an array of two seqs each.
     room = datagram_bytes - HEADER_BYTES - TAG_BYTES - 13
     return min(room // 19, NACK_RANGES_MAX)
 
 
 def offers_room(datagram_bytes: int) -> int:
-    """How many offers an order may have: 70 bytes each at most, more than seven releases."""
+    """Return the number of offers that fit into an order in a datagram of this size.
+
+    An offer takes at most 70 bytes, which is more than seven releases.
+    """
     return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 70
 
 
 def ends_room(datagram_bytes: int) -> int:
-    """How many ends an answer may have, beside eight links and a refusal of each offer."""
+    """Return the number of ends that fit into an answer with eight links and all offers
+    refused.
+    """
     rest = 105 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
     return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 13
 
 
 def padded(probe: Probe, payload_bytes: int) -> Probe:
-    """With so much padding that its payload has this size, or one byte less (msgpack says the
-    length of more than 255 bytes in two); as it is, if it is longer."""
+    """Return the probe padded to `payload_bytes`, or unchanged if it is already longer.
+
+    The result may be one byte short, because MessagePack needs two length bytes above 255.
+    """
     left = payload_bytes - len(encode_control(probe))
     padding = bytes(max(left if left < 256 else max(left - 1, 255), 0))
     return msgspec.structs.replace(probe, padding=padding)
 
 
 def decode_control(type: MessageType, payload: bytes) -> Control:  # noqa: A002
-    """The payload of an opened datagram of any type but DELTAS. Raises WireError bad_payload."""
+    """Decode the decrypted payload of a control datagram. Raises WireError if it is invalid."""
     assert type is not MessageType.DELTAS, "deltas are not control"
     try:
         control: Control = _decoders[type].decode(payload)

@@ -1,4 +1,4 @@
-"""Sealed datagrams of ct_sync: header, keys, nonces. Pure.
+"""The framing and encryption of replication datagrams: header, keys and nonces. Pure.
 
 ====== ===== ===================================================================================
 offset bytes field (big-endian)
@@ -20,21 +20,21 @@ offset bytes field (big-endian)
 48 + n 16    tag; the header is the associated data
 ====== ===== ===================================================================================
 
-*Keys.* HKDF-SHA256 over one of the cluster's 32-byte sync keys gives one key for each (cluster,
-sender, session). A restart draws a new session and so a new key: no counter need survive it.
+*Keys.* HKDF-SHA256 derives one key for each (cluster, sender, session) from one of the cluster's
+32-byte sync keys. A restart draws a new session and so a new key, so no counter must survive it.
 
-*Nonces.* 8 bytes ``fresh``, then 32 bits: 3 of type, the low 29 of seq. Within one process seq
-grows for each type (`Sealer` asserts it), and ``fresh`` covers its wrapping. But a process can be
-doubled behind its own back, by a fork or by a snapshot of its virtual machine that is resumed
-twice, and then both go on with the same session and seq. So ``fresh`` is BLAKE2b-64 under a
-secret of the sender, over 16 bytes from the kernel's generator, the header before it and the
-payload: two copies part at the first random byte that differs, and even with a generator that
-repeats itself a nonce comes again only for the same plaintext, which gives the same bytes. A
-repair resends the sealed bytes of its ring and seals nothing again. (docs/adr/0008)
+*Nonces.* A nonce is the 8 bytes of ``fresh``, then 3 bits of type and the low 29 bits of seq.
+Within one process, seq grows for each type (`Sealer` asserts it), and ``fresh`` covers its
+wrapping. But a process can be duplicated unknowingly, by a fork or by a virtual machine snapshot
+that is resumed twice, and both copies then continue with the same session and seq. So ``fresh`` is
+a BLAKE2b-64, keyed with a secret of the sender, of 16 bytes from the kernel's generator, the
+preceding header and the payload. Two copies diverge at the first random byte that differs. Even if
+the generator repeats itself, a nonce recurs only for the same plaintext, which gives the same
+ciphertext. A retransmission resends the stored bytes and encrypts nothing again (docs/adr/0008).
 
-*Trust.* Nothing of the payload is parsed before the tag holds. Header fields are read before that
-only to find the key; a stranger's datagram costs one derivation at most, and no memory: a key is
-remembered only once it has opened something.
+*Trust.* The payload is not parsed before the tag is verified. Header fields are read earlier only
+to find the key. A forged datagram costs at most one key derivation and no memory, because a key is
+cached only after it has decrypted a datagram.
 """
 
 from __future__ import annotations
@@ -65,14 +65,14 @@ HEADER_BYTES = _HEADER.size + FRESH_BYTES
 TAG_BYTES = 16
 KEY_BYTES = 32
 DATAGRAM_BYTES_MAX = 1400
-"""Default bound of what UDP carries: fits an MTU of 1,500 with room for a tunnel."""
+"""The default datagram size limit, which fits an MTU of 1,500 with room for a tunnel."""
 PAYLOAD_BYTES_MAX = DATAGRAM_BYTES_MAX - HEADER_BYTES - TAG_BYTES
 CACHED_KEYS_MAX = 64
 _SEQ_MAX = (1 << 64) - 1
 
 
 class MessageType(IntEnum):
-    """What a datagram carries; also its counter space (see *Nonces*)."""
+    """The type of a datagram. Each type has its own sequence numbers."""
 
     DELTAS = 1
     BEACON = 2
@@ -84,7 +84,7 @@ class MessageType(IntEnum):
 
 
 class WireError(PeerError):
-    """A datagram to drop. `reason` names the counter:
+    """An error for a datagram that must be dropped. `reason` names the counter to increment:
 
     ``truncated`` ``bad_magic`` ``wrong_version`` ``unknown_type`` ``wrong_cluster``
     ``foreign_sender`` ``unknown_key`` ``lying_length`` ``bad_tag`` ``bad_payload``.
@@ -96,7 +96,7 @@ class WireError(PeerError):
 
 
 class UnknownKeyError(WireError):
-    """``unknown_key``: sealed, so it says, by a peer with a key that this node has not."""
+    """An error for a datagram whose header names a key that this node does not have."""
 
     def __init__(self, sender_id: int, key_id: int) -> None:
         self.sender_id, self.key_id = sender_id, key_id
@@ -104,7 +104,7 @@ class UnknownKeyError(WireError):
 
 
 class Header(msgspec.Struct, frozen=True):
-    """What stands before the payload. Not to be believed until the tag holds."""
+    """The cleartext header of a datagram. It must not be trusted until the tag is verified."""
 
     type: MessageType
     payload_bytes: int
@@ -119,9 +119,9 @@ class Header(msgspec.Struct, frozen=True):
 def parse_header(
     datagram: bytes, *, cluster_id: int, senders: Collection[int] | None = None
 ) -> Header:
-    """The header of a datagram that is for us, by everything that can be seen without a key.
+    """Parse a datagram's header, and make every check that needs no key.
 
-    `senders` are the node ids to listen to; None for any. Raises WireError.
+    `senders` has the node ids to accept, or is None for any. Raises WireError.
     """
     size = len(datagram)
     if size < HEADER_BYTES + TAG_BYTES:
@@ -150,20 +150,23 @@ _TYPES = {kind.value: kind for kind in MessageType}
 
 
 def derive_key(master: bytes, *, cluster_id: int, sender_id: int, session: int) -> bytes:
-    """The key under which one process of one node seals: HKDF-SHA256, 32 bytes."""
+    """Derive the 32-byte AES key of one session of one node from a sync key, with HKDF-SHA256."""
     assert len(master) == KEY_BYTES, len(master)
     info = b"hafw ct_sync 2" + struct.pack(">IBQ", cluster_id, sender_id, session)
     return HKDF(SHA256(), KEY_BYTES, salt=None, info=info).derive(master)
 
 
 def fresh_bytes(secret: bytes, random: bytes, header: bytes, payload: bytes) -> bytes:
-    """The header's last field, for the `header` before it. A receiver only reads it."""
+    """Compute the header's 8-byte `fresh` field, which makes the nonce unique even after a fork.
+
+    `header` is the part of the header before that field.
+    """
     assert len(random) == RANDOM_BYTES, len(random)
     return blake2b(random + header + payload, digest_size=FRESH_BYTES, key=secret).digest()
 
 
 def nonce_of(datagram: bytes) -> bytes:
-    """The 12 bytes under which a datagram is sealed, by its header."""
+    """Return a datagram's 12-byte AES-GCM nonce, which is built from its header."""
     kind, seq = datagram[5], int.from_bytes(datagram[36:40], "big")
     return datagram[40:48] + _NONCE_END.pack(
         kind << _SEQ_NONCE_BITS | seq & ((1 << _SEQ_NONCE_BITS) - 1)
@@ -171,7 +174,7 @@ def nonce_of(datagram: bytes) -> bytes:
 
 
 class Seals(Protocol):
-    """What seals the datagrams of one session: `Sealer`, or the native one."""
+    """The interface for encrypting one session's datagrams: `Sealer` or its native equivalent."""
 
     @property
     def session(self) -> int: ...
@@ -182,8 +185,11 @@ class Seals(Protocol):
 
 
 class Sealer:
-    """Seals the datagrams of this process. `session` must be drawn afresh at each start; `draw`
-    is the kernel's random source, asked anew for each datagram and never ahead of it."""
+    """Encrypts and authenticates the datagrams of one session with AES-256-GCM.
+
+    `session` must be random for each start. `draw` is the kernel's random source, which is called
+    for each datagram and never in advance.
+    """
 
     def __init__(
         self,
@@ -204,7 +210,7 @@ class Sealer:
         self.use_key(key_id, master)
 
     def use_key(self, key_id: int, master: bytes) -> None:
-        """Seal with this key of the cluster from now on. Seq goes on where it was."""
+        """Switch to this sync key for future datagrams. The sequence numbers continue."""
         self.key_id = key_id
         key = derive_key(
             master,
@@ -215,8 +221,11 @@ class Sealer:
         self._aead = AESGCM(key)
 
     def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes:  # noqa: A002
-        """A whole datagram. `seq` must be above every earlier one of the same type: a nonce that
-        came twice would give the key away, so that is an assertion and not an error."""
+        """Return the complete encrypted datagram for a payload.
+
+        `seq` must exceed every earlier one of the same type. This is asserted, because a repeated
+        nonce would compromise the key.
+        """
         assert self._last[type] < seq <= _SEQ_MAX, (type, seq, self._last[type])
         self._last[type] = seq
         header = _HEADER.pack(
@@ -236,8 +245,11 @@ class Sealer:
 
 
 class Opener:
-    """Opens what peers sealed. Stateless but for a bounded cache of derived keys: replay is the
-    caller's to judge, with a `ReplayWindow` for each sender, session and type it accepts."""
+    """Authenticates and decrypts the peers' datagrams, with a bounded cache of session keys.
+
+    It does not detect replays. The caller needs a `ReplayWindow` for each sender, session and
+    type.
+    """
 
     def __init__(
         self,
@@ -252,19 +264,22 @@ class Opener:
         self.accept_keys(keys)
 
     def accept_keys(self, keys: Mapping[int, bytes]) -> None:
-        """The cluster's keys by id; what another one sealed is refused from now on."""
+        """Replace the accepted sync keys, given by id. Datagrams under any other key are
+        refused.
+        """
         assert all(len(key) == KEY_BYTES for key in keys.values())
         self._masters = dict(keys)
         self._keys.clear()
 
     def open(self, datagram: bytes) -> tuple[Header, bytes]:
-        """Header and payload, both authentic. Raises WireError."""
+        """Authenticate and decrypt a datagram, and return its header and payload. Raises
+        WireError.
+        """
         header = parse_header(datagram, cluster_id=self._cluster_id, senders=self._senders)
         return header, self.open_payload(header, datagram)
 
     def open_payload(self, header: Header, datagram: bytes) -> bytes:
-        """The payload of a datagram whose header is parsed already (to drop duplicates first).
-        Raises WireError."""
+        """Authenticate and decrypt a datagram whose header is already parsed. Raises WireError."""
         who = (header.key_id, header.sender_id, header.session)
         aead = self._keys.get(who)
         known = aead is not None
@@ -289,14 +304,16 @@ class Opener:
         if known:
             self._keys.move_to_end(who)
         else:
-            # Only now: a stranger with random sessions must not push the peers' keys out.
+            # Cache the key only now, so that forged sessions cannot evict the peers' keys.
             self._keys[who] = aead
             if len(self._keys) > CACHED_KEYS_MAX:
                 self._keys.popitem(last=False)
         return payload
 
     def key_of(self, key_id: int, sender_id: int, session: int) -> bytes | None:
-        """The key of a session, if it has opened something."""
+        """Return a session's derived key if it has successfully decrypted a datagram, else
+        None.
+        """
         if (key_id, sender_id, session) not in self._keys:
             return None
         return derive_key(
@@ -308,4 +325,5 @@ class Opener:
 
     @property
     def cached_keys(self) -> int:
+        """The number of session keys in the cache."""
         return len(self._keys)

@@ -1,4 +1,4 @@
-"""What a delta is: one change of one flow, its version. Pure."""
+"""The deltas: messages that each describe one change of one flow. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hafw.flow import Expectation, FlowEntry, FlowKey, Tuple
 
 
 class DeltaError(PeerError):
-    """A delta that no sender of ours writes. `reason` names the counter."""
+    """An error for a malformed delta. `reason` names the counter to increment."""
 
     def __init__(self, reason: str, detail: str) -> None:
         self.reason = reason
@@ -17,14 +17,16 @@ class DeltaError(PeerError):
 
 
 class Version(msgspec.Struct, frozen=True, order=True):
-    """The ownership version: the epoch under which it was read, then a count within it."""
+    """A flow's ownership version: the epoch under which it was published, then a count within
+    it.
+    """
 
     epoch: int
     count: int
 
 
 class Upsert(msgspec.Struct, frozen=True):
-    """The flow exists and looks like this. `refresh`: nothing changed, it is only said again."""
+    """A delta that creates or updates a flow. With `refresh`, the flow is repeated unchanged."""
 
     entry: FlowEntry
     incarnation: int
@@ -33,8 +35,10 @@ class Upsert(msgspec.Struct, frozen=True):
 
 
 class Destroy(msgspec.Struct, frozen=True):
-    """The flow is gone. It acts only where key, incarnation and contribution (what the flow adds
-    to its digest: `sync.wire.flow_hash`) all match."""
+    """A delta that deletes a flow, if key, incarnation and contribution all match.
+
+    The contribution is what the flow adds to its digest (`sync.wire.flow_hash`).
+    """
 
     key: FlowKey
     incarnation: int
@@ -43,8 +47,10 @@ class Destroy(msgspec.Struct, frozen=True):
 
 
 class ExpectUpsert(msgspec.Struct, frozen=True):
-    """The helper of a flow expects this. Identity is the master's: its key, the incarnation in
-    which it expects, and its version. `refresh` as above."""
+    """A delta that creates or updates an expectation, with its master's incarnation and version.
+
+    With `refresh`, the expectation is repeated unchanged.
+    """
 
     expectation: Expectation
     incarnation: int
@@ -53,7 +59,7 @@ class ExpectUpsert(msgspec.Struct, frozen=True):
 
 
 class ExpectDestroy(msgspec.Struct, frozen=True):
-    """The flow of `master` expects `expected` no more: it came, or it never will."""
+    """A delta that deletes the expectation `expected` of the flow `master`."""
 
     master: FlowKey
     expected: Tuple
@@ -66,8 +72,10 @@ class ExpectDestroy(msgspec.Struct, frozen=True):
 
 
 class GroupDigest(msgspec.Struct, frozen=True):
-    """What the holder knows of the group at this place of its stream: from bucket `first` on, the
-    sum of the contributions of the flows in each bucket (`sync.flows.registry`)."""
+    """A delta with part of the holder's digest of a group, at this position of its stream.
+
+    `sums` has the sum of the flows' contributions in each bucket, starting at bucket `first`.
+    """
 
     group: int
     first: int

@@ -1,10 +1,10 @@
-"""Deltas: one change of one flow, as it goes over the wire. Pure.
+"""Encodes and decodes deltas, each of which is one change of one flow. Pure.
 
-A payload is a run of deltas. Each is a varint length, then exactly that many bytes; integers are
-big-endian; `varint` is LEB128 in its shortest form.
+A payload is a sequence of deltas. Each is a varint length, then exactly that many bytes. Integers
+are big-endian, and `varint` is LEB128 in its shortest form.
 
 ====== ============== ==========================================================================
-bytes  field          there if
+bytes  field          present if
 ====== ============== ==========================================================================
 2      flags          always; an unknown bit is refused
 1      protocol       always
@@ -31,10 +31,10 @@ varies master         MASTER: protocol, src, dst, keys, as orig
 ====== ============== ==========================================================================
 
 With EXPECT the key is that of the master, DESTROY ends after the version, and what follows is
-described in `sync.wire.expectation_codec`. With DIGEST all is as `sync.wire.digest_codec` has it.
+described in `sync.wire.expectation_codec`. For DIGEST, see `sync.wire.digest_codec`.
 
-IPv4 TCP with SNAT and a timeout of days: 39 bytes, and 43 with the greatest count; 8 more where
-the epoch must be said.
+An IPv4 TCP flow with SNAT and a timeout of days takes 39 bytes, or 43 with the largest count. An
+explicit epoch adds 8.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ _KNOWN_DIGEST = DIGEST | EPOCH
 _KNOWN_EXPECT = EXPECT | DESTROY | REFRESH | V6 | ZONE | EPOCH
 
 STATUS_WIRE_MASK = 0x7F
-"""EXPECTED to SEQ_ADJUST; the higher bits are one kernel's own business."""
+"""The status bits EXPECTED to SEQ_ADJUST. Higher bits are local to one kernel."""
 COUNT_MAX = 0xFFFFFFFF
 TIMEOUT_S_MAX = 0x7FFFFFFF
 HELPER_BYTES_MAX = 15
@@ -126,12 +126,14 @@ _MASTER6 = struct.Struct(">B16s16sHH")
 
 
 def encode_deltas(deltas: list[Delta], *, header_epoch: int | None = None) -> bytes:
-    """Many deltas, one payload. The caller minds the size of the datagram."""
+    """Encode deltas into one payload. The caller must respect the datagram size."""
     return b"".join([encode_delta(delta, header_epoch=header_epoch) for delta in deltas])
 
 
 def encode_delta(delta: Delta, *, header_epoch: int | None = None) -> bytes:
-    """One delta with its length. The epoch is left out if it equals `header_epoch`."""
+    """Encode one delta with its length prefix. Its epoch is omitted if it equals
+    `header_epoch`.
+    """
     match delta:
         case Upsert():
             flags, tail = _upsert(delta)
@@ -145,9 +147,9 @@ def encode_delta(delta: Delta, *, header_epoch: int | None = None) -> bytes:
         case ExpectDestroy(master=key, expected=expected):
             flags, tail = EXPECT | DESTROY, [encode_expectation(None, expected)]
         case GroupDigest(version=Version(epoch)):
-            said = epoch == header_epoch
-            flags = DIGEST if said else DIGEST | EPOCH
-            body = encode_digest(delta, flags, None if said else epoch)
+            in_header = epoch == header_epoch
+            flags = DIGEST if in_header else DIGEST | EPOCH
+            body = encode_digest(delta, flags, None if in_header else epoch)
             return varint(len(body)) + body
         case _:
             assert_never(delta)
@@ -173,7 +175,7 @@ def encode_delta(delta: Delta, *, header_epoch: int | None = None) -> bytes:
 
 
 def decode_deltas(payload: bytes, *, header_epoch: int | None = None) -> list[Delta]:
-    """All deltas of a payload, or DeltaError with none of them acted upon.
+    """Decode all deltas of a payload, or raise DeltaError if any is invalid.
 
     Reasons: ``truncated`` ``bad_length`` ``unknown_flags`` ``bad_value`` ``no_epoch``.
     """
@@ -196,6 +198,7 @@ def decode_deltas(payload: bytes, *, header_epoch: int | None = None) -> list[De
 
 
 def _assert_lengths(flow: Tuple) -> None:
+    """Assert that the tuple's addresses have the length of its address family."""
     # struct would pad or cut an address silently.
     size = 4 if flow.family == AF_INET else 16
     assert len(flow.src) == size, flow
@@ -203,7 +206,7 @@ def _assert_lengths(flow: Tuple) -> None:
 
 
 def _upsert(delta: Upsert) -> tuple[int, list[bytes]]:
-    """Flags and the fields after the version."""
+    """Return the flags of an Upsert and its encoded fields that follow the version."""
     entry = delta.entry
     orig, reply = entry.key.orig, entry.reply
     flags = REFRESH if delta.refresh else 0
@@ -249,6 +252,7 @@ def _upsert(delta: Upsert) -> tuple[int, list[bytes]]:
 
 
 def _encode_more(synproxy: SynProxy | None, sctp: SctpState | None) -> bytes:
+    """Encode the second flags byte and the SYNPROXY and SCTP fields that it announces."""
     more, parts = 0, [b""]
     if synproxy is not None:
         more |= _MORE_SYNPROXY
@@ -261,6 +265,7 @@ def _encode_more(synproxy: SynProxy | None, sctp: SctpState | None) -> bytes:
 
 
 def _decode(payload: bytes, offset: int, end: int, header_epoch: int | None) -> tuple[Delta, int]:
+    """Decode one delta of any kind, and return it with the offset after it."""
     (flags,) = _U16.unpack_from(payload, offset)
     known = _KNOWN_DESTROY if flags & DESTROY else _KNOWN
     if flags & EXPECT:
@@ -308,6 +313,7 @@ def _decode(payload: bytes, offset: int, end: int, header_epoch: int | None) -> 
 def _decode_entry(
     payload: bytes, offset: int, end: int, flags: int, key: FlowKey
 ) -> tuple[FlowEntry, int]:
+    """Decode the fields of an Upsert into a flow entry, and return it with the offset after it."""
     status, mark = _STATUS_MARK.unpack_from(payload, offset)
     if status & ~STATUS_WIRE_MASK:
         raise DeltaError("bad_value", f"status {status:#x}")
@@ -363,6 +369,9 @@ def _decode_entry(
 def _decode_more(
     payload: bytes, offset: int, proto: int
 ) -> tuple[SynProxy | None, SctpState | None, int]:
+    """Decode the second flags byte, and return the SYNPROXY and SCTP fields and the next
+    offset.
+    """
     if offset >= len(payload):
         raise DeltaError("truncated", "no second byte of flags")
     more = payload[offset]
@@ -370,7 +379,7 @@ def _decode_more(
     if more & ~(_MORE_SYNPROXY | _MORE_SCTP):
         raise DeltaError("unknown_flags", f"second byte {more:#x}")
     if not more:
-        raise DeltaError("bad_value", "a second byte of flags that says nothing")
+        raise DeltaError("bad_value", "the second flags byte is zero")
     synproxy: SynProxy | None = None
     sctp: SctpState | None = None
     if more & _MORE_SYNPROXY:
@@ -385,6 +394,9 @@ def _decode_more(
 
 
 def _decode_nat(payload: bytes, offset: int, flags: int, plain: Tuple) -> tuple[Tuple, int]:
+    """Apply a delta's SNAT and DNAT fields to the reply tuple `plain`. Also return the next
+    offset.
+    """
     nat = _NAT6 if flags & V6 else _NAT4
     dst, dport, src, sport = plain.dst, plain.dport, plain.src, plain.sport
     if flags & SNAT:
@@ -400,14 +412,13 @@ def _decode_nat(payload: bytes, offset: int, flags: int, plain: Tuple) -> tuple[
 
 
 Deltas = list[Delta] | bytes
-"""Of one payload; as they came if the native codec found them right and will read them where they
-are applied."""
+"""The deltas of one payload: decoded, or still encoded if the native codec has validated them."""
 Read = Callable[[bytes, int], Deltas]
-"""A payload and its datagram's epoch -> its deltas. Raises DeltaError."""
+"""Takes a payload and its datagram's epoch, and returns the deltas. Raises DeltaError."""
 
 
 def reader(receiver: Receiver | None) -> Read:
-    """By the native codec, if there is one."""
+    """Return a function that validates a payload natively if possible, or else decodes it."""
 
     def read(payload: bytes, epoch: int) -> Deltas:
         reason = "reference" if receiver is None else receiver.check(payload, epoch)
@@ -415,7 +426,7 @@ def reader(receiver: Receiver | None) -> Read:
             return payload
         if reason == "reference":
             return decode_deltas(payload, header_epoch=epoch)
-        raise DeltaError(reason, "as the native codec found")
+        raise DeltaError(reason, "rejected by the native codec")
 
     return read
 

@@ -1,7 +1,7 @@
-"""How a digest goes over the wire, as one of the deltas (`sync.wire.delta_codec`). Pure.
+"""Encodes and decodes a digest, which is one kind of delta (`sync.wire.delta_codec`). Pure.
 
 ====== ============== ==========================================================================
-bytes  field          there if
+bytes  field          present if
 ====== ============== ==========================================================================
 2      flags          always: DIGEST, and EPOCH
 1      group          always, 1 to 15
@@ -20,7 +20,7 @@ from sync.wire.delta import DeltaError, GroupDigest, Version
 from sync.wire.flow_hash import BUCKETS
 
 BUCKETS_A_DELTA = 128
-"""What fits a datagram of its own. (`sync.flows.digests` says fewer at a time.)"""
+"""The most buckets in one delta, which then fills a datagram. `sync.flows.digests` sends fewer."""
 GROUP_MAX = 15
 
 _HEAD = struct.Struct(">HBBB")
@@ -28,7 +28,7 @@ _U64 = struct.Struct(">Q")
 
 
 def encode_digest(delta: GroupDigest, flags: int, epoch: int | None) -> bytes:
-    """Without its length. `epoch` is None if the header says it."""
+    """Encode a digest delta without its length prefix. `epoch` is None if the header has it."""
     count = len(delta.sums)
     assert 1 <= count <= BUCKETS_A_DELTA, count
     assert 0 <= delta.first <= BUCKETS - count, delta.first
@@ -43,8 +43,11 @@ def encode_digest(delta: GroupDigest, flags: int, epoch: int | None) -> bytes:
 
 
 def decode_digest(payload: bytes, offset: int, epoch: int | None) -> tuple[GroupDigest, int]:
-    """From its flags on; `epoch` is that of the header, or None if the delta must say it. Raises
-    struct.error where the payload ends too early."""
+    """Decode a digest delta that starts at its flags, and return it with the offset after it.
+
+    `epoch` is the header's epoch, or None if the delta has its own. Raises DeltaError, and
+    struct.error if the payload is truncated.
+    """
     _, group, first, count = _HEAD.unpack_from(payload, offset)
     offset += _HEAD.size
     if epoch is None:

@@ -1,7 +1,7 @@
-"""The tail of a delta about an expectation, after the master's key, incarnation and version. Pure.
+"""Encodes and decodes the part of an expectation delta after its master's key and version. Pure.
 
 ====== ================ ========================================================================
-bytes  field            there if
+bytes  field            present if
 ====== ================ ========================================================================
 1      protocol         always
 4, 16  src, dst         always; 16 each with V6
@@ -16,7 +16,7 @@ varint timeout          seconds
 1 + n  helper           length 1 to 15, ASCII
 ====== ================ ========================================================================
 
-IPv4 FTP: 74 bytes with everything before it (the kernel's event has 304).
+A whole delta for IPv4 FTP takes 74 bytes. The kernel's event has 304.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _NAT6 = struct.Struct(">B16sH")
 
 
 def encode_expectation(expectation: Expectation | None, expected: Tuple) -> bytes:
-    """The tuple and, of a living expectation, the rest."""
+    """Encode the expected tuple and, unless `expectation` is None for a deletion, its fields."""
     v6 = expected.family == AF_INET6
     size = 16 if v6 else 4
     assert len(expected.src) == len(expected.dst) == size, expected
@@ -74,8 +74,10 @@ def encode_expectation(expectation: Expectation | None, expected: Tuple) -> byte
 def decode_expectation(
     payload: bytes, offset: int, end: int, master: FlowKey, *, bare: bool
 ) -> tuple[Expectation | Tuple, int]:
-    """The expectation, or if `bare` its tuple alone; and where it ends. Raises DeltaError, and
-    struct.error past the end of the payload."""
+    """Decode an expectation, or only its tuple if `bare`, and return it with the next offset.
+
+    Raises DeltaError, and struct.error if the payload is truncated.
+    """
     family = master.orig.family
     v6 = family == AF_INET6
     fmt = _TUPLE6 if v6 else _TUPLE4
@@ -118,8 +120,9 @@ def decode_expectation(
 
 
 def _name(payload: bytes, offset: int, end: int, limit: int) -> tuple[str, int]:
+    """Decode a length-prefixed printable ASCII name, and return it with the next offset."""
     text, offset = read_counted(payload, offset, end, limit)
-    # The kernel takes it as a string; a NUL or a control character never names anything.
+    # The kernel treats the name as a C string, and no real name has control characters.
     if not all(0x21 <= byte <= 0x7E for byte in text):
         raise DeltaError("bad_value", "name is not printable ASCII")
     return text.decode("ascii"), offset

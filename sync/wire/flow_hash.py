@@ -1,7 +1,7 @@
-"""The two keyed hashes of a flow: which flow it is, and what it adds to a digest. Pure.
+"""The two keyed hashes of a flow: its identity, and its contribution to a digest. Pure.
 
 Both are 64 bits of a Carter-Wegman hash under one secret of the cluster, so that all nodes compute
-the same and nobody outside can make two flows meet. Over the canonical text of a flow,
+the same values and no outsider can cause a collision. Over the canonical text of a flow,
 ``h = (h * k + w) mod p`` with p = 2^61 - 1 for each 7 bytes `w` (big-endian, the last may be
 shorter), then once for the length of the text; the hash is ``fmix64(h ^ k2)`` (MurmurHash3's
 finalizer). `k` is the first 8 bytes of the secret mod p (0 becomes 1), `k2` the next 8.
@@ -22,10 +22,9 @@ import struct
 
 from hafw.flow import AF_INET, FlowEntry, FlowKey, Tuple
 
-"""The HKDF label by which the secret derives from the sync key."""
 SECRET_BYTES = 32
 BUCKETS = 256
-"""Of a digest, by the top 8 bits of the flow hash."""
+"""The number of buckets in a digest. The top 8 bits of a flow's hash select its bucket."""
 
 _P = (1 << 61) - 1
 _M64 = (1 << 64) - 1
@@ -36,11 +35,12 @@ _U32 = struct.Struct(">I")
 
 
 def bucket_of(flow_hash: int) -> int:
+    """Return the digest bucket of a flow, which is the top 8 bits of its hash."""
     return flow_hash >> 56
 
 
 class FlowHash:
-    """Both hashes under one secret."""
+    """Computes a flow's two keyed 64-bit hashes: its registry key and its digest contribution."""
 
     def __init__(self, secret: bytes) -> None:
         assert len(secret) == SECRET_BYTES, len(secret)
@@ -49,11 +49,13 @@ class FlowHash:
         self._k2 = int.from_bytes(secret[8:16], "big")
 
     def flow(self, key: FlowKey) -> int:
-        """Which flow: zone and original tuple."""
+        """Return the hash that identifies a flow by its zone and original tuple."""
         return self._hash(_flow_text(key))
 
     def contribution(self, entry: FlowEntry, incarnation: int) -> int:
-        """What this life of the flow adds to the sum of its bucket."""
+        """Return the hash that this incarnation of the flow adds to the sum of its digest
+        bucket.
+        """
         helper = "" if entry.helper is None else entry.helper
         return self._hash(
             _flow_text(entry.key)
@@ -63,6 +65,7 @@ class FlowHash:
         )
 
     def _hash(self, text: bytes) -> int:
+        """Return the keyed 64-bit hash of a byte string."""
         k, size = self._k, len(text)
         # One big integer, cut by shifts: faster than a slice for each word.
         whole, odd = divmod(size, 7)
@@ -81,10 +84,12 @@ class FlowHash:
 
 
 def _flow_text(key: FlowKey) -> bytes:
+    """Return the canonical bytes of a flow's zone, family, protocol and original tuple."""
     orig = key.orig
     family = 4 if orig.family == AF_INET else 6
     return _HEAD.pack(key.zone, family, orig.proto) + _tuple_text(orig)
 
 
 def _tuple_text(one: Tuple) -> bytes:
+    """Return the canonical bytes of a tuple's addresses and ports."""
     return one.src + one.dst + _PORTS.pack(one.sport, one.dport)

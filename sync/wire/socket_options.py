@@ -1,13 +1,13 @@
-"""Sockets with an option that Python or libzmq has no word for. Shell."""
+"""Helpers for socket addresses, and for TCP options that libzmq does not offer. Shell."""
 
 from __future__ import annotations
 
 import socket
 
 BACKLOG = 100
-"""As ZMQ_BACKLOG."""
+"""The listen backlog, equal to the default of ZMQ_BACKLOG."""
 TCP_HEADERS_BYTES = 40
-"""Of IPv4 and TCP, without options: what an MTU counts beside a segment."""
+"""The size of the IPv4 and TCP headers without options, which count towards the MTU."""
 _UDP_HEADERS_BYTES = 28
 
 
@@ -20,20 +20,22 @@ def segment_bytes(datagram_bytes: int) -> int:
 
 
 def is_ipv6(address: str) -> bool:
-    """Of an address as text."""
+    """Return True if an address in text form is IPv6."""
     return ":" in address
 
 
 def literal(address: str) -> str:
-    """As it stands in an endpoint."""
+    """Return an address as it is written in an endpoint URL, with brackets around IPv6."""
     return f"[{address}]" if is_ipv6(address) else address
 
 
 def segmented(endpoint: str, segment: int) -> socket.socket:
-    """For `endpoint`, as libzmq writes it; it takes the descriptor. A path that carries less than
-    the devices at its ends, and says nothing of it (`sync.peers.link_state`), swallows full
-    segments; the listener's bound goes into its SYN,ACK, so that it holds both ways. Raises
-    OSError."""
+    """Open a listening TCP socket for a ZeroMQ endpoint, with the segment size limited.
+
+    A path with a smaller MTU than its endpoints may silently drop full segments
+    (`sync.peers.link_state`). The listener announces the limit in its SYN-ACK, so it applies in
+    both directions. Raises OSError.
+    """
     address, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     address = address.strip("[]")
     family = socket.AF_INET6 if is_ipv6(address) else socket.AF_INET
