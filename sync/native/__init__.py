@@ -1,1 +1,1 @@
-"""The hot path in Cython: from a kernel's event to a sealed datagram, and back into a kernel."""
+"""The replication hot path in Cython: from conntrack event to datagram, and back to conntrack."""

@@ -1,11 +1,11 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False
 # cython: cdivision=True, embedsignature=False, freethreading_compatible=False
-"""The native hot path of ct_sync: the same bytes and values as the pure modules, without objects.
+"""The native hot path of ct_sync, which produces the same bytes and values as the Python modules.
 
-Parsing, building, the registry's table and system calls; no policy. Whatever is not common is
-left to the Python classes, which stay the reference: `sync.codecs` says which of the two runs.
-Everything here belongs to one thread. Lengths are checked by hand: boundscheck knows nothing of
-pointers.
+It has parsers, builders, the registry's table and system calls, but no policy. Anything unusual is
+left to the Python classes, which remain the *reference* implementation; `sync.codecs` chooses
+between the two. A flow is *plain* if this module can handle it, and *rich* otherwise. No object
+here is thread-safe. Lengths are checked by hand, because boundscheck does not cover pointers.
 """
 
 include "flows/layout.pxi"

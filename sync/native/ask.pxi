@@ -1,9 +1,11 @@
-# The builders and the delta reader for Python: the slow path, and the tests that hold them equal.
+# Python wrappers of the request builders and the delta decoder, for comparison with the reference.
 
 def decode_deltas(bytes payload not None, header_epoch):
-    """The deltas of `payload` as tuples (destroy, entry or key, incarnation, epoch, count,
-    contribution, refresh, rich), or the reason of the refusal as `check_deltas` gives it. Of rich
-    flows the entry has no sequence adjustment."""
+    """Decode a payload into tuples, or return the reason for rejecting it as `check_deltas` does.
+
+    Each tuple is (destroy, entry or key, incarnation, epoch, count, contribution, refresh, rich).
+    The entry of a rich flow lacks its sequence adjustment.
+    """
     cdef NativeDelta d
     cdef uint64_t epoch = 0
     cdef const uint64_t* stated = NULL
@@ -28,6 +30,9 @@ def decode_deltas(bytes payload not None, header_epoch):
 
 
 cdef Flow plain_flow(object entry) except *:
+    """Convert a `FlowEntry` to a C struct. Raises ValueError if only the reference can build
+    it.
+    """
     cdef Flow flow
     flow_from(entry, &flow)
     if flow.rich & ~<uint32_t>RICH_HELPER:
@@ -36,6 +41,7 @@ cdef Flow plain_flow(object entry) except *:
 
 
 cdef Flow addressed(object key) except *:
+    """Convert a `FlowKey` to a C struct with only the zone and original tuple set."""
     cdef Flow flow
     memset(&flow, 0, sizeof(Flow))
     key_from(key, &flow)
@@ -43,26 +49,27 @@ cdef Flow addressed(object key) except *:
 
 
 cdef bytes message_of(const uint8_t* room, uint32_t length):
+    """Copy a built request into a bytes object."""
     assert length, "a message for a family that is none of ours"
     return (<const char*>room)[:length]
 
 
 def build_create(entry, *, hold_s=None, bint pristine=True):
-    """As the reference's, of flows without sequence adjustment."""
+    """Build the request that creates an entry. The flow must have no sequence adjustment."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = plain_flow(entry)
     return message_of(room, write_create(room, &flow, hold_s or 0, pristine))
 
 
 def build_update(entry, *, uint32_t hold_s, bint with_tcp=True):
-    """What the applier's Update asks for."""
+    """Build the request that the applier sends for an Update."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = plain_flow(entry)
     return message_of(room, write_update(room, &flow, hold_s, with_tcp))
 
 
 def build_adopt(key, *, mark=None, timeout_s=None):
-    """What Adopt asks for; without a mark what SetTimeout does."""
+    """Build the request for an Adopt, or for a SetTimeout if there is no mark."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = addressed(key)
     return message_of(room, write_adopt(
@@ -71,12 +78,14 @@ def build_adopt(key, *, mark=None, timeout_s=None):
 
 
 def build_delete(key):
+    """Build the request that deletes exactly this flow."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = addressed(key)
     return message_of(room, write_delete(room, &flow))
 
 
 def clear_liberal(key):
+    """Build the request that makes a TCP flow strict."""
     cdef uint8_t room[MESSAGE_ROOM]
     cdef Flow flow = addressed(key)
     return message_of(room, write_strict(room, &flow))

@@ -1,5 +1,6 @@
-# What the registry keeps of a flow beside its slot: labels, SCTP's state, the master. As bytes: which
-# of them there are, then each. Equal annexes have equal bytes.
+# The annex: the labels, SCTP state and master that the registry keeps outside a flow's slot. It is
+# a byte that says which parts are present, followed by those parts. Equal annexes have equal
+# bytes.
 
 cdef enum:
     ANNEX_LABELS = 1
@@ -9,6 +10,7 @@ cdef enum:
 
 
 cdef inline bint has_labels(const Flow* flow) noexcept nogil:
+    """Return True if any label bit of the flow is set."""
     cdef uint8_t i
     for i in range(flow.labels_len):
         if flow.labels[i]:
@@ -17,10 +19,12 @@ cdef inline bint has_labels(const Flow* flow) noexcept nogil:
 
 
 cdef inline uint8_t annex_parts(const Flow* flow) noexcept nogil:
+    """Return the ANNEX_* bits of the attributes that this flow needs an annex for."""
     return has_labels(flow) * ANNEX_LABELS | flow.has_sctp * ANNEX_SCTP | flow.has_master * ANNEX_MASTER
 
 
 cdef bytes annex_of(const Flow* flow):
+    """Serialize a flow's labels, SCTP state and master into its annex."""
     cdef uint8_t room[ANNEX_BYTES_MAX]
     cdef size_t used = 1
     room[0] = annex_parts(flow)
@@ -38,7 +42,7 @@ cdef bytes annex_of(const Flow* flow):
 
 
 cdef void complete_by(Flow* flow, const uint8_t* annex) noexcept nogil:
-    """What `flow` does not say, from what `annex_of` has made (sync.groups.publisher.with_known)."""
+    """Fill in the attributes that `flow` lacks from its annex, as `publisher.with_known` does."""
     cdef uint8_t lacking = annex[0] & ~annex_parts(flow)
     cdef const uint8_t* at = annex + 1
     if lacking & ANNEX_LABELS:

@@ -1,4 +1,4 @@
-# Flow hash and contribution: sync.wire.flow_hash on plain memory.
+# The flow hash and the contribution: `sync.wire.flow_hash` on C structs.
 
 cdef extern from *:
     ctypedef unsigned long long uint128_t "unsigned __int128"
@@ -14,6 +14,7 @@ cdef uint64_t PRIME_61 = (<uint64_t>1 << 61) - 1
 
 
 cdef inline uint64_t mod_61(uint128_t value) noexcept nogil:
+    """Return `value` modulo the prime 2^61 - 1."""
     # 2^61 = 1 (mod p): the high part is added to the low one. `value` is below 2^123.
     cdef uint64_t folded = <uint64_t>(value & PRIME_61) + <uint64_t>(value >> 61)
     folded = (folded & PRIME_61) + (folded >> 61)
@@ -21,6 +22,7 @@ cdef inline uint64_t mod_61(uint128_t value) noexcept nogil:
 
 
 cdef inline uint64_t fmix64(uint64_t h) noexcept nogil:
+    """Mix the bits of a 64-bit hash."""
     # MurmurHash3 (Austin Appleby, public domain), the 64-bit finaliser.
     h ^= h >> 33
     h *= <uint64_t>0xFF51AFD7ED558CCD
@@ -31,6 +33,7 @@ cdef inline uint64_t fmix64(uint64_t h) noexcept nogil:
 
 
 cdef uint64_t keyed_hash(const HashSecret* secret, const uint8_t* text, size_t size) noexcept nogil:
+    """Return the keyed 64-bit hash of a byte string."""
     cdef uint64_t h = 0
     cdef uint64_t word
     cdef size_t at = 0
@@ -50,7 +53,7 @@ cdef uint64_t keyed_hash(const HashSecret* secret, const uint8_t* text, size_t s
 
 
 cdef size_t flow_text(const Flow* flow, uint8_t* text) noexcept nogil:
-    """Zone, family, protocol and original tuple: 16 or 40 bytes."""
+    """Write a flow's zone, family, protocol and original tuple. Return the size, 16 or 40."""
     cdef size_t size = address_bytes(flow)
     put16(text, flow.zone)
     text[2] = 6 if flow.family == FAMILY_V6 else 4
@@ -63,13 +66,14 @@ cdef size_t flow_text(const Flow* flow, uint8_t* text) noexcept nogil:
 
 
 cdef uint64_t flow_hash(const HashSecret* secret, const Flow* flow) noexcept nogil:
+    """Return the hash that identifies a flow by its zone and original tuple."""
     cdef uint8_t text[HASH_TEXT_BYTES_MAX]
     return keyed_hash(secret, text, flow_text(flow, text))
 
 
 cdef uint64_t flow_contribution(const HashSecret* secret, const Flow* flow, uint32_t incarnation,
                                 const uint8_t* helper, size_t helper_len) noexcept nogil:
-    """`helper_len` is at most 16."""
+    """Return what this incarnation of a flow adds to its digest. `helper_len` is at most 16."""
     cdef uint8_t text[HASH_TEXT_BYTES_MAX]
     cdef size_t size = address_bytes(flow)
     cdef size_t at = flow_text(flow, text)
@@ -80,13 +84,15 @@ cdef uint64_t flow_contribution(const HashSecret* secret, const Flow* flow, uint
     put16(text + at, flow.rsport)
     put16(text + at + 2, flow.rdport)
     at += 4
-    if helper_len:  # memcpy is not defined on a NULL, not even for nothing.
+    if helper_len:  # memcpy is undefined for NULL, even with length 0.
         memcpy(text + at, helper, helper_len)
     return keyed_hash(secret, text, at + helper_len)
 
 
 cdef HashSecret secret_from(bytes secret) except *:
-    """Of the 32 bytes: 8 of the multiplier, 8 of the last step."""
+    """Derive the hash's multiplier and final XOR key from the first 16 of the secret's 32
+    bytes.
+    """
     cdef HashSecret made
     assert len(secret) == 32, len(secret)
     cdef const uint8_t* at = <const uint8_t*><const char*>secret

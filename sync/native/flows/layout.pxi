@@ -1,4 +1,4 @@
-# One flow as plain memory, and what the kernel's byte order needs.
+# A flow as a C struct, its conversion from and to Python, and big-endian accessors.
 
 from libc.stdint cimport int16_t, int32_t, int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
@@ -29,13 +29,13 @@ cdef enum:
     LABELS_BYTES_MAX = 16
 
 cdef enum:
-    # What the reference must handle: `Flow.rich`.
-    RICH_MASTER = 1 << 0  # Of another family.
+    # The bits of `Flow.rich`, each a reason to leave the flow to the reference.
+    RICH_MASTER = 1 << 0  # The master has another address family.
     RICH_SEQADJ = 1 << 1
     RICH_SYNPROXY = 1 << 3
     RICH_HELPER = 1 << 4
     RICH_ODD = 1 << 5
-    RICH_SCTP = 1 << 6  # Or another protocol's state, in a shape that is not known here.
+    RICH_SCTP = 1 << 6  # Any protocol state in an unknown layout.
 
 cdef struct OneTuple:
     uint8_t src[16]
@@ -85,7 +85,7 @@ cdef struct Flow:
     uint8_t has_sctp
     uint8_t has_master
     Sctp sctp
-    OneTuple master  # Zero in its zone, and behind an IPv4 address.
+    OneTuple master  # Its zone and the bytes after an IPv4 address are zero.
 
 
 cdef inline size_t address_bytes(const Flow* flow) noexcept nogil:
@@ -123,7 +123,7 @@ cdef inline void put64(uint8_t* at, uint64_t value) noexcept nogil:
 
 cdef int tuple_from(object flow, uint8_t* src, uint8_t* dst, uint16_t* sport, uint16_t* dport,
                     uint8_t* family, uint8_t* proto) except -1:
-    """A `Tuple` as plain memory; asserts what the codec asserts."""
+    """Copy a Python `Tuple` into C fields, asserting the address lengths."""
     cdef bytes one = flow.src
     cdef bytes two = flow.dst
     family[0] = flow.family
@@ -139,14 +139,14 @@ cdef int tuple_from(object flow, uint8_t* src, uint8_t* dst, uint16_t* sport, ui
 
 
 cdef int key_from(object key, Flow* flow) except -1:
-    """Zone and original tuple of a `FlowKey`."""
+    """Copy the zone and original tuple of a `FlowKey` into a C flow."""
     flow.zone = key.zone
     return tuple_from(key.orig, flow.osrc, flow.odst, &flow.osport, &flow.odport,
                       &flow.family, &flow.proto)
 
 
 cdef int flow_from(object entry, Flow* flow) except -1:
-    """A `FlowEntry` as plain memory; `rich` says what did not fit."""
+    """Copy a `FlowEntry` into a C flow, and record in `rich` what did not fit."""
     cdef uint8_t family = 0
     cdef uint8_t proto = 0
     memset(flow, 0, sizeof(Flow))
@@ -190,7 +190,7 @@ cdef int flow_from(object entry, Flow* flow) except -1:
 
 
 cdef uint8_t text_from(bytes text, uint8_t* room, Flow* flow) except? 0:
-    """1 to 16 bytes into `room`; any other length is odd."""
+    """Copy 1 to 16 bytes into `room` and return their number. Any other length sets RICH_ODD."""
     cdef Py_ssize_t size = len(text)
     if not 1 <= size <= 16:
         flow.rich |= RICH_ODD
@@ -200,6 +200,7 @@ cdef uint8_t text_from(bytes text, uint8_t* room, Flow* flow) except? 0:
 
 
 cdef object tuple_of(const Flow* flow, bint reply):
+    """Return a C flow's original or reply tuple as a Python `Tuple`."""
     cdef size_t size = address_bytes(flow)
     if reply:
         return Tuple(flow.family, flow.proto, flow.rsrc[:size], flow.rdst[:size],
@@ -209,10 +210,12 @@ cdef object tuple_of(const Flow* flow, bint reply):
 
 
 cdef object key_of(const Flow* flow):
+    """Return a C flow's `FlowKey`."""
     return FlowKey(flow.zone, tuple_of(flow, False))
 
 
 cdef object master_of(const Flow* flow):
+    """Return a C flow's master as a Python `Tuple`, or None."""
     cdef const OneTuple* one = &flow.master
     cdef size_t size = 16 if one.family == FAMILY_V6 else 4
     if not flow.has_master:
@@ -221,11 +224,12 @@ cdef object master_of(const Flow* flow):
 
 
 cdef object sctp_of(const Flow* flow):
+    """Return a C flow's `SctpState`, or None."""
     return SctpState(flow.sctp.state, flow.sctp.vtag_orig, flow.sctp.vtag_reply) if flow.has_sctp else None
 
 
 cdef object entry_of(const Flow* flow):
-    """A `FlowEntry`, without what is not here: sequence adjustment, SYNPROXY."""
+    """Convert a C flow to a `FlowEntry`, which lacks sequence adjustment and SYNPROXY."""
     tcp = None
     if flow.has_tcp:
         tcp = TcpState(flow.tcp_state, flow.flags_orig, flow.flags_reply,

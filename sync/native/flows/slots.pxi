@@ -1,11 +1,11 @@
-# Slots of the registry, and one segment of them: a cuckoo table of buckets of eight.
+# The registry's slots. Each segment of them is a cuckoo hash table with buckets of eight.
 #
-# A flow is in one of two buckets: a search looks at sixteen slots at most, a removal clears one.
-# An insertion takes the emptier bucket; if both are full it searches breadth-first for the
-# shortest chain of moves, and makes them only when it ends at an empty slot, so nothing is in the
-# air if there is none: the segment grows by a tenth instead. Both buckets are a multiply-shift of
-# the hash, so a segment may have any number of them; it grows at load 0.97, which keeps a flow
-# below 26 / 0.88 bytes.
+# A flow is in one of two buckets, so a search checks at most sixteen slots and a removal clears
+# one. An insertion takes the emptier bucket. If both are full, it searches breadth-first for the
+# shortest chain of moves that ends at an empty slot, and moves nothing unless it finds one; the
+# segment then grows by a tenth instead. Both buckets are a multiply-shift of the hash, so a
+# segment may have any number of buckets. It grows at load 0.97, which keeps a flow below 26 / 0.88
+# bytes.
 
 cdef enum:
     SLOT_FLAGS = 10
@@ -49,16 +49,19 @@ cdef struct Step:
 
 
 cdef inline uint32_t bucket_first(uint64_t hashed, uint32_t buckets) noexcept nogil:
+    """Return the index of a hash's first candidate bucket."""
     # The upper 32 of the 54 bits, times the number of buckets.
     return <uint32_t>(((hashed >> 32) * buckets) >> 32)
 
 
 cdef inline uint32_t bucket_second(uint64_t hashed, uint32_t buckets) noexcept nogil:
+    """Return the index of a hash's second candidate bucket."""
     cdef uint64_t mixed = (hashed >> SLOT_FLAGS) * <uint64_t>0x9E3779B97F4A7C15
     return <uint32_t>(((mixed >> 32) * buckets) >> 32)
 
 
 cdef inline uint32_t bucket_other(uint64_t hashed, uint32_t buckets, uint32_t bucket) noexcept nogil:
+    """Return the candidate bucket of a hash that is not `bucket`."""
     cdef uint32_t first = bucket_first(hashed, buckets)
     return bucket_second(hashed, buckets) if bucket == first else first
 
@@ -68,7 +71,7 @@ cdef inline bint slot_empty(const Slot* slot) noexcept nogil:
 
 
 cdef inline Slot* bucket_find(Slot* slots, uint64_t hashed) noexcept nogil:
-    """The slot of this hash in a bucket, or NULL."""
+    """Return the slot with this hash in a bucket, or NULL."""
     cdef int i
     for i in range(BUCKET_SLOTS):
         if (slots[i].hashed ^ hashed) >> SLOT_FLAGS == 0 and not slot_empty(&slots[i]):
@@ -77,6 +80,7 @@ cdef inline Slot* bucket_find(Slot* slots, uint64_t hashed) noexcept nogil:
 
 
 cdef inline Slot* bucket_room(Slot* slots) noexcept nogil:
+    """Return an empty slot of a bucket, or NULL."""
     cdef int i
     for i in range(BUCKET_SLOTS):
         if slot_empty(&slots[i]):
@@ -85,6 +89,7 @@ cdef inline Slot* bucket_room(Slot* slots) noexcept nogil:
 
 
 cdef inline int bucket_used(const Slot* slots) noexcept nogil:
+    """Return the number of occupied slots in a bucket."""
     cdef int used = 0
     cdef int i
     for i in range(BUCKET_SLOTS):
@@ -93,7 +98,7 @@ cdef inline int bucket_used(const Slot* slots) noexcept nogil:
 
 
 cdef inline Slot* segment_find(const Segment* segment, uint64_t low) noexcept nogil:
-    """The slot of the hash whose lower 54 bits are `low`, or NULL."""
+    """Return the slot whose hash has `low` as its lower 54 bits, or NULL."""
     cdef uint32_t buckets = segment.capacity // BUCKET_SLOTS
     cdef uint64_t hashed = low << SLOT_FLAGS
     cdef Slot* found
@@ -106,6 +111,7 @@ cdef inline Slot* segment_find(const Segment* segment, uint64_t low) noexcept no
 
 
 cdef inline void bucket_fetch(const Slot* bucket) noexcept nogil:
+    """Prefetch a bucket into the CPU cache."""
     cdef const uint8_t* at = <const uint8_t*>bucket
     prefetch(at, 1)
     prefetch(at + 64, 1)
@@ -114,6 +120,7 @@ cdef inline void bucket_fetch(const Slot* bucket) noexcept nogil:
 
 
 cdef inline void segment_fetch(const Segment* segment, uint64_t hashed) noexcept nogil:
+    """Prefetch both candidate buckets of a hash into the CPU cache."""
     cdef uint32_t buckets = segment.capacity // BUCKET_SLOTS
     cdef const Slot* bucket
     if buckets:
@@ -124,11 +131,13 @@ cdef inline void segment_fetch(const Segment* segment, uint64_t hashed) noexcept
 
 
 cdef Slot* slots_place(Slot* slots, uint32_t buckets, const Slot* item) noexcept nogil:
-    """Put `item`, which is not there; NULL if no chain of moves makes room, and nothing moved."""
+    """Insert a new item and return its slot, or return NULL, with nothing moved, if it does not
+    fit.
+    """
     cdef uint32_t first = bucket_first(item.hashed, buckets)
     cdef uint32_t second = bucket_second(item.hashed, buckets)
     cdef Slot* at = NULL
-    # To the bucket with more room: that leaves few of them full.
+    # Prefer the emptier bucket, so that few buckets fill up.
     if bucket_used(&slots[BUCKET_SLOTS * first]) <= bucket_used(&slots[BUCKET_SLOTS * second]):
         at = bucket_room(&slots[BUCKET_SLOTS * first])
     else:
@@ -141,6 +150,7 @@ cdef Slot* slots_place(Slot* slots, uint32_t buckets, const Slot* item) noexcept
 
 
 cdef inline bint on_the_way(const Step* steps, int step, uint32_t bucket) noexcept nogil:
+    """Return True if the chain of moves that ends at `step` already passes through `bucket`."""
     while step >= 0:
         if steps[step].bucket == bucket:
             return True
@@ -150,7 +160,7 @@ cdef inline bint on_the_way(const Step* steps, int step, uint32_t bucket) noexce
 
 cdef Slot* slots_make_room(Slot* slots, uint32_t buckets, uint32_t first,
                            uint32_t second) noexcept nogil:
-    """A slot of one of these two full buckets, emptied by moves; NULL if none can be found."""
+    """Free a slot in one of two full buckets by cuckoo moves. Return it, or NULL on failure."""
     cdef Step steps[SEARCH_MAX]
     cdef int used = 2 if second != first else 1
     cdef int step = 0
@@ -165,7 +175,7 @@ cdef Slot* slots_make_room(Slot* slots, uint32_t buckets, uint32_t first,
             from_slot = &slots[BUCKET_SLOTS * steps[step].bucket + i]
             other = bucket_other(from_slot.hashed, buckets, steps[step].bucket)
             if on_the_way(steps, step, other):
-                continue  # A chain must not come back to what it has moved already.
+                continue  # A chain must not revisit a bucket.
             room = bucket_room(&slots[BUCKET_SLOTS * other])
             if room != NULL:
                 while True:
@@ -187,8 +197,7 @@ cdef Slot* slots_make_room(Slot* slots, uint32_t buckets, uint32_t first,
 
 
 cdef int segment_resize(Segment* segment, uint32_t capacity, int64_t* allocated) noexcept nogil:
-    """Move into an array of another length; -1 without memory or if they do not fit, and nothing
-    has changed."""
+    """Rehash a segment into `capacity` slots. On failure return -1 and leave it unchanged."""
     cdef Slot* slots = NULL
     cdef uint32_t i
     if capacity:
@@ -208,7 +217,9 @@ cdef int segment_resize(Segment* segment, uint32_t capacity, int64_t* allocated)
 
 
 cdef Slot* segment_add(Segment* segment, const Slot* item, int64_t* allocated) noexcept nogil:
-    """Where `item`, which is not there, was put; NULL without memory."""
+    """Insert a new item, growing the segment if needed. Return its slot, or NULL without
+    memory.
+    """
     cdef uint64_t wanted = segment.count + 1
     cdef uint32_t capacity = segment.capacity
     cdef Slot* at = NULL
@@ -217,7 +228,7 @@ cdef Slot* segment_add(Segment* segment, const Slot* item, int64_t* allocated) n
     while at == NULL:
         capacity += max(capacity // 10, <uint32_t>BUCKET_SLOTS) // BUCKET_SLOTS * BUCKET_SLOTS
         if capacity > 16 * wanted + 64:
-            return NULL  # No memory, or flows whose hashes are all alike: the secret is known.
+            return NULL  # No memory, or hash collisions by someone who knows the secret.
         if segment_resize(segment, capacity, allocated) == 0:
             at = slots_place(segment.slots, capacity // BUCKET_SLOTS, item)
     segment.count += 1
@@ -225,8 +236,9 @@ cdef Slot* segment_add(Segment* segment, const Slot* item, int64_t* allocated) n
 
 
 cdef void segment_remove(Segment* segment, Slot* slot, int64_t* allocated) noexcept nogil:
+    """Clear a slot, and shrink the segment if it has become sparse."""
     memset(slot, 0, sizeof(Slot))
     segment.count -= 1
-    # Give back what a fall has left empty; without memory for the move it stays.
+    # If there is no memory for the move, the segment keeps its size.
     if segment.capacity > 2 * BUCKET_SLOTS and segment.count < segment.capacity // 10 * 7:
         segment_resize(segment, (segment.count + segment.count // 10 + 15) & ~<uint32_t>7, allocated)

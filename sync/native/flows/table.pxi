@@ -1,4 +1,4 @@
-# The registry's table: 1024 segments of slots, the epochs they name, counts and digests by group.
+# The registry's table: 1024 segments of slots, their epochs, and counts and digests by group.
 
 cdef enum:
     GROUPS = 16
@@ -8,7 +8,7 @@ cdef enum:
     PUT_NO_EPOCH = -2
 
 cdef struct Value:
-    # What is known of a flow: sync.flows.registry.Record without what is rich.
+    # `sync.flows.registry.Record` without the rich attributes.
     uint64_t contribution
     uint64_t epoch
     uint32_t incarnation
@@ -29,12 +29,12 @@ cdef struct EpochUse:
 
 
 cdef inline uint8_t status_bits(uint32_t status) noexcept nogil:
-    """The bits of a ct status whose change is published, as the slot keeps them."""
+    """Return the published bits of a conntrack status, packed as a slot stores them."""
     return <uint8_t>((status >> 1 & 3) | (status >> 4 & 4))
 
 
 cdef class FlowTable:
-    """What one node knows of every flow: 26 bytes each, found by the flow hash. Of one thread."""
+    """The native registry's hash table, with a 26-byte record for each flow. Not thread-safe."""
 
     cdef HashSecret secret
     cdef Segment segments[1024]
@@ -46,7 +46,7 @@ cdef class FlowTable:
     cdef uint64_t flows
     cdef int64_t allocated
     cdef dict annexes  # Flow hash -> `annex_of`, of the slots that have SLOT_ANNEX.
-    cdef bytes newest_annex  # Most labelled flows share theirs.
+    cdef bytes newest_annex  # Most labelled flows can share one annex object.
 
     def __cinit__(self, bytes secret):
         self.secret = secret_from(secret)
@@ -54,7 +54,7 @@ cdef class FlowTable:
         self.allocated = sizeof(self.segments) + sizeof(self.groups)
         if self.epoch_index(0) < 0:
             raise MemoryError
-        self.epochs[0].slots = 1  # Epoch 0 always has its number, whatever becomes of others.
+        self.epochs[0].slots = 1  # Epoch 0 always keeps its index.
 
     def __dealloc__(self):
         cdef int i
@@ -64,21 +64,21 @@ cdef class FlowTable:
             free(self.groups[i])
         free(self.epochs)
 
-    # -- inside, without the GIL
+    # -- internals, without the GIL
 
     cdef inline Segment* segment_of(self, uint64_t h) noexcept nogil:
         return &self.segments[h >> HASH_LOW_BITS]
 
     cdef inline Slot* find(self, uint64_t h) noexcept nogil:
-        """Valid until the next put or removal."""
+        """Return the slot of a flow hash, or NULL. It is valid until the next put or removal."""
         return segment_find(self.segment_of(h), h & ((<uint64_t>1 << HASH_LOW_BITS) - 1))
 
     cdef inline void fetch(self, uint64_t h) noexcept nogil:
-        """Bring what `find` will look at into the cache."""
+        """Prefetch the memory that `find` will read for this hash."""
         segment_fetch(self.segment_of(h), h << SLOT_FLAGS)
 
     cdef GroupCounts* group_counts(self, unsigned int group) noexcept nogil:
-        """NULL without memory."""
+        """Return a group's counters, allocating them if needed, or NULL without memory."""
         if self.groups[group] == NULL:
             self.groups[group] = <GroupCounts*>calloc(1, sizeof(GroupCounts))
             if self.groups[group] != NULL:
@@ -86,7 +86,9 @@ cdef class FlowTable:
         return self.groups[group]
 
     cdef int epoch_index(self, uint64_t epoch) noexcept nogil:
-        """The number that stands for `epoch`, made if it is new: PUT_NO_... below 0."""
+        """Return the 16-bit index of an epoch, allocating one if needed, or a negative
+        PUT_NO_*.
+        """
         cdef uint32_t i
         cdef uint32_t unused
         cdef uint32_t room
@@ -118,10 +120,11 @@ cdef class FlowTable:
         return <int>unused
 
     cdef inline uint64_t epoch_of(self, const Slot* slot) noexcept nogil:
+        """Return the epoch that a slot's index stands for."""
         return self.epochs[slot.epoch].epoch
 
     cdef inline void count_in(self, const Slot* slot, uint64_t h, int sign) noexcept nogil:
-        """Into (1) or out of (-1) the digest, the counts and the epoch's use."""
+        """Add a slot to (1), or subtract it from (-1), the digest, counts and epoch usage."""
         cdef GroupCounts* group = self.groups[slot.group_tcp >> 4]
         cdef uint64_t flags = slot.hashed & SLOT_FLAG_MASK
         cdef int i
@@ -136,7 +139,7 @@ cdef class FlowTable:
                     group.flags[i] += sign
 
     cdef bint keep_annex(self, uint64_t h, const Flow* flow) noexcept with gil:
-        """False without memory."""
+        """Store a flow's annex. Return False without memory."""
         annex = annex_of(flow)
         if annex != self.newest_annex:
             self.newest_annex = annex
@@ -147,14 +150,19 @@ cdef class FlowTable:
         del self.annexes[h]
 
     cdef bint complete(self, uint64_t h, Flow* flow) noexcept with gil:
-        """`complete_by` the annex of a flow that has one; whether it says the same then."""
+        """Fill in `flow` from its stored annex. Return True if its annex attributes are
+        unchanged.
+        """
         cdef bytes annex = self.annexes[h]
         complete_by(flow, annex)
         return annex_of(flow) == annex
 
     cdef int put_value(self, uint64_t h, const Value* value, const Flow* flow) noexcept nogil:
-        """Remember a flow, with the annex of `flow`. In one group its flags stay, in one incarnation its TCP state if none
-        is said. 0, or PUT_NO_... and nothing has changed."""
+        """Store a flow's record and annex. Return 0, or PUT_NO_* with nothing changed.
+
+        The flags are kept within one group. A missing TCP state keeps the known one within one
+        incarnation.
+        """
         cdef uint8_t tcp_state
         cdef int epoch = self.epoch_index(value.epoch)
         cdef Slot* slot = self.find(h)
@@ -191,13 +199,14 @@ cdef class FlowTable:
         return 0
 
     cdef void remove_slot(self, uint64_t h, Slot* slot) noexcept nogil:
+        """Remove a flow's slot and annex, and subtract it from the counts."""
         if slot.status & SLOT_ANNEX:
             self.drop_annex(h)
         self.count_in(slot, h, -1)
         segment_remove(self.segment_of(h), slot, &self.allocated)
 
     cdef void flag_slot(self, Slot* slot, uint64_t flags, bint on) noexcept nogil:
-        """Set or clear `flags` of one slot."""
+        """Set or clear `flags` on one slot, and update the group's flag counts."""
         cdef GroupCounts* group = self.groups[slot.group_tcp >> 4]
         cdef uint64_t changed = flags & (~slot.hashed if on else slot.hashed)
         cdef int i
@@ -209,13 +218,13 @@ cdef class FlowTable:
     # -- for Python
 
     def hash(self, key):
-        """The flow hash of a `FlowKey`."""
+        """Return the flow hash of a `FlowKey`."""
         cdef Flow flow
         key_from(key, &flow)
         return flow_hash(&self.secret, &flow)
 
     def contribution(self, entry, uint32_t incarnation):
-        """What this life of the flow adds to the sum of its bucket."""
+        """Return what this incarnation of the flow adds to the sum of its digest bucket."""
         cdef Flow flow
         cdef bytes helper = b"" if entry.helper is None else entry.helper.encode("ascii", "replace")
         assert len(helper) <= 16, helper
@@ -230,7 +239,7 @@ cdef class FlowTable:
         return self.find(self.hash_of(key)) != NULL
 
     cdef uint64_t hash_of(self, object key) except? 0:
-        """Of a `FlowKey`, or the hash itself."""
+        """Return the flow hash of a `FlowKey`, or the argument itself if it is already a hash."""
         cdef Flow flow
         if isinstance(key, int):
             return key
@@ -238,8 +247,11 @@ cdef class FlowTable:
         return flow_hash(&self.secret, &flow)
 
     def get(self, key):
-        """(group, incarnation, epoch, contribution, status, TCP state, user's mark bits,
-        flags, is rich) or None."""
+        """Return a flow's record as a tuple, or None if the flow is unknown.
+
+        The tuple is (group, incarnation, epoch, contribution, status, TCP state, user's mark bits,
+        flags, is rich).
+        """
         cdef Slot* slot = self.find(self.hash_of(key))
         if slot == NULL:
             return None
@@ -252,7 +264,7 @@ cdef class FlowTable:
         )
 
     def annex(self, uint64_t h):
-        """(master, labels, SCTP's state), or None."""
+        """Return a flow's stored (master, labels, SCTP state), or None if it has no annex."""
         cdef Flow flow
         if h not in self.annexes:
             return None
@@ -261,7 +273,9 @@ cdef class FlowTable:
         return master_of(&flow), flow.labels[:flow.labels_len] or None, sctp_of(&flow)
 
     def has_room_for(self, entry):
-        """Do slot and annex hold all that the registry keeps of it?"""
+        """Return True if a slot and an annex can store everything the registry keeps of the
+        entry.
+        """
         cdef Flow flow
         flow_from(entry, &flow)
         return not flow.rich
@@ -269,10 +283,11 @@ cdef class FlowTable:
     def put(self, key, int group, uint32_t incarnation, uint64_t epoch,
             uint64_t contribution, uint32_t status, int tcp_state, uint16_t user_mark, bint rich,
             unsigned int add=0, unsigned int clear=0, entry=None):
-        """Remember a flow as of a version, by the rules of `put_value`, with the annex of `entry`;
-        flags that it had are
-        cleared if they are among `clear`, then those of `add` are set. False if more epochs are in use than
-        have a number."""
+        """Store a flow as `put_value` does, with the annex of `entry`.
+
+        The flags in `clear` are cleared, then those in `add` are set. Return False if no index is
+        left for a new epoch.
+        """
         cdef Value value
         cdef Flow flow
         cdef uint64_t h
@@ -300,13 +315,15 @@ cdef class FlowTable:
         return done == 0
 
     def mark_rich(self, key):
-        """More is known of this flow than is here: leave it to the reference."""
+        """Mark a flow as having data outside this table, so that native code leaves it to
+        Python.
+        """
         cdef Slot* slot = self.find(self.hash_of(key))
         if slot != NULL:
             slot.status |= SLOT_RICH
 
     def remove(self, key):
-        """What `get` gave, and the flow is forgotten."""
+        """Remove a flow, and return what `get` would have returned."""
         cdef uint64_t h = self.hash_of(key)
         known = self.get(h)
         if known is not None:
@@ -314,19 +331,20 @@ cdef class FlowTable:
         return known
 
     def flags(self, key):
-        """Its flags, 0 for an unknown flow."""
+        """Return a flow's flags, or 0 if it is unknown."""
         cdef Slot* slot = self.find(self.hash_of(key))
         return 0 if slot == NULL else slot.hashed & SLOT_FLAG_MASK
 
     def set(self, key, unsigned int flags):
-        """Set these flags; False for an unknown flow."""
+        """Set flags on a flow. Return False if the flow is unknown."""
         return self.change(key, flags, True)
 
     def clear(self, key, unsigned int flags):
-        """Clear these flags; False for an unknown flow."""
+        """Clear flags on a flow. Return False if the flow is unknown."""
         return self.change(key, flags, False)
 
     cdef bint change(self, object key, unsigned int flags, bint on) except -1:
+        """Set or clear flags on a flow. Return False if the flow is unknown."""
         cdef Slot* slot = self.find(self.hash_of(key))
         assert flags <= SLOT_FLAG_MASK, flags
         if slot == NULL:
@@ -335,8 +353,10 @@ cdef class FlowTable:
         return True
 
     def set_all(self, int group, unsigned int flags, *, unsigned int unless=0, buckets=None):
-        """Set these flags on every flow of a group, or of some buckets of it, that has none of
-        the `unless` flags; how many these are."""
+        """Set flags on the group's flows that have no flag of `unless`, and return their number.
+
+        With `buckets`, only the flows in these buckets are considered.
+        """
         cdef uint8_t wanted[256]
         cdef int bucket
         cdef uint64_t found
@@ -365,6 +385,9 @@ cdef class FlowTable:
 
     cdef uint64_t change_all(self, int group, unsigned int flags, unsigned int unless,
                              const uint8_t* wanted, bint on) noexcept nogil:
+        """Set or clear flags on the group's flows in the `wanted` buckets, and return their
+        number.
+        """
         cdef Segment* segment
         cdef Slot* slot
         cdef uint64_t found = 0
@@ -382,12 +405,12 @@ cdef class FlowTable:
         return found
 
     def count(self, int group):
-        """The flows of a group."""
+        """Return the number of flows in a group."""
         assert 0 <= group < GROUPS, group
         return 0 if self.groups[group] == NULL else self.groups[group].flows
 
     def count_flag(self, int group, unsigned int flag):
-        """The flows of a group that have this one flag."""
+        """Return the number of the group's flows that have this single flag."""
         cdef int i
         assert 0 <= group < GROUPS, group
         for i in range(SLOT_FLAGS):
@@ -396,8 +419,10 @@ cdef class FlowTable:
         raise ValueError(f"{flag} is not one flag")
 
     def drop_flagged(self, int group, unsigned int flags):
-        """Forget the flows of a group that have all these flags: how many they were, and the
-        hashes of the rich ones among them."""
+        """Remove the group's flows that have all these flags.
+
+        Return their number, and the hashes of the rich ones among them.
+        """
         cdef Segment* segment
         cdef Slot* slot
         cdef uint64_t h
@@ -418,13 +443,13 @@ cdef class FlowTable:
                     capacity = segment.capacity
                     self.remove_slot(h, slot)
                     if segment.capacity != capacity:
-                        i = 0  # All have moved; else only the next one, into its place.
+                        i = 0  # The segment was resized, so all slots have moved.
                 else:
                     i += 1
         return before - self.flows, rich
 
     def digest(self, int group):
-        """(sum, count) of each of the 256 buckets of a group."""
+        """Return the (sum, count) of each of a group's 256 digest buckets."""
         cdef int i
         assert 0 <= group < GROUPS, group
         cdef GroupCounts* counts = self.groups[group]
@@ -434,5 +459,5 @@ cdef class FlowTable:
 
     @property
     def allocated_bytes(self):
-        """Everything allocated for it, in bytes."""
+        """The memory allocated for the table, in bytes."""
         return self.allocated

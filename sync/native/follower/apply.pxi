@@ -1,14 +1,13 @@
-# The receiving path: deltas that were delivered -> registry -> a batch of ctnetlink requests.
+# The receiving path: delivered deltas -> registry -> a batch of ctnetlink requests.
 #
-# It does what sync.groups.replica.ReplicaTable and sync.conntrack.applier.Applier do where nothing is special: the
-# group is known and not held here, the sender is the node of the group's newest epoch and speaks
-# under it, no version goes back, the flow is not rich, and nothing is expected of it. At anything
-# else it stops, having changed nothing; the caller sends the batch and gives this one delta to the
-# reference.
+# This does the work of `ReplicaTable` and `Applier` in the ordinary case: the group is known and
+# not held here, the sender publishes under the group's newest epoch, which is its own, no version
+# goes backwards, and the flow is not rich and has no expectations. At any other delta it stops
+# without a change. The caller then sends the batch and passes that one delta to the reference.
 
 cdef enum:
     WATCHED_BYTES = 8192
-    # What the longest datagram can have, at 26 bytes a delta.
+    # The most deltas in the longest datagram, at 26 bytes each.
     PREPARED_MAX = 80
 
 cdef enum:
@@ -28,7 +27,10 @@ cdef struct ReplicaView:
 
 
 cdef class Receiver:
-    """Deltas in, a batch of requests out. Of one thread, with its FlowTable and its Batch."""
+    """Applies ordinary deltas to the registry, and builds a batch of kernel requests for them.
+
+    It must be used by the same thread as its FlowTable and Batch.
+    """
 
     cdef FlowTable table
     cdef dict groups
@@ -42,7 +44,7 @@ cdef class Receiver:
     cdef uint64_t destroy_unknown
     cdef uint64_t regressions
     cdef uint8_t newest_op
-    # The deltas of one datagram, of which those before `next_prepared` are taken.
+    # The decoded deltas of one datagram. Those before `next_prepared` are applied.
     cdef NativeDelta* prepared
     cdef uint64_t hashes[80]
     cdef uint32_t prepared_count
@@ -61,27 +63,33 @@ cdef class Receiver:
     def __dealloc__(self):
         free(self.prepared)
 
-    # -- what goes the other way
+    # -- flows that are left to the reference
 
     def watch(self, key):
-        """Something is expected of this flow, or parked until it comes: from now on the reference
-        handles it (and, harmlessly, the few whose hash begins alike)."""
+        """Leave a flow to the reference from now on, because it has installed or parked
+        expectations.
+
+        The few flows whose hashes share the top 16 bits are harmlessly left to it too.
+        """
         cdef uint32_t bit = <uint32_t>(self.table.hash_of(key) >> 48)
         if not self.watched[bit >> 3] >> (bit & 7) & 1:
             self.watched[bit >> 3] |= 1 << (bit & 7)
             self.watched_count += 1
 
     def unwatch_all(self):
+        """Stop leaving any flow to the reference because of its expectations."""
         memset(self.watched, 0, sizeof(self.watched))
         self.watched_count = 0
 
     cdef inline bint is_watched(self, uint64_t h) noexcept nogil:
+        """Return True if the flow with this hash may have expectations."""
         cdef uint32_t bit = <uint32_t>(h >> 48)
         return self.watched_count != 0 and self.watched[bit >> 3] >> (bit & 7) & 1
 
     # -- deltas
 
     cdef int look(self) except -1:
+        """Copy the state of the Python `ReplicaGroup` objects into C structs."""
         cdef ReplicaView* view
         memset(self.views, 0, sizeof(self.views))
         for number, group in self.groups.items():
@@ -95,22 +103,25 @@ cdef class Receiver:
         return 0
 
     def check(self, bytes payload not None, header_epoch):
-        """`check_deltas`."""
+        """Validate a payload. Return None, or the reason as `check_deltas` does."""
         return check_deltas(payload, header_epoch)
 
     def take(self, bytes payload not None, uint32_t at, uint64_t header_epoch, int sender_id):
-        """Handle live deltas from offset `at` on: where it stopped. That is the end; or the batch
-        is full; or the delta there is one for the reference."""
+        """Apply live deltas from offset `at`, and return the offset at which processing stopped.
+
+        It stops at the end, when the batch is full, or at a delta that needs the reference.
+        """
         return self.walk(payload, at, header_epoch, sender_id, 0)
 
     def take_snapshot(self, bytes payload not None, uint32_t at, uint64_t header_epoch, int group):
-        """As `take`, the entries of a snapshot of `group` that its holder has answered for."""
+        """Apply the deltas of a snapshot of `group` from offset `at`, and stop as `take` does."""
         assert 1 <= group < 16, group
         return self.walk(payload, at, header_epoch, 0, group)
 
     cdef uint32_t walk(
         self, bytes payload, uint32_t at, uint64_t header_epoch, int sender_id, int snapshot
     ) except? 0xFFFFFFFF:
+        """Apply a payload's live deltas, or those of group `snapshot`. Return where it stopped."""
         cdef const uint8_t* base = <const uint8_t*><const char*>payload
         cdef uint32_t total = <uint32_t>len(payload)
         cdef NativeDelta d
@@ -136,8 +147,10 @@ cdef class Receiver:
         return at
 
     cdef bint prepare(self, bytes payload, uint32_t at, uint64_t header_epoch) except -1:
-        """Read all deltas of a payload of at most PREPARED_MAX, from offset `at` on, and have the
-        registry's memory for them on its way. False if the reference is to read them."""
+        """Decode a payload's deltas from offset `at`, and prefetch their registry slots.
+
+        Return False if the reference must read them, or if there are more than PREPARED_MAX.
+        """
         cdef const uint8_t* base = <const uint8_t*><const char*>payload
         cdef uint32_t total = <uint32_t>len(payload)
         cdef uint32_t count = 0
@@ -157,7 +170,7 @@ cdef class Receiver:
         return True
 
     cdef bint take_prepared(self, bytes payload, uint64_t header_epoch, int sender_id) except -1:
-        """As `take`, the live deltas that were prepared: whether all are done."""
+        """Apply the live deltas that `prepare` has decoded. Return True if all are done."""
         self.batch.begin(payload, header_epoch)
         while self.next_prepared < self.prepared_count:
             if self.batch.is_full():
@@ -171,18 +184,22 @@ cdef class Receiver:
         return True
 
     cdef uint32_t waiting(self) except? 0:
-        """Where in its payload the prepared delta begins that is to be taken next."""
+        """Return the payload offset of the next prepared delta that is not applied yet."""
         assert self.next_prepared < self.prepared_count
         return self.prepared[self.next_prepared].start
 
     cdef inline bint on_live(self, NativeDelta* d, uint64_t h, int sender_id) except -1:
+        """Apply one live delta. Return False if it needs the reference."""
         return self.on_destroy(d, h, sender_id) if d.destroy else self.on_upsert(d, h, sender_id)
 
     def sweep(self, bytes dump not None, uint32_t at, int group, bint passing=False):
-        """Delete what one receive of a dump shows of the group, or of the buckets that a repair of
-        it is about, and the registry does not know or the snapshot has not named. `passing`: of
-        all buckets what it does not know; what it knows has passed. (Where it stopped, how many):
-        that is the end, or the batch is full. Raises MalformedMessageError."""
+        """Queue deletions for the group's entries in a raw dump that the holder does not have.
+
+        These are the entries, within the requested buckets, that the registry does not know or the
+        snapshot did not contain. With `passing`, all unknown entries are deleted, and known ones
+        have UNPASSED cleared. Return the offset reached, which is the end unless the batch is
+        full, and the number of deletions. Raises MalformedMessageError.
+        """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
         cdef const uint8_t* here = base + at
         cdef const uint8_t* end = base + len(dump)
@@ -223,7 +240,9 @@ cdef class Receiver:
         return <uint32_t>(here - base), found
 
     cdef inline bint authorized(self, const ReplicaView* group, const Slot* slot, const NativeDelta* d, int sender_id) noexcept nogil:
-        """Its word counts and is not special. Else the reference says what comes of it."""
+        """Return True if the delta is from the group's holder, under the current epoch, and not
+        outdated.
+        """
         if not group.known or group.active or d.epoch != group.epoch or d.count:
             return False
         if <int>(d.epoch & 0xFF) != sender_id:
@@ -231,15 +250,17 @@ cdef class Receiver:
         return slot == NULL or not self.is_older(d, slot)
 
     cdef inline bint is_older(self, const NativeDelta* d, const Slot* slot) noexcept nogil:
+        """Return True if the delta's epoch is older than the flow's recorded one."""
         return d.epoch < self.table.epoch_of(slot)
 
     cdef inline bint is_plain(self, const Slot* slot, unsigned int number) noexcept nogil:
-        """Unknown, or known in this group and not rich."""
+        """Return True if the flow is unknown, or is known in this group and not rich."""
         return slot == NULL or (
             <unsigned int>(slot.group_tcp >> 4) == number and not slot.status & SLOT_RICH
         )
 
     cdef bint on_upsert(self, NativeDelta* d, uint64_t h, int sender_id) except -1:
+        """Apply a live Upsert. Return False, with nothing changed, if it needs the reference."""
         cdef unsigned int number = d.flow.mark >> 28
         cdef ReplicaView* group = &self.views[number]
         cdef Slot* slot
@@ -259,12 +280,15 @@ cdef class Receiver:
         return True
 
     cdef bint on_snapshot_entry(self, NativeDelta* d, uint64_t h, int number) except -1:
+        """Apply one flow of a snapshot. Return False, with nothing changed, if it needs the
+        reference.
+        """
         cdef Slot* slot
         if d.flow.rich or <int>(d.flow.mark >> 28) != number or d.count:
             return False
         slot = self.table.find(h)
         if slot != NULL and slot.hashed & FLAG_TOUCHED:
-            return True  # The stream knows better.
+            return True  # The stream has newer data.
         if h in self.groups[number].dead:
             return True
         if not self.is_plain(slot, number) or self.is_watched(h):
@@ -279,6 +303,7 @@ cdef class Receiver:
         return True
 
     cdef bint on_destroy(self, NativeDelta* d, uint64_t h, int sender_id) except -1:
+        """Apply a live Destroy. Return False if it needs the reference."""
         cdef Slot* slot = self.table.find(h)
         cdef unsigned int number
         cdef int other
@@ -303,7 +328,7 @@ cdef class Receiver:
         return True
 
     cdef bint note_death(self, int number, uint64_t h) except -1:
-        """Remember that the stream destroyed it, for the snapshot under way."""
+        """Keep a tombstone for a flow destroyed during a snapshot. Return False at the limit."""
         cdef set dead = self.groups[number].dead
         if len(dead) >= self.tombstones_max:
             return False
@@ -311,7 +336,10 @@ cdef class Receiver:
         return True
 
     cdef bint put(self, NativeDelta* d, const ReplicaView* group, uint64_t h, Slot* slot) noexcept:
-        """ReplicaTable._flow_op. False, with nothing changed, if the table has no room."""
+        """Store a flow and queue its create, update or replace, as `ReplicaTable._flow_op` does.
+
+        Return False, with nothing changed, if the table has no room.
+        """
         cdef Value value
         cdef uint8_t op = APPLY_UPDATE
         cdef uint8_t known = TCP_STATE_NONE
@@ -335,7 +363,8 @@ cdef class Receiver:
                 same and not stale and known != TCP_STATE_NONE and d.flow.tcp_state < known
                 and self.table.epoch_of(slot) == d.epoch
             ):
-                # Never back within one version: a snapshot can run ahead of the stream.
+                # Within one version the state never goes back: a snapshot can run ahead of the
+                # stream.
                 op = APPLY_UPDATE_WITHOUT_TCP
                 value.tcp_state = known
         if stale or (not same and (slot != NULL or group.suspect)):
@@ -354,6 +383,7 @@ cdef class Receiver:
         return True
 
     cdef void ask(self, const NativeDelta* d, uint8_t op) noexcept:
+        """Append the kernel requests for one operation to the batch."""
         cdef Batch batch = self.batch
         cdef uint8_t* out = batch.next()
         if op == APPLY_CREATE:
@@ -368,9 +398,9 @@ cdef class Receiver:
         batch.ops += 1
 
     def take_counters(self):
-        """What ReplicaTable would have counted, since the last call; None for nothing."""
+        """Return and reset the counts for `ReplicaTable.counters`, or None if all are zero."""
         if not (self.destroy_unknown or self.regressions):
-            return None  # Asked at each turn, and nearly always so.
+            return None  # This is the usual case, on every turn.
         found = {"destroy_unknown": self.destroy_unknown, "tcp_regressions_refused": self.regressions}
         self.destroy_unknown = self.regressions = 0
         return {name: count for name, count in found.items() if count}

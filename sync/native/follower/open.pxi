@@ -1,9 +1,9 @@
-# A socket's datagrams -> opened, in order, into the receiver's batch.
+# Datagrams from a socket -> decrypted, in order -> the receiver's batch.
 #
-# It does what sync.wire.datagram.Opener, sync.peers.inbox.Inbox and sync.peers.incoming_stream.StreamReceiver do with the next
-# datagram of an accepted session of which nothing is missing, and with copies of what is applied.
-# At anything else it stops, having changed nothing; the caller gives that one datagram to the
-# reference. What is forged costs a copied datagram one look at its header, as there.
+# This does the work of `Opener`, `Inbox` and `StreamReceiver` for the next datagram of an accepted
+# session without gaps, and for duplicates of applied datagrams. At any other datagram it stops
+# without a change, and the caller passes that one to the reference. As in the reference, a
+# duplicate costs only a check of its header.
 
 cdef enum:
     # sync.wire.datagram
@@ -16,7 +16,7 @@ cdef enum:
 
 cdef enum:
     ARRIVALS = 64
-    # sync.peers.transport.DATAGRAM_BYTES_MAX, and a bit, lest all begin in one cache set.
+    # sync.peers.transport.DATAGRAM_BYTES_MAX. The stride is larger, to spread the cache sets.
     ARRIVAL_BYTES = 2048
     ARRIVAL_STRIDE = 2048 + 192
 
@@ -32,11 +32,11 @@ cdef enum:
     WAITED_MAX = 256
 
 cdef struct Stream:
-    # sync.peers.incoming_stream: an accepted session, as of the last `stand`, and what it was opened with.
+    # An accepted session as of the last `stand`, and the key that decrypts it.
     uint64_t session
     uint64_t delivered
     bint accepted
-    bint plain  # Nothing is buffered or missed.
+    bint plain  # Nothing is buffered or missing.
     bint moved
     bint keyed
     uint8_t key_id
@@ -49,9 +49,12 @@ cdef struct Sealed:
 
 
 cdef class Arrivals:
-    """Takes what it may of what waits in a socket. `load`, then `run` until it says EMPTY, doing
-    each time what it asks for: FULL, send the batch; RAW, `last` is for the reference; UNKEYED,
-    likewise, and then `use_key`; REST, `rest` is for the reference."""
+    """Receives, decrypts and applies the peers' datagrams natively, as far as they are ordinary.
+
+    Call `load`, then `run` until it returns EMPTY. On FULL, send the batch. On RAW, pass `last` to
+    the reference. On UNKEYED, do the same and then call `use_key`. On REST, pass `rest` to the
+    reference.
+    """
 
     EMPTY = OPEN_EMPTY
     FULL = OPEN_FULL
@@ -68,13 +71,13 @@ cdef class Arrivals:
     cdef unsigned int filled
     cdef unsigned int next
     cdef Stream streams[64]
-    cdef list aeads  # Of each sender, that of `keyed_session`.
+    cdef list aeads  # For each sender, the cipher of `keyed_session`.
     cdef Sealed stamps[256]
     cdef unsigned int stamped
     cdef readonly uint64_t copies
-    cdef int stopped  # Why `turns` did, for the next `run` to say.
-    cdef readonly double applied_at  # When `turns` has given the kernel its last batch.
-    # Of the datagram whose deltas are being taken.
+    cdef int stopped  # Why `turns` stopped. The next `run` returns it.
+    cdef readonly double applied_at  # When `turns` sent its last batch to the kernel.
+    # The datagram whose deltas are being applied.
     cdef bytes payload
     cdef uint64_t epoch
     cdef uint8_t sender
@@ -96,10 +99,10 @@ cdef class Arrivals:
     def __dealloc__(self):
         free(self.buffer)
 
-    # -- what the caller says
+    # -- state from the caller
 
     def use_key(self, int sender_id, uint64_t session, int key_id, bytes key not None):
-        """Of a session of which the reference has opened something with this key."""
+        """Set a session's key, after the reference has decrypted a datagram with it."""
         cdef Stream* s = self.stream_of(sender_id)
         assert 0 <= key_id < 256, key_id
         self.aeads[sender_id] = Aead(key)
@@ -108,7 +111,7 @@ cdef class Arrivals:
         s.key_id = <uint8_t>key_id
 
     def forget_keys(self):
-        """The cluster has other keys now."""
+        """Discard all session keys, because the keyring has changed."""
         cdef Stream* s
         cdef int i
         for i in range(WIRE_SENDERS):
@@ -117,7 +120,9 @@ cdef class Arrivals:
             self.aeads[i] = None
 
     def stand(self, int sender_id, uint64_t session, uint64_t delivered, bint plain):
-        """Where this sender's accepted session stands."""
+        """Set a sender's accepted session, its delivered seq, and whether it has no gaps
+        (`plain`).
+        """
         cdef Stream* s = self.stream_of(sender_id)
         s.session = session
         s.delivered = delivered
@@ -132,11 +137,12 @@ cdef class Arrivals:
     # -- the socket
 
     def load(self, int fd, unsigned int limit):
-        """Take up to `limit` datagrams from a socket: how many. Raises OSError."""
+        """Read up to `limit` datagrams from a socket, and return their number. Raises OSError."""
         assert not self.stamped, "the last ones are not all done"
         return self.receive(fd, limit)
 
     cdef int receive(self, int fd, unsigned int limit) except -1:
+        """Fill the buffer with one recvmmsg call, and return the number of datagrams."""
         cdef int got
         assert self.next == self.filled, "the last ones are not all done"
         assert 0 < limit <= ARRIVALS, limit
@@ -150,7 +156,7 @@ cdef class Arrivals:
         return got
 
     def feed(self, datagrams):
-        """As `load`, these instead of a socket's."""
+        """Load these datagrams as if they had been read from a socket."""
         cdef bytes one
         cdef unsigned int i = 0
         assert self.next == self.filled and not self.stamped and len(datagrams) <= ARRIVALS
@@ -162,21 +168,26 @@ cdef class Arrivals:
 
     @property
     def pending(self):
-        """Has `run` anything to do or to say?"""
+        """Whether `run` has work to do or a stop reason to return."""
         return self.stopped != OPEN_EMPTY or self.payload is not None or self.next < self.filled
 
     def run(self):
-        """Why it stopped."""
+        """Process the loaded datagrams, and return why it stopped: EMPTY, FULL, RAW, UNKEYED or
+        REST.
+        """
         cdef int why = self.stopped
         self.stopped = OPEN_EMPTY
         self.receiver.look()
         return why or self.go_on()
 
     def turns(self, list sockets not None, list others not None, int kernel, double until, unsigned int limit):
-        """Waits for datagrams and applies them, turn after turn: until one of the descriptors `others`
-        is readable, a signal comes, it is `until` by CLOCK_MONOTONIC, the kernel refuses something, or
-        `run` would stop. Then send the batch, and `run`. Says which of the `sockets` was read last,
-        how many requests the `kernel` has taken, and how many of these were `Batch.absent`."""
+        """Wait for datagrams and write their deltas to the kernel, in a loop without Python.
+
+        The loop ends when a descriptor in `others` is readable, on a signal, at `until`
+        (CLOCK_MONOTONIC), when the kernel refuses a request, or when `run` would stop. The caller
+        then sends the batch and calls `run`. Return the index of the socket read last, the number
+        of requests that the kernel took, and how many of them were `Batch.absent`.
+        """
         cdef pollfd fds[256]
         cdef Batch batch = self.receiver.batch
         cdef int ours = len(sockets)
@@ -219,6 +230,7 @@ cdef class Arrivals:
         return last, writes, absent
 
     cdef void note_applied(self) noexcept:
+        """Record the current time as the application time of the datagrams that have none yet."""
         cdef unsigned int i = self.stamped
         cdef timespec now
         if i and not self.stamps[i - 1].applied_ns:
@@ -229,6 +241,7 @@ cdef class Arrivals:
                 self.stamps[i].applied_ns = now.tv_sec * 1000000000 + now.tv_nsec
 
     cdef int go_on(self) except -1:
+        """Continue with the current datagram and the loaded ones, and return why it stopped."""
         cdef int why
         if self.payload is not None:
             why = self.take()
@@ -243,22 +256,23 @@ cdef class Arrivals:
         return OPEN_EMPTY
 
     def last(self):
-        """The datagram that `run` stopped at."""
+        """Return the datagram at which `run` stopped."""
         assert 0 < self.next <= self.filled
         return (<const char*>self.vectors[self.next - 1].iov_base)[:self.headers[self.next - 1].msg_len]
 
     def rest(self):
-        """Of the payload of the datagram that `run` stopped at, what was not taken: (sender, seq,
-        deltas, epoch)."""
+        """Return (sender, seq, remaining deltas, epoch) of the datagram in which `run` stopped."""
         assert self.payload is not None
         payload, self.payload = self.payload, None
         cdef uint32_t at = self.receiver.waiting()
         return self.sender, self.streams[self.sender].delivered, payload[at:], self.epoch
 
     def moved(self):
-        """(sender, delivered) of each session that went on since it was said where it
-        stands; (sender, time of sealing in ns, and of its application by `turns` or 0) of each
-        datagram since the last call."""
+        """Return and reset the progress since the last call, as two lists.
+
+        The first has (sender, delivered seq) for each session that advanced. The second has
+        (sender, send time in ns, application time by `turns` or 0) for each datagram.
+        """
         cdef Stream* s
         cdef int i
         found = []
@@ -277,6 +291,9 @@ cdef class Arrivals:
     # -- one datagram
 
     cdef int one(self, const uint8_t* d, uint32_t size) except -1:
+        """Check, decrypt and apply one datagram. Return OPEN_EMPTY if done, or else why it
+        stopped.
+        """
         cdef Stream* s
         cdef Sealed* stamp
         cdef uint64_t seq
@@ -316,7 +333,7 @@ cdef class Arrivals:
         return self.take()
 
     cdef bytes opened(self, const uint8_t* d, uint32_t length):
-        """None if the tag does not hold."""
+        """Decrypt a datagram and return its payload, or None if authentication fails."""
         cdef bytes payload = PyBytes_FromStringAndSize(NULL, length)
         cdef Aead aead = self.aeads[d[12]]
         cdef uint8_t nonce[12]
@@ -328,7 +345,9 @@ cdef class Arrivals:
         return None
 
     cdef int take(self) except -1:
-        """The deltas of `payload` that are not taken yet."""
+        """Apply the current datagram's remaining deltas. Return OPEN_EMPTY, OPEN_FULL or
+        OPEN_REST.
+        """
         if self.receiver.take_prepared(self.payload, self.epoch, self.sender):
             self.payload = None
             return OPEN_EMPTY

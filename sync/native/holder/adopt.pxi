@@ -1,14 +1,14 @@
-# A dump of a held group -> requests that adopt its flows, and the deltas that say them: what
-# sync.groups.own_pass.OwnPass does with known, plain TCP and UDP flows that no event has named.
+# A dump of a held group -> the requests that adopt its flows, and the deltas that publish them.
+# This is the work of a pass for known, plain TCP and UDP flows that have had no event meanwhile.
 
 cdef enum:
-    # Behind the timeouts of the TCP states.
+    # The indexes that follow the timeouts of the TCP states.
     TIMEOUT_UDP = 16
     TIMEOUT_UDP_STREAM = 17
 
 
 cdef class Adopter:
-    """Of one pass and one thread, with a batch of its own."""
+    """Adopts and publishes the ordinary flows of one pass natively. Not thread-safe."""
 
     cdef FlowTable table
     cdef Batch batch
@@ -21,8 +21,9 @@ cdef class Adopter:
     def __cinit__(self, FlowTable table not None, *, uint32_t group, uint64_t epoch, uint32_t node_id,
                   bint refresh, tcp_timeouts_s, udp_timeouts_s, uint32_t slow_flags, uint32_t adopted,
                   uint32_t liberal):
-        """Timeouts by TCP state, and of UDP before and after it is assured. The last three are flags of
-        the registry; flows with one of the `slow_flags` are left to the reference."""
+        """The timeouts are by TCP state, and for UDP before and after ASSURED. The last three
+        arguments are registry flags. Flows with one of the `slow_flags` are left to the reference.
+        """
         assert 1 <= group < GROUPS and len(tcp_timeouts_s) <= TIMEOUT_UDP
         self.table, self.batch = table, Batch()
         self.group, self.epoch, self.node_id, self.refresh = group, epoch, node_id, refresh
@@ -38,9 +39,12 @@ cdef class Adopter:
         free(self.said)
 
     def walk(self, bytes dump not None, uint32_t room, apply):
-        """`apply` gives a batch to the kernel, and clears it. Says how many entries were dealt with, how
-        many of them were adopted, (deltas, count) of at most `room` bytes each, and the messages that
-        the reference must read. Raises MalformedMessageError."""
+        """Adopt and encode the ordinary entries of a raw dump chunk.
+
+        `apply` must send a batch to the kernel and clear it. Return the number of entries handled,
+        the number adopted, a list of (deltas, count) of at most `room` bytes each, and the
+        messages left to the reference. Raises MalformedMessageError.
+        """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
         cdef const uint8_t* here = base
         cdef Said* said = self.said
@@ -81,6 +85,7 @@ cdef class Adopter:
         return entries, self.adopted, runs, b"".join(rest)
 
     cdef bint is_plain(self, const Flow* flow, uint64_t h, const Slot* slot) noexcept nogil:
+        """Return True if this is a known, ordinary TCP or UDP flow of the group."""
         if slot == NULL or slot.status & SLOT_RICH or slot.hashed & self.slow_flags:
             return False
         if flow.rich or flow.status & (STATUS_SEQ_ADJUST | STATUS_EXPECTED) or not is_family(flow.family):
@@ -92,7 +97,9 @@ cdef class Adopter:
         return flow.tcp_state <= TCP_CLOSE and not is_another_life(self.table, h, slot, flow)
 
     cdef bint one(self, NativeDelta* d) noexcept:
-        """False, with nothing changed, if it is for the reference."""
+        """Adopt and publish one entry. Return False, with nothing changed, if it needs the
+        reference.
+        """
         cdef Flow* flow = &d.flow
         cdef uint64_t h = flow_hash(&self.table.secret, flow)
         cdef Slot* slot = self.table.find(h)
@@ -114,7 +121,7 @@ cdef class Adopter:
         if adopts:
             self.batch.add(d, APPLY_ADOPT, write_adopt(self.batch.next(), flow, True, self.timeouts_s[kind], True, flow.mark))
             if flow.has_tcp and flags & TCPF_LIBERAL and flags & TCPF_MAXACK:
-                # own_pass._may_be_outdated. A failure counts as one of the adoption.
+                # See `_may_be_outdated` of the pass. A failure counts as a failed adoption.
                 self.batch.add(d, APPLY_ADOPT, write_loosen(self.batch.next(), flow))
             self.batch.ops += 1
             self.table.flag_slot(slot, self.adopted_flag, True)
@@ -122,7 +129,11 @@ cdef class Adopter:
         return True
 
     cdef bint say(self, const Flow* flow, uint64_t h, Slot* slot) noexcept:
-        """Publisher.publish. A slot that is put again stays where it is."""
+        """Encode the flow's delta if the peers need one, and update its record. Return False on
+        failure.
+
+        The slot does not move.
+        """
         cdef bint current = self.table.epoch_of(slot) == self.epoch
         cdef Stamp stamp
         cdef Value value

@@ -1,5 +1,5 @@
-# One conntrack event -> the registry and deltas: sync.groups.publisher.Publisher.on_event, where it is
-# plain. Whatever is not gives SLOW, before anything has changed.
+# One conntrack event -> the registry and deltas, as `Publisher.on_event` does for plain flows. Any
+# other event returns SLOW before anything has changed.
 
 cdef enum:
     DONE = 0
@@ -27,25 +27,25 @@ cdef struct Death:
     uint32_t group
 
 cdef struct Holding:
-    # What this node holds now, and what the reference wants to see of it.
+    # The groups that this node holds, and the flags of the flows to leave to the reference.
     uint64_t epochs[16]
     uint8_t held[16]
     uint8_t passing[16]
-    uint8_t labelled  # Each first word is looked up: the event may leave labels out.
+    uint8_t labelled  # Look each new flow up, because its event may omit labels.
     uint32_t slow_flags
     uint32_t passed_by
     uint32_t unpassed
     uint32_t own_port
-    int kernel  # A request socket, for look-ups.
+    int kernel  # A request socket, for lookups.
 
 cdef struct Said:
-    # Deltas on their way out, and what they were.
+    # The encoded deltas that wait to be sent, and their counters.
     uint32_t runs_used
     uint32_t deaths_used
     uint32_t used
     uint32_t room
     uint64_t counts[3]
-    uint64_t echoes  # Events of our own doing, since ever: the socket has no filter.
+    uint64_t echoes  # All events that hafw-syncd caused itself, seen if there is no filter.
     uint64_t lookups
     Run runs[512]
     Death deaths[512]
@@ -53,7 +53,9 @@ cdef struct Said:
 
 
 cdef class Incarnations:
-    """splitmix64 (Steele, Lea, Flood 2014): the numbers of lives. Not secret, only different."""
+    """A fast, non-cryptographic random source for flow incarnations: splitmix64 (Steele et al.
+    2014).
+    """
 
     cdef uint64_t state
 
@@ -68,20 +70,20 @@ cdef class Incarnations:
         return z ^ (z >> 31)
 
     def getrandbits(self, int bits):
-        """As `random.Random` has it; up to 64."""
+        """Return a random integer of up to 64 bits, like `random.Random.getrandbits`."""
         assert 1 <= bits <= 64, bits
         return self.next() >> (64 - bits)
 
 
 cdef inline uint8_t* said_room(Said* said) noexcept nogil:
-    """Room for one delta more, or NULL."""
+    """Return where the next delta can be written in the output buffer, or NULL if it is full."""
     if said.used + DELTA_BYTES_MAX > OUT_BYTES or said.runs_used == RUNS_MAX:
         return NULL
     return said.out + said.used
 
 
 cdef void said_more(Said* said, uint64_t epoch, uint32_t size, int what) noexcept nogil:
-    """A delta of `size` bytes was written to `said_room`: append it to the last run if it fits."""
+    """Account for a delta just written to the output buffer, extending the last run if it fits."""
     cdef Run* run = NULL
     if said.runs_used:
         run = &said.runs[said.runs_used - 1]
@@ -101,7 +103,9 @@ cdef void said_more(Said* said, uint64_t epoch, uint32_t size, int what) noexcep
 
 
 cdef inline bint has_room(const Said* said) noexcept nogil:
-    """For what one event may need: two deltas in two runs, and a death."""
+    """Return True if the output buffer can take any one event: two deltas, two runs and a
+    death.
+    """
     return (
         said.used + 2 * DELTA_BYTES_MAX <= OUT_BYTES
         and said.runs_used + 2 <= RUNS_MAX
@@ -110,10 +114,12 @@ cdef inline bint has_room(const Said* said) noexcept nogil:
 
 
 cdef inline bint is_publishable(const Flow* flow) noexcept nogil:
+    """Return True if the flow should be replicated yet. TCP and SCTP must first be ASSURED."""
     return flow.status & STATUS_ASSURED or flow.proto not in (PROTO_TCP, PROTO_SCTP)
 
 
 cdef inline bint is_as_said(const Flow* flow, const Slot* slot) noexcept nogil:
+    """Return True if the flow's status, TCP state and user mark equal those last published."""
     return (
         status_bits(flow.status) == slot.status & 7
         and (not flow.has_tcp or flow.tcp_state == slot.group_tcp & 15)
@@ -122,18 +128,21 @@ cdef inline bint is_as_said(const Flow* flow, const Slot* slot) noexcept nogil:
 
 
 cdef inline bint is_stateless(const Flow* flow) noexcept nogil:
+    """Return True if a TCP or SCTP flow lacks its protocol state."""
     return (flow.proto == PROTO_TCP and not flow.has_tcp) or (flow.proto == PROTO_SCTP and not flow.has_sctp)
 
 
 cdef inline bint with_known(FlowTable table, uint64_t h, const Slot* slot, Flow* flow) noexcept nogil:
-    """Add what an event leaves out; whether the annex is as it was said."""
+    """Fill in what an event omits from the flow's annex. Return True if the annex is unchanged."""
     if not has_labels(flow):
         flow.labels_len = 0
     return table.complete(h, flow) if slot != NULL and slot.status & SLOT_ANNEX else not annex_parts(flow)
 
 
 cdef bint is_another_life(FlowTable table, uint64_t h, const Slot* slot, const Flow* flow) noexcept nogil:
-    """Of the same tuple, and its beginning was not heard (sync.groups.publisher.is_reborn)."""
+    """Return True if the flow is a new connection on the slot's tuple, as
+    `publisher.is_reborn`.
+    """
     cdef Flow known
     if flow_contribution(&table.secret, flow, slot.incarnation, NULL, 0) != slot.contribution:
         return True
@@ -149,7 +158,7 @@ cdef bint is_another_life(FlowTable table, uint64_t h, const Slot* slot, const F
 
 
 cdef bint made_whole(FlowTable table, const Holding* holding, uint64_t h, Flow* flow) noexcept nogil:
-    """`flow` becomes what the kernel has now. False if that is one for the reference."""
+    """Replace `flow` with the kernel's complete entry. Return False if it needs the reference."""
     cdef uint32_t group = flow.mark >> 28
     return (
         look_up(holding.kernel, flow, flow) and flow_hash(&table.secret, flow) == h and flow.mark >> 28 == group
@@ -159,7 +168,7 @@ cdef bint made_whole(FlowTable table, const Holding* holding, uint64_t h, Flow* 
 
 cdef void say_destroy(FlowTable table, Said* said, uint64_t h, Slot* slot, const Flow* flow,
                       uint64_t epoch) noexcept nogil:
-    """The flow is gone from this kernel."""
+    """Encode the Destroy delta of a flow, and remove the flow from the registry."""
     cdef Stamp stamp
     cdef size_t size
     stamp.epoch = epoch
@@ -172,7 +181,7 @@ cdef void say_destroy(FlowTable table, Said* said, uint64_t h, Slot* slot, const
 
 cdef int say_first(FlowTable table, Incarnations random, Said* said, uint64_t h, const Flow* flow,
                    uint64_t epoch) noexcept nogil:
-    """A flow of which nothing has been said. DONE, or PUT_NO_MEMORY."""
+    """Register a new flow and encode its first delta. Return DONE or PUT_NO_MEMORY."""
     cdef Stamp stamp
     cdef Value value
     cdef size_t size
@@ -189,7 +198,7 @@ cdef int say_first(FlowTable table, Incarnations random, Said* said, uint64_t h,
 
 
 cdef void value_of(const Flow* flow, const Stamp* stamp, Value* value) noexcept nogil:
-    """A plain flow as the table keeps it; the contribution is the caller's."""
+    """Fill in the table record of a plain flow, except for its contribution."""
     value.epoch = stamp.epoch
     value.incarnation = stamp.incarnation
     value.user_mark = <uint16_t>flow.mark
@@ -199,26 +208,25 @@ cdef void value_of(const Flow* flow, const Stamp* stamp, Value* value) noexcept 
 
 
 cdef struct Heard:
-    # One event, read ahead of its turn.
+    # One event, parsed ahead of its processing.
     Flow flow
     uint64_t hashed
     uint8_t verdict
     uint8_t kind
-    uint8_t by_hand  # Somebody asked the kernel for it.
+    uint8_t by_hand  # A netlink request caused the event.
 
 
 cdef void hear_event(FlowTable table, const Holding* holding, const Message* message,
                      Heard* heard) noexcept nogil:
-    """What can be known of an event before those before it are done; its slot is on its way into
-    the cache."""
+    """Parse and hash an event ahead of its processing, and prefetch its registry slot."""
     cdef Extras extras
     heard.kind = <uint8_t>event_kind(message)
     heard.verdict = SLOW
     if heard.kind == 0:
         return
     if message.pid == holding.own_port and message.pid:
-        heard.verdict = DONE  # Our own doing.
-    elif parse_entry(message, &heard.flow, &extras) == 0:  # Else the reference refuses it.
+        heard.verdict = DONE  # hafw-syncd caused it.
+    elif parse_entry(message, &heard.flow, &extras) == 0:  # Else the reference rejects it.
         heard.verdict = HEARD
         heard.by_hand = message.pid != 0
         heard.hashed = flow_hash(&table.secret, &heard.flow)
@@ -227,7 +235,10 @@ cdef void hear_event(FlowTable table, const Holding* holding, const Message* mes
 
 cdef int publish_event(FlowTable table, Incarnations random, const Holding* holding, Said* said,
                        const Heard* heard) noexcept nogil:
-    """DONE, SLOW, or PUT_NO_MEMORY. The caller has made sure that `has_room`."""
+    """Publish one parsed event. Return DONE, SLOW if it needs the reference, or PUT_NO_MEMORY.
+
+    The caller must have checked `has_room`.
+    """
     cdef const Flow* flow = &heard.flow
     cdef int kind = heard.kind
     cdef uint64_t h = heard.hashed
@@ -240,19 +251,19 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
     group = flow.mark >> 28
     slot = table.find(h)
     if not holding.held[group]:
-        # A replica that goes leaves a hole, one without its mark is not found when it is taken
-        # over, and what the registry does not know is left over, but for flows of the node itself.
+        # The reference must see a replica that disappears or loses its mark, and any entry of a
+        # group that the registry does not know. The node's own flows have no group.
         if slot == NULL:
             return SLOW if group else DONE
         if slot.group_tcp >> 4 != group and not holding.held[slot.group_tcp >> 4]:
             return SLOW
         return SLOW if kind == EVENT_DESTROY or slot.hashed & holding.slow_flags else DONE
     if kind == EVENT_DESTROY and heard.by_hand and slot != NULL:
-        return SLOW  # An order, or the whole table was flushed (`sync.groups.deleted`).
+        return SLOW  # A deliberate deletion, or a flush of the table.
     if flow.tcp_state > TCP_ESTABLISHED and flow.has_tcp and kind == EVENT_UPDATE and (
         (flow.flags_orig | flow.flags_reply) & TCPF_LIBERAL
     ):
-        return SLOW  # Perhaps nobody's end (`sync.groups.closings`).
+        return SLOW  # The close may be forged, and must be verified.
     if flow.rich or (slot != NULL and (
         slot.status & SLOT_RICH or slot.hashed & holding.slow_flags
         or slot.group_tcp >> 4 != group
@@ -273,6 +284,9 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
 
 cdef int publish_flow(FlowTable table, Incarnations random, const Holding* holding, Said* said,
                       uint64_t h, Slot* slot, const Flow* event, int kind) noexcept nogil:
+    """Encode the deltas for one event of a plain, held flow. Return DONE, SLOW or
+    PUT_NO_MEMORY.
+    """
     cdef uint64_t epoch = holding.epochs[event.mark >> 28]
     cdef bint begins = kind != EVENT_DESTROY and is_publishable(event)
     cdef Flow flow = event[0]
@@ -284,7 +298,7 @@ cdef int publish_flow(FlowTable table, Incarnations random, const Holding* holdi
         if not made_whole(table, holding, h, &flow):
             return SLOW
         said.lookups += 1
-    if slot != NULL:  # Also where the kernel makes an entry anew: whatever had this tuple before is gone.
+    if slot != NULL:  # Also for a NEW event, which means that the earlier flow is gone.
         say_destroy(table, said, h, slot, &flow, epoch)
     with_known(table, h, NULL, &flow)
     return say_first(table, random, said, h, &flow, epoch) if begins else DONE
@@ -292,6 +306,7 @@ cdef int publish_flow(FlowTable table, Incarnations random, const Holding* holdi
 
 cdef int say_update(FlowTable table, const Holding* holding, Said* said, uint64_t h, Slot* slot, Flow* flow,
                     bint looked_up) noexcept nogil:
+    """Encode the delta for a known flow if it has changed. Return DONE, SLOW or PUT_NO_MEMORY."""
     cdef uint64_t epoch = holding.epochs[flow.mark >> 28]
     cdef bint current = table.epoch_of(slot) == epoch
     cdef bint stateless = is_stateless(flow)
@@ -302,7 +317,7 @@ cdef int say_update(FlowTable table, const Holding* holding, Said* said, uint64_
         return SLOW
     said.lookups += looked_up
     if with_known(table, h, slot, flow) and current and is_as_said(flow, slot):
-        if not (stateless and flow.proto == PROTO_SCTP):  # That is said for its tags.
+        if not (stateless and flow.proto == PROTO_SCTP):  # SCTP is looked up for its tags.
             return DONE
     if stateless:
         return say_update(table, holding, said, h, slot, flow, True) if made_whole(table, holding, h, flow) else SLOW

@@ -12,7 +12,7 @@ cdef enum:
 
 cdef enum:
     PUMP_DATAGRAMS = 64
-    # The longest event has well under 2,000; no power of two, or all would share cache sets.
+    # The longest event is well under 2,000 bytes. A power of two would make all share cache sets.
     PUMP_BYTES = 4096 + 320
     PUMP_OTHERS_MAX = 63
 
@@ -20,21 +20,24 @@ cdef double PUMP_BURST_S = 0.002
 
 
 cdef class Drained:
-    """What a call of `EventPump` did, and why it stopped."""
+    """The output of one call of `EventPump`, and the reason why it stopped."""
 
     cdef readonly int why
     cdef readonly int events
-    cdef readonly bytes raw  # RAW: the event that is for the reference.
-    cdef readonly int error  # ERROR: its errno.
-    cdef readonly list runs  # Of deltas: (epoch, bytes, count).
+    cdef readonly bytes raw  # For RAW, the event that is left to the reference.
+    cdef readonly int error  # For ERROR, the errno.
+    cdef readonly list runs  # The encoded deltas, as (epoch, bytes, count).
     cdef readonly tuple counts  # (firsts, updates, destroys)
     cdef readonly int lookups
     cdef readonly list deaths  # (group, flow hash)
 
 
 cdef class EventPump:
-    """Drains conntrack events into the registry and into deltas. What it leaves to the reference
-    comes out raw and in order: handle it, then call again."""
+    """Reads conntrack events and turns them into registry updates and deltas, without the GIL.
+
+    It stops at an event that needs the reference, and returns it raw. Handle that, then call
+    again.
+    """
 
     LIMIT = PUMP_LIMIT
     EMPTY = PUMP_EMPTY
@@ -61,8 +64,9 @@ cdef class EventPump:
 
     def __cinit__(self, FlowTable table not None, Incarnations random not None, *, int room,
                   int slow_flags, int passed_by, int unpassed, unsigned int own_port, int kernel=-1):
-        """`room`: bytes of deltas in one datagram. Flows with one of the `slow_flags` are left to
-        the reference, and so are look-ups without a request socket, `kernel`."""
+        """`room` is the number of delta bytes in a datagram. Flows with one of the `slow_flags`
+        are left to the reference, and so are lookups if there is no request socket `kernel`.
+        """
         cdef int i
         self.table = table
         self.random = random
@@ -88,7 +92,7 @@ cdef class EventPump:
 
     @property
     def room(self):
-        """Bytes of deltas in one datagram."""
+        """The number of bytes available for deltas in one datagram."""
         return self.said.room
 
     @room.setter
@@ -97,7 +101,7 @@ cdef class EventPump:
         self.said.room = room
 
     def hold(self, epochs, passing):
-        """Group -> epoch of what this node holds now; the groups of which a pass is under way."""
+        """Set the epoch of each held group, and the groups with a running pass."""
         cdef int group
         memset(self.holding.held, 0, sizeof(self.holding.held))
         memset(self.holding.passing, 0, sizeof(self.holding.passing))
@@ -111,24 +115,24 @@ cdef class EventPump:
 
     @property
     def echoes(self):
-        """Events of our own doing that were heard, in all."""
+        """The total number of received events that hafw-syncd itself has caused."""
         return self.said.echoes
 
     def look_up_first(self, bint labelled):
-        """Whether the first word of each flow waits for a look-up (`Publisher.labelled`)."""
+        """Set whether each new flow is looked up before it is published (`Publisher.labelled`)."""
         self.holding.labelled = labelled
 
     @property
     def pending(self):
-        """Events that were received and not taken yet."""
+        """The number of events that were received but not processed yet."""
         return self.filled - self.next
 
     def connect(self, Sender sender not None):
-        """What is said goes there from now on, not to the caller."""
+        """Pass future deltas directly to this sender, instead of returning them to the caller."""
         self.sender = sender
 
     def drain(self, int fd, int limit):
-        """Up to `limit` events."""
+        """Process up to `limit` pending events from a socket, and return the result."""
         cdef int why
         cdef int events = 0
         cdef int said = SENT
@@ -139,10 +143,13 @@ cdef class EventPump:
         return self.outcome(why, events, said)
 
     def turns(self, int fd, others, double until, double pause_s, int limit):
-        """Waits for events and sends what they say at once, turn after turn: until one of the
-        descriptors `others` is readable or a signal came (OTHER), until it is `until` by
-        CLOCK_MONOTONIC (TIME), or until `drain` would stop, but for an empty socket. What comes soon after a
-        turn waits for company, for `pause_s`: a burst is not sent one by one."""
+        """Wait for events and send their deltas at once, in a loop without Python.
+
+        The loop ends when a descriptor in `others` is readable or a signal arrives (OTHER), at
+        `until` on CLOCK_MONOTONIC (TIME), or when `drain` would stop for any reason but an empty
+        socket. An event soon after a turn waits `pause_s` for more, so that a burst is sent
+        together.
+        """
         cdef pollfd fds[64]
         cdef int why
         cdef int count = 1
@@ -160,6 +167,7 @@ cdef class EventPump:
         return self.outcome(why, events, said)
 
     cdef Drained outcome(self, int why, int events, int said):
+        """Raise the error of a native call if it had one, or else return its result."""
         if why == PUMP_NO_MEMORY:
             raise MemoryError
         if self.sender is not None:
@@ -168,6 +176,7 @@ cdef class EventPump:
 
     cdef int turn_until(self, pollfd* fds, int count, double until, double pause_s, int limit,
                         int* events, int* said) noexcept nogil:
+        """Run the poll, process and send loop of `turns`, and return why it ended."""
         cdef int why
         cdef int done
         cdef int i
@@ -175,14 +184,14 @@ cdef class EventPump:
             fds[i].events = POLLIN
             fds[i].revents = 0
         while True:
-            # What was received before and not taken is not seen by poll.
+            # poll does not report events that are already in the buffer.
             if self.next == self.filled:
                 done = wait_readable(fds, count, until - monotonic_s())
                 if done == 0:
                     return PUMP_TIME
                 if done < 0 or done > (fds[0].revents != 0):
                     return PUMP_OTHER
-                # To wait in vain costs as much as a datagram.
+                # A pause that gains nothing costs as much as a datagram.
                 if monotonic_s() - self.turned_at < (PUMP_BURST_S if self.had_company else 2 * pause_s) and count > 1:
                     if wait_readable(fds + 1, count - 1, pause_s):
                         return PUMP_OTHER
@@ -202,7 +211,7 @@ cdef class EventPump:
                 return PUMP_TIME
 
     cdef int say(self) noexcept nogil:
-        """What was said -> the sender, which counts what is published with it."""
+        """Move the encoded deltas to the sender, and add the new flows to its published count."""
         cdef Run* run
         cdef uint32_t i
         cdef int done
@@ -216,7 +225,7 @@ cdef class EventPump:
         return SENT
 
     def feed(self, bytes datagram not None):
-        """As `drain`, of one datagram that came from elsewhere."""
+        """Process one event datagram that did not come from the socket, and return the result."""
         cdef Message message
         cdef int why
         if self.next < self.filled or len(datagram) > PUMP_BYTES:
@@ -232,11 +241,13 @@ cdef class EventPump:
         return self.take(PUMP_RAW if why == SLOW else PUMP_EMPTY, 1)
 
     cdef bytes last(self):
+        """Return the raw bytes of the event that was processed last."""
         cdef unsigned int i = self.next - 1
         return PyBytes_FromStringAndSize(<char*>self.buffer + i * PUMP_BYTES,
                                          min(self.headers[i].msg_len, <unsigned int>PUMP_BYTES))
 
     cdef Drained take(self, int why, int events):
+        """Move the accumulated deltas and counters into a new `Drained`."""
         cdef Drained drained = Drained.__new__(Drained)
         cdef Said* said = self.said
         cdef uint32_t i
@@ -256,6 +267,7 @@ cdef class EventPump:
         return drained
 
     cdef int run(self, int fd, int limit, int* events) noexcept nogil:
+        """Receive and publish events until `limit` or a reason to stop, which is returned."""
         cdef int done
         while events[0] < limit and has_room(self.said):
             if self.next == self.filled:
@@ -273,6 +285,9 @@ cdef class EventPump:
         return PUMP_LIMIT
 
     cdef int receive(self, int fd, int limit) noexcept nogil:
+        """Read a batch of events with recvmmsg and parse them. Return DONE or the reason to
+        stop.
+        """
         cdef int got
         cdef int i
         while True:
@@ -293,11 +308,12 @@ cdef class EventPump:
         return PUMP_ERROR
 
     cdef void hear(self, unsigned int i) noexcept nogil:
-        """One datagram; the kernel puts one event into each."""
+        """Parse the received datagram at index `i`. The kernel puts one event into each."""
         cdef const uint8_t* at = self.buffer + i * PUMP_BYTES
         cdef const uint8_t* end = at + self.headers[i].msg_len
         cdef Message message
-        self.heard[i].verdict = SLOW  # What is cut or several, the reference reads, or refuses.
+        # A truncated or multi-message datagram is left to the reference.
+        self.heard[i].verdict = SLOW
         if self.headers[i].msg_hdr.msg_flags & MSG_TRUNC or self.headers[i].msg_len > PUMP_BYTES:
             return
         if next_message(&at, end, &message) == 1 and at == end:

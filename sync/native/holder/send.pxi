@@ -1,5 +1,5 @@
-# Deltas -> sealed datagrams -> the ring and every link: sync.peers.outbox.Outbox, sync.peers.ring.SendRing and
-# the times of sync.peers.ledger.Ledger, without a Python object a datagram.
+# Deltas -> encrypted datagrams -> the ring and every link. This does the work of `Outbox`,
+# `SendRing` and `SentTimes` without a Python object per datagram.
 
 cdef enum:
     SEND_LINKS_MAX = 512
@@ -11,7 +11,7 @@ cdef enum:
     SEND_NO_MEMORY = 3  # After those of SEAL_...
 
 cdef struct Sent:
-    # One slot of the ring: a sealed datagram, and what the ledger asks of it.
+    # One slot of the ring: an encrypted datagram, its published count and its send time.
     uint8_t* at
     uint32_t size
     uint64_t published
@@ -29,8 +29,11 @@ cdef struct SendFailure:
 
 
 cdef class Sender:
-    """The deltas of this node, in order: `put` them, `flush`. Filled datagrams go out with the
-    next flush, or when `SEND_AT_ONCE` wait."""
+    """Packs deltas into datagrams, encrypts and sends them, and keeps them for retransmission.
+
+    Call `put`, then `flush`. Full datagrams are sent at the next flush, or when `SEND_AT_ONCE`
+    wait.
+    """
 
     cdef Sealer sealer
     cdef Sent* slots
@@ -68,14 +71,16 @@ cdef class Sender:
             free(self.slots)
 
     cdef void empty(self) noexcept:
+        """Free all datagrams in the ring."""
         cdef uint32_t i
         for i in range(self.slots_size):
             free(self.slots[i].at)
             memset(&self.slots[i], 0, sizeof(Sent))
 
     def begin(self, Sealer sealer not None, uint64_t published):
-        """Another session, of which what is pending will be the first. So many flows were
-        published before it."""
+        """Start a new session, after `published` flows. Pending deltas become its first
+        datagram.
+        """
         if self.sealer is not None:
             self.send_all()
         self.sealer = sealer
@@ -85,8 +90,11 @@ cdef class Sender:
         self.published = self.pending_published = published
 
     def aim(self, links):
-        """(descriptor, address as 4 or 16 bytes, port) of each link, whose place in the list is
-        its name in `take_failures`. The caller tells before it closes one."""
+        """Set the destinations, each as (descriptor, packed address, port).
+
+        `take_failures` identifies them by their index. Call this again before closing a
+        descriptor.
+        """
         cdef SendLink* link
         cdef sockaddr_in* to4
         links = list(links)
@@ -112,7 +120,9 @@ cdef class Sender:
 
     @property
     def room(self):
-        """Bytes of deltas in one datagram; a delta alone may have more."""
+        """The number of bytes available for deltas in one datagram. A single delta may exceed
+        it.
+        """
         return self.pending_room
 
     @room.setter
@@ -121,12 +131,15 @@ cdef class Sender:
         self.pending_room = room
 
     def put(self, uint64_t epoch, bytes deltas not None, uint32_t count):
-        """Whole deltas of one epoch that fit one datagram; `published` counts them already."""
+        """Queue encoded deltas of one epoch that fit one datagram. `published` must include
+        them.
+        """
         assert len(deltas) <= <Py_ssize_t>sizeof(self.pending), len(deltas)
         self.check(self.append(epoch, <const uint8_t*>(<const char*>deltas),
                                <uint32_t>len(deltas), count))
 
     def flush(self):
+        """Encrypt the pending deltas, and send all unsent datagrams."""
         cdef int done
         with nogil:
             done = self.flush_all()
@@ -134,11 +147,11 @@ cdef class Sender:
 
     @property
     def low_water(self):
-        """The oldest seq that can still be repaired; high_water + 1 if there is none."""
+        """The oldest seq that can still be retransmitted; `high_water` + 1 if there is none."""
         return max(self.released, self.high_water - min(self.high_water, <uint64_t>self.slots_size)) + 1
 
     def release(self, uint64_t until):
-        """Nobody will ask for these any more. What `sent` tells of them stays."""
+        """Free the acknowledged datagrams up to `until`. Their data for `sent` is kept."""
         cdef uint64_t seq
         for seq in range(<uint64_t>self.low_water, min(until + 1, self.unsent)):
             free(self.slot(seq).at)
@@ -146,22 +159,25 @@ cdef class Sender:
             self.released = seq
 
     cdef Sent* slot(self, uint64_t seq) noexcept nogil:
+        """Return the ring slot of a seq, or NULL if it is outside the ring."""
         if seq < 1 or seq > self.high_water or self.high_water - seq >= self.slots_size:
             return NULL
         return &self.slots[(seq - 1) % self.slots_size]
 
     def get(self, uint64_t seq):
-        """The datagram, or None if the ring has it not."""
+        """Return the datagram with this seq, or None if it is not in the ring."""
         cdef Sent* slot = self.slot(seq)
         return None if slot == NULL or slot.at == NULL else PyBytes_FromStringAndSize(<char*>slot.at, slot.size)
 
     def sent(self, uint64_t seq):
-        """How many flows were published up to it and when it was sealed, or None."""
+        """Return the flows published up to datagram `seq` and its send time; None if not in the
+        ring.
+        """
         cdef Sent* slot = self.slot(seq)
         return None if slot == NULL else (slot.published, slot.sealed_at)
 
     def take_failures(self):
-        """(link, errno, datagrams) since the last time."""
+        """Return and clear the send errors, each as (link index, errno, datagrams)."""
         cdef int i
         found = [(self.failures[i].link, self.failures[i].code, self.failures[i].count)
                  for i in range(self.failures_used)]
@@ -170,10 +186,11 @@ cdef class Sender:
 
     @property
     def failed(self):
-        """Has `take_failures` anything?"""
+        """Whether there are send errors for `take_failures`."""
         return self.failures_used > 0
 
     cdef int check(self, int done) except -1:
+        """Raise the exception for a failed result of `append` or `flush_all`."""
         if done == SEND_NO_MEMORY:
             raise MemoryError
         sealed_or_raise(done, self.high_water + 1)
@@ -181,6 +198,9 @@ cdef class Sender:
 
     cdef int append(self, uint64_t epoch, const uint8_t* deltas, uint32_t size,
                     uint32_t count) noexcept nogil:
+        """Add deltas to the pending datagram, first sealing it if they do not fit or the epoch
+        differs.
+        """
         cdef int done
         if self.pending_used and (
             epoch != self.epoch or self.pending_used + size > self.pending_room
@@ -196,12 +216,16 @@ cdef class Sender:
         return SENT
 
     cdef int flush_all(self) noexcept nogil:
+        """Seal the pending datagram, and send all unsent ones."""
         cdef int done = self.seal_pending()
         self.send_all()
         return done
 
     cdef int seal_pending(self) noexcept nogil:
-        """What is pending -> the ring. Bounded: what waits to be sent never leaves it unsent."""
+        """Encrypt the pending deltas into the ring's next datagram.
+
+        Datagrams are sent once `SEND_AT_ONCE` wait, so the ring never overwrites an unsent one.
+        """
         cdef timespec now
         cdef uint64_t seq = self.high_water + 1
         cdef uint32_t size = STAMP_BYTES + self.pending_used
@@ -235,6 +259,7 @@ cdef class Sender:
         return SENT
 
     cdef void send_all(self) noexcept nogil:
+        """Send all unsent datagrams of the ring to every destination."""
         cdef unsigned int count = <unsigned int>(self.high_water + 1 - self.unsent)
         cdef unsigned int i
         cdef Sent* slot
@@ -255,8 +280,9 @@ cdef class Sender:
         self.unsent = self.high_water + 1
 
     cdef void send_over(self, int link, unsigned int count) noexcept nogil:
-        """A full buffer, a link without carrier: loss, repaired like loss, and the next one is
-        tried all the same."""
+        """Send the prepared datagrams to one destination. A failed one is counted and skipped as
+        lost.
+        """
         cdef unsigned int begun = 0
         cdef int done
         while begun < count:
@@ -269,6 +295,7 @@ cdef class Sender:
                 begun += 1
 
     cdef void fail(self, int link, int code) noexcept nogil:
+        """Count one send error for a destination and errno."""
         cdef int i
         for i in range(self.failures_used):
             if self.failures[i].link == link and self.failures[i].code == code:

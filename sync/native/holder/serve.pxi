@@ -1,12 +1,15 @@
-# A dump of the kernel joined with the registry -> the deltas of a snapshot: what
-# sync.snapshots.server.SnapshotServer does for plain flows, one received buffer a call.
+# A kernel dump and the registry -> the deltas of a snapshot. This is the work of `SnapshotServer`
+# for plain flows, one buffer per call.
 
 
 def serve_dump(FlowTable table not None, bytes dump not None, uint64_t header_epoch,
                buckets):
-    """(deltas, how many, the messages that the reference must read). Of the flows in `dump` those
-    that the registry knows as this life, and if `buckets` is not empty only those in them.
-    Raises MalformedMessageError."""
+    """Encode the flows of a raw dump chunk as snapshot deltas.
+
+    Only flows that the registry knows as this incarnation are included, and only those in
+    `buckets` unless that is empty. Return the deltas, their number, and the messages left to the
+    reference. Raises MalformedMessageError.
+    """
     cdef const uint8_t* at = <const uint8_t*><const char*>dump
     cdef const uint8_t* end = at + len(dump)
     cdef const uint8_t* begin
@@ -17,7 +20,7 @@ def serve_dump(FlowTable table not None, bytes dump not None, uint64_t header_ep
     cdef int more
     cdef uint32_t flows = 0
     cdef size_t used = 0
-    # No delta is longer than the message of its flow: a tuple alone has 52 bytes there.
+    # No delta is longer than its flow's message, in which one tuple alone takes 52 bytes.
     cdef size_t room = len(dump) + DELTA_BYTES_MAX
     cdef uint8_t* out = <uint8_t*>malloc(room)
     if out == NULL:
@@ -51,7 +54,7 @@ def serve_dump(FlowTable table not None, bytes dump not None, uint64_t header_ep
 
 cdef int serve_flow(FlowTable table, const Message* message, uint64_t header_epoch,
                     const uint8_t* wanted, uint8_t* out) noexcept nogil:
-    """The bytes of its delta, 0 if it is not to be said, -1 if the reference must look."""
+    """Encode one dumped flow. Return the delta's size, 0 to omit it, or -1 for the reference."""
     cdef Flow flow
     cdef Extras extras
     cdef Stamp stamp
@@ -59,7 +62,7 @@ cdef int serve_flow(FlowTable table, const Message* message, uint64_t header_epo
     cdef uint64_t h
     cdef size_t size
     if parse_entry(message, &flow, &extras) < 0:
-        return -1  # The reference refuses it.
+        return -1  # The reference rejects it.
     h = flow_hash(&table.secret, &flow)
     if not wanted[h >> 56]:
         return 0

@@ -1,8 +1,10 @@
-# A dump of a held group -> its liberal TCP flows, and the requests that make strict those whose
-# windows the kernel has learnt: what sync.groups.liberal.LiberalFlows does, one received buffer a call.
+# A dump of a held group -> the requests that make its liberal TCP flows strict once the kernel
+# knows their windows. This is the work of `LiberalFlows`, one buffer per call.
 
 cdef class StrictMaker:
-    """Of one thread, with its FlowTable and a batch of its own."""
+    """Finds liberal TCP flows with known windows in a dump, and builds requests to make them
+    strict.
+    """
 
     cdef FlowTable table
     cdef uint64_t liberal
@@ -10,8 +12,9 @@ cdef class StrictMaker:
     cdef readonly Batch batch
 
     def __cinit__(self, FlowTable table not None, unsigned int liberal, unsigned int others=0):
-        """`liberal` is the registry's flag of a flow that is to be asked for again. Flows with
-        a flag of `others` are left alone."""
+        """`liberal` is the registry flag of flows that must be polled again. Flows with a flag in
+        `others` are skipped.
+        """
         assert 0 < liberal <= SLOT_FLAG_MASK, liberal
         self.table = table
         self.liberal = liberal
@@ -19,9 +22,12 @@ cdef class StrictMaker:
         self.batch = Batch()
 
     def judge(self, bytes dump not None, uint32_t at, int group, int wanted):
-        """From offset `at` on: (where it stopped, how many were made strict, the messages of at
-        most `wanted` flows that are still liberal). It stops at the end, or when the batch is
-        full. Raises MalformedMessageError."""
+        """Queue requests to make a raw dump's flows strict if their windows are known.
+
+        It starts at offset `at`, and stops at the end or when the batch is full. Return that
+        offset, the number made strict, and the messages of up to `wanted` flows that remain
+        liberal. Raises MalformedMessageError.
+        """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
         cdef const uint8_t* here = base + at
         cdef const uint8_t* end = base + len(dump)
@@ -64,5 +70,6 @@ cdef class StrictMaker:
         return <uint32_t>(here - base), made, still
 
     cdef void flag(self, Slot* slot, bint on) noexcept nogil:
+        """Set or clear the liberal flag of a flow, if the registry has it."""
         if slot != NULL:
             self.table.flag_slot(slot, self.liberal, on)

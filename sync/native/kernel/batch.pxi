@@ -1,4 +1,4 @@
-# A batch of ctnetlink requests: one system call, and what the kernel said to each.
+# A batch of ctnetlink requests that is sent in one system call, and the result of each.
 
 from libc.errno cimport EAGAIN, ENOENT, errno
 
@@ -41,7 +41,7 @@ cdef struct Request:
 
 
 cdef class Batch:
-    """Requests for the kernel in the order in which they must be done."""
+    """An ordered batch of ctnetlink requests, which is sent to the kernel in one system call."""
 
     cdef uint8_t* room
     cdef uint32_t used
@@ -52,10 +52,10 @@ cdef class Batch:
     cdef list payloads
     cdef uint32_t payload_count
     cdef readonly uint32_t absent  # Deletions that found nothing.
-    cdef bint answered  # The kernel has had it.
+    cdef bint answered  # The batch has been sent.
     cdef int error
-    cdef bint of_snapshot  # All of it, so no request builds on another.
-    cdef bint mostly_absent  # So it was with the last batch of a snapshot.
+    cdef bint of_snapshot  # All requests are from a snapshot, so none depends on another.
+    cdef bint mostly_absent  # In the last snapshot batch, most deletions found nothing.
 
     def __cinit__(self):
         self.payloads = []
@@ -66,18 +66,20 @@ cdef class Batch:
     def __dealloc__(self):
         free(self.room)
 
-    # -- filling it
+    # -- filling the batch
 
     @property
     def full(self):
-        """It must be sent before anything is added."""
+        """Whether the batch must be sent before more can be added."""
         return self.is_full()
 
     cdef inline bint is_full(self) noexcept nogil:
         return self.ops == BATCH_OPS_MAX
 
     cdef int begin(self, bytes payload, uint64_t header_epoch, bint of_snapshot=False) except -1:
-        """What is added from now on comes from this payload."""
+        """Record the payload that the following requests come from, for reporting their
+        failures.
+        """
         assert not self.answered, "its failures are not dealt with"
         self.of_snapshot = of_snapshot and (self.messages == 0 or self.of_snapshot)
         if self.messages == 0:
@@ -87,10 +89,11 @@ cdef class Batch:
         return 0
 
     cdef inline uint8_t* next(self) noexcept nogil:
-        """MESSAGE_ROOM bytes: an operation has two messages at most, so there always are."""
+        """Return where to write the next request. There is always room for MESSAGE_ROOM bytes."""
         return self.room + self.used
 
     cdef inline void add(self, const NativeDelta* d, uint32_t op, uint32_t length) noexcept nogil:
+        """Register the request just written at `next`, with its operation and source delta."""
         cdef Request* request = &self.requests[self.messages]
         request.at = self.used
         request.length = length
@@ -101,17 +104,19 @@ cdef class Batch:
         self.messages += 1
         self.used += length
 
-    # -- emptying it
+    # -- sending the batch
 
     cpdef clear(self):
-        """All of it is done."""
+        """Empty the batch, after its results have been handled."""
         self.used = self.messages = self.ops = self.absent = 0
         self.answered = False
         self.payloads.clear()
 
     def request(self, uint32_t index):
-        """(operation, whether it is the second message of a Replace, the delta, its datagram's
-        epoch) of one message. From "sweep" on it is the kernel's message instead of a delta."""
+        """Return (operation, is a Replace's second message, source bytes, epoch) of one request.
+
+        The source is the delta, or the kernel's dump message for "sweep", "strict" and "adopt".
+        """
         if index >= self.messages:
             raise IndexError(index)
         cdef const Request* request = &self.requests[index]
@@ -122,7 +127,7 @@ cdef class Batch:
         )
 
     def as_messages(self):
-        """The messages as they will be sent, but for their sequence numbers."""
+        """Return the requests as they will be sent, except for their sequence numbers."""
         cdef uint32_t i
         return [
             (<const char*>self.room)[self.requests[i].at:self.requests[i].at + self.requests[i].length]
@@ -130,9 +135,12 @@ cdef class Batch:
         ]
 
     def send(self, int fd, uint32_t first):
-        """Give all of it to the kernel, numbered from `first`: (index, errno) of each message
-        that failed, but for those that are `absent`. Raises OSError if the socket fails; then it is
-        not known what was done. Until `clear` it only says the same again."""
+        """Send the batch, numbered from `first`, and return the (index, errno) of each failure.
+
+        Deletions that found nothing are counted in `absent` instead. Until `clear`, another call
+        only repeats the result. Raises OSError if the socket fails; it is then unknown what was
+        applied.
+        """
         cdef uint32_t i
         if self.succeeds(fd, first):
             return []
@@ -141,6 +149,7 @@ cdef class Batch:
         return [(i, self.codes[i]) for i in range(self.messages) if self.codes[i]]
 
     cdef bint succeeds(self, int fd, uint32_t first) except -1:
+        """Send the batch unless it was already sent, and return True if no request failed."""
         cdef uint32_t i
         cdef bint failed = False
         if not self.answered:
@@ -161,8 +170,12 @@ cdef class Batch:
         return not (failed or self.error)
 
     cdef int create_first(self, int fd, uint32_t first) noexcept nogil:
-        """As `exchange`. In an empty table, the deletion of each replacement and its refusal cost as
-        much as the creation. So they are made only where a creation has failed without them."""
+        """Send the batch without the deletions of its replacements, then redo the failed ones in
+        full.
+
+        In an empty table, a deletion and its error cost as much as the creation. Return 0 or an
+        errno.
+        """
         cdef uint32_t i
         cdef int code
         cdef bint again = False
@@ -181,11 +194,14 @@ cdef class Batch:
         return self.exchange(fd, first) if again and not code else code
 
     cdef inline void set_kind(self, uint32_t index, uint16_t kind) noexcept nogil:
-        """af_netlink.c, netlink_rcv_skb: a NOOP is passed over, whatever it holds."""
+        """Overwrite a request's netlink type. The kernel skips a NOOP (netlink_rcv_skb)."""
         memcpy(self.room + self.requests[index].at + 4, &kind, 2)
 
     cdef int check(self, uint32_t first) except -1:
-        """The last barrier: a DELETE without a tuple would flush the table."""
+        """Number the requests from `first`, and assert that no DELETE lacks a tuple.
+
+        Such a request would flush the table.
+        """
         cdef uint32_t i
         cdef uint32_t length
         cdef uint16_t kind
@@ -202,8 +218,11 @@ cdef class Batch:
         return 0
 
     cdef int exchange(self, int fd, uint32_t first) noexcept nogil:
-        """The kernel works through a request inside the sending call, so that all of its answers
-        wait when it returns. 0 or an errno."""
+        """Send the requests and record the errno of each. Return 0, or the socket's errno.
+
+        The kernel processes requests inside the sending call, so all replies are queued when it
+        returns.
+        """
         cdef ssize_t got
         cdef uint8_t* answers = self.room + BATCH_MESSAGES_MAX * MESSAGE_ROOM
         if send_to_kernel(fd, self.room, self.used, MSG_DONTWAIT) < 0:
@@ -218,8 +237,9 @@ cdef class Batch:
 cdef void read_errors(
     const uint8_t* answers, uint32_t total, uint32_t first, int32_t* codes, uint32_t count
 ) noexcept nogil:
-    """NLMSG_ERROR: the negative errno behind the header, under the number of its request. What is
-    cut short ends the walk."""
+    """Store the errno of each NLMSG_ERROR in `codes`, by request number. Stop at a truncated
+    one.
+    """
     cdef uint32_t at = 0
     cdef uint32_t length, number
     cdef uint16_t kind

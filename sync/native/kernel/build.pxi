@@ -1,8 +1,9 @@
-# Flow -> ctnetlink requests, byte for byte as sync.conntrack.requests writes them.
+# Flow -> ctnetlink requests, byte for byte as `sync.conntrack.requests` builds them.
 #
-# Every builder takes room for MESSAGE_ROOM bytes and returns the length, always a multiple of four;
-# 0 where the family is none of ours. The tuple is part of each: a DELETE without one (it would
-# flush the table) cannot be written, and whoever sends looks again (`is_delete_of_one`).
+# Each write_* function needs MESSAGE_ROOM bytes and returns the length, a multiple of four, or 0
+# for an unsupported address family. Each put_* and attr_* function returns the position after what
+# it wrote. Every request includes the tuple, so a DELETE that would flush the table cannot be
+# built. The sender checks that again (`is_one_delete`).
 
 cdef enum:
     CTB_NEW = 0x0100
@@ -27,17 +28,19 @@ cdef enum:
 
 
 cdef inline uint8_t* put_nla(uint8_t* p, uint16_t length, uint16_t kind) noexcept nogil:
-    """The header of an attribute: `length` counts it, and is in host order."""
+    """Write an attribute header. `length` includes the header, and is in host order."""
     memcpy(p, &length, 2)
     memcpy(p + 2, &kind, 2)
     return p + 4
 
 
 cdef inline uint8_t* put_nest(uint8_t* p, uint16_t length, uint16_t kind) noexcept nogil:
+    """Write the header of a nested attribute."""
     return put_nla(p, length, kind | CTB_NESTED)
 
 
 cdef inline uint8_t* attr_8(uint8_t* p, uint16_t kind, uint8_t value) noexcept nogil:
+    """Write an attribute with an 8-bit value."""
     p = put_nla(p, 5, kind)
     memset(p, 0, 4)
     p[0] = value
@@ -45,6 +48,7 @@ cdef inline uint8_t* attr_8(uint8_t* p, uint16_t kind, uint8_t value) noexcept n
 
 
 cdef inline uint8_t* attr_16(uint8_t* p, uint16_t kind, uint16_t value) noexcept nogil:
+    """Write an attribute with a big-endian 16-bit value."""
     p = put_nla(p, 6, kind)
     put16(p, value)
     p[2] = 0
@@ -53,13 +57,14 @@ cdef inline uint8_t* attr_16(uint8_t* p, uint16_t kind, uint16_t value) noexcept
 
 
 cdef inline uint8_t* attr_32(uint8_t* p, uint16_t kind, uint32_t value) noexcept nogil:
+    """Write an attribute with a big-endian 32-bit value."""
     p = put_nla(p, 8, kind)
     put32(p, value)
     return p + 4
 
 
 cdef inline uint8_t* put_bytes(uint8_t* p, uint16_t kind, const uint8_t* text, uint16_t length) noexcept nogil:
-    """An attribute of any length, padded to four bytes."""
+    """Write an attribute of any length, padded to four bytes."""
     p = put_nla(p, 4 + length, kind)
     memcpy(p, text, length)
     while length & 3:
@@ -77,6 +82,7 @@ cdef uint8_t* put_tuple(
     uint8_t* p, uint16_t kind, uint8_t family, uint8_t proto,
     const uint8_t* src, const uint8_t* dst, uint16_t sport, uint16_t dport,
 ) noexcept nogil:
+    """Write a tuple as a nested attribute of type `kind`."""
     cdef uint16_t size = 4 if family == FAMILY_V4 else 16
     cdef uint16_t first = 1 if family == FAMILY_V4 else 3  # CTA_IP_V4_SRC, CTA_IP_V6_SRC
     cdef uint16_t keys = 28 if has_ports(proto) else 36 if is_icmp(proto) else 12
@@ -98,11 +104,12 @@ cdef uint8_t* put_tuple(
 
 
 cdef inline uint8_t* put_orig(uint8_t* p, const Flow* f) noexcept nogil:
+    """Write the flow's CTA_TUPLE_ORIG."""
     return put_tuple(p, 1, f.family, f.proto, f.osrc, f.odst, f.osport, f.odport)
 
 
 cdef inline uint8_t* put_address(uint8_t* p, const Flow* f) noexcept nogil:
-    """What names the flow: tuple and zone."""
+    """Write the tuple and zone attributes that identify the flow."""
     p = put_orig(p, f)
     if f.zone:
         p = attr_16(p, 18, f.zone)
@@ -110,7 +117,7 @@ cdef inline uint8_t* put_address(uint8_t* p, const Flow* f) noexcept nogil:
 
 
 cdef uint8_t* put_nat(uint8_t* p, uint16_t kind, const Flow* f, const uint8_t* address, uint16_t key) noexcept nogil:
-    """One translation to exactly `address` and, where the protocol has one, `key`."""
+    """Write a NAT range of exactly `address` and, if the protocol has ports or ids, `key`."""
     cdef uint16_t size = 4 if f.family == FAMILY_V4 else 16
     cdef uint16_t low = 1 if f.family == FAMILY_V4 else 4  # CTA_NAT_V4_MINIP, CTA_NAT_V6_MINIP
     cdef bint keyed = has_ports(f.proto) or is_icmp(f.proto)
@@ -125,6 +132,7 @@ cdef uint8_t* put_nat(uint8_t* p, uint16_t kind, const Flow* f, const uint8_t* a
 
 
 cdef uint8_t* put_tcp(uint8_t* p, const Flow* f, uint8_t flags_orig, uint8_t flags_reply, uint8_t mask) noexcept nogil:
+    """Write CTA_PROTOINFO for TCP. `mask` selects the flags that the kernel changes."""
     cdef uint8_t pair[2]
     p = put_nest(p, 48, 4)
     p = put_nest(p, 44, 1)
@@ -139,24 +147,30 @@ cdef uint8_t* put_tcp(uint8_t* p, const Flow* f, uint8_t flags_orig, uint8_t fla
 
 
 cdef uint8_t* put_sctp(uint8_t* p, const Flow* f) noexcept nogil:
+    """Write CTA_PROTOINFO for SCTP."""
     p = put_nest(put_nest(p, 32, 4), 28, 3)
     p = attr_8(p, 1, f.sctp.state)
     return attr_32(attr_32(p, 2, f.sctp.vtag_orig), 3, f.sctp.vtag_reply)
 
 
 cdef inline uint8_t reopens(const Flow* f) noexcept nogil:
-    """The flag that a replica needs if its flow is over (sync.ctnetlink_build, `_reopens`)."""
+    """Return CLOSE_INIT if the TCP flow is closed, else 0; see
+    `sync.conntrack.requests._reopens`.
+    """
     return TCPF_CLOSE_INIT if f.tcp_state in (TCP_TIME_WAIT, TCP_CLOSE) else 0
 
 
 cdef inline bint is_family(uint8_t family) noexcept nogil:
+    """Return True if the address family is IPv4 or IPv6."""
     return family == FAMILY_V4 or family == FAMILY_V6
 
 
 cdef inline uint32_t put_header(
     uint8_t* message, const uint8_t* end, uint16_t kind, uint16_t flags, uint8_t family
 ) noexcept nogil:
-    """nlmsghdr and nfgenmsg, once the length is known; sequence and port id stay 0."""
+    """Write nlmsghdr and nfgenmsg, with sequence and port id 0, and return the message's
+    length.
+    """
     cdef uint32_t length = <uint32_t>(end - message)
     memset(message, 0, 20)
     memcpy(message, &length, 4)
@@ -167,8 +181,10 @@ cdef inline uint32_t put_header(
 
 
 cdef uint32_t write_create(uint8_t* out, const Flow* f, uint32_t hold_s, bint pristine) noexcept nogil:
-    """Creation in the only form in which the kernel translates: see sync.conntrack.requests. Without
-    sequence adjustment: flows that have it go through the reference."""
+    """Write the request that creates an entry with its NAT; see `sync.conntrack.requests`.
+
+    Flows with a sequence adjustment must go through the reference.
+    """
     cdef uint8_t* p = out + 20
     cdef uint16_t sport, dport
     cdef uint32_t timeout = f.timeout if f.has_timeout else 0
@@ -207,6 +223,7 @@ cdef uint32_t write_create(uint8_t* out, const Flow* f, uint32_t hold_s, bint pr
 
 
 cdef uint8_t* put_helper(uint8_t* p, const Flow* f) noexcept nogil:
+    """Write CTA_HELP with the helper's name."""
     cdef uint8_t name[17]
     cdef uint16_t length = f.helper_len if f.helper_len <= 16 else 16
     memcpy(name, f.helper, length)
@@ -217,8 +234,11 @@ cdef uint8_t* put_helper(uint8_t* p, const Flow* f) noexcept nogil:
 
 
 cdef uint32_t write_update(uint8_t* out, const Flow* f, uint32_t hold_s, bint with_tcp) noexcept nogil:
-    """What an Update asks for: status, timeout (the greater of the flow's and `hold_s`), the whole
-    mark, and the TCP state unless it must not go back."""
+    """Write the request that updates a replica's status, timeout, mark and, if `with_tcp`, TCP
+    state.
+
+    The timeout is the greater of the flow's and `hold_s`.
+    """
     cdef uint8_t* p = out + 20
     cdef uint32_t timeout = f.timeout if f.has_timeout else 0
     cdef uint32_t status = (f.status & (STATUS_CREATED | STATUS_EXPECTED)) | STATUS_CONFIRMED
@@ -243,7 +263,7 @@ cdef uint32_t write_update(uint8_t* out, const Flow* f, uint32_t hold_s, bint wi
 cdef uint32_t write_adopt(
     uint8_t* out, const Flow* f, bint has_timeout, uint32_t timeout_s, bint has_mark, uint32_t mark
 ) noexcept nogil:
-    """Adopt: our sixteen bits of the mark, and a timeout if there is one. SetTimeout: no mark."""
+    """Write the request that sets an entry's timeout, the top 16 bits of its mark, or both."""
     cdef uint8_t* p = out + 20
     if not is_family(f.family):
         return 0
@@ -257,16 +277,17 @@ cdef uint32_t write_adopt(
 
 
 cdef uint32_t write_strict(uint8_t* out, const Flow* f) noexcept nogil:
-    """clear_liberal: the flow's windows are learnt; its state is not touched."""
+    """Write the request that makes a TCP flow strict, without changing its state."""
     return write_tcp_flags(out, f, 0, TCPF_LIBERAL)
 
 
 cdef uint32_t write_loosen(uint8_t* out, const Flow* f) noexcept nogil:
-    """set_liberal: the flow is liberal, and its windows do not count as learnt."""
+    """Write the request that makes a TCP flow liberal and clears its MAXACK_SET flags."""
     return write_tcp_flags(out, f, TCPF_LIBERAL, TCPF_LIBERAL | TCPF_MAXACK)
 
 
 cdef uint32_t write_tcp_flags(uint8_t* out, const Flow* f, uint8_t flags, uint8_t mask) noexcept nogil:
+    """Write the request that applies the same flag change to both directions of a TCP flow."""
     cdef uint8_t* p = out + 20
     cdef uint8_t change[2]
     if not is_family(f.family):
@@ -282,7 +303,7 @@ cdef uint32_t write_tcp_flags(uint8_t* out, const Flow* f, uint8_t flags, uint8_
 
 
 cdef uint32_t write_delete(uint8_t* out, const Flow* f) noexcept nogil:
-    """Deletes exactly this flow. There is no way through here without the tuple."""
+    """Write the request that deletes exactly this flow. It always contains the tuple."""
     cdef uint32_t length
     if not is_family(f.family):
         return 0
@@ -291,7 +312,7 @@ cdef uint32_t write_delete(uint8_t* out, const Flow* f) noexcept nogil:
 
 
 cdef bint is_one_delete(const uint8_t* message, uint32_t length) noexcept nogil:
-    """A DELETE whose first attribute is an original tuple of full size (is_delete_of_one)."""
+    """Return True if the message deletes a single flow, named by a complete original tuple."""
     cdef uint16_t kind, first, size
     if length < 24:
         return False

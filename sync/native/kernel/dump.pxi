@@ -1,14 +1,14 @@
-# A dump received in large pieces, so that a busy interpreter is not asked for its lock a hundred
-# entries at a time.
+# Receives a dump in large chunks, so that the thread does not need the GIL for every hundred
+# entries.
 
 cdef enum:
-    # The kernel fills at most 32 kB a receive (netlink_dump in af_netlink.c).
+    # The kernel returns at most 32 kB per receive (netlink_dump in af_netlink.c).
     DUMP_RECEIVE_BYTES = 64 << 10
     NETLINK_DONE = 3
 
 
 cdef int dump_end(const uint8_t* at, const uint8_t* end, int* code) noexcept nogil:
-    """1 if the dump ends in what was received, with its errno; 0 if it goes on; MALFORMED."""
+    """Return 1 and set `code` to its errno if the dump ends in this data; else 0, or MALFORMED."""
     cdef const uint8_t* begin
     cdef Message message
     cdef int32_t negative
@@ -28,9 +28,11 @@ cdef int dump_end(const uint8_t* at, const uint8_t* end, int* code) noexcept nog
 
 
 def receive_dump(int fd, uint32_t room):
-    """What is ready of a dump, in as many receives as fit `room` bytes (at least 64 kB): the bytes,
-    and None while the dump goes on, or else the errno with which it ended. No bytes: nothing is
-    ready yet. Raises OSError and MalformedMessageError."""
+    """Read the available data of a dump without blocking, up to `room` bytes (at least 64 kB).
+
+    Return the data, which may be empty, and the dump's final errno, or None if it goes on. Raises
+    OSError and MalformedMessageError.
+    """
     assert room >= DUMP_RECEIVE_BYTES, room
     cdef uint8_t* buffer = <uint8_t*>malloc(room)
     cdef uint32_t used = 0

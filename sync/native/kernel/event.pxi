@@ -1,9 +1,10 @@
-# The attributes of one conntrack message -> Flow, and the views of it that tests compare.
+# The attributes of one conntrack message -> Flow, and a Python view of them for tests.
 
 from sync.conntrack.replies import MalformedMessageError
 
 
 cdef int parse_helper(const Attribute* nest, Flow* flow) noexcept nogil:
+    """Parse CTA_HELP into the flow's helper name. Return 0 or MALFORMED."""
     cdef const uint8_t* at = nest.at
     cdef Attribute leaf
     cdef size_t i
@@ -34,7 +35,7 @@ cdef int parse_helper(const Attribute* nest, Flow* flow) noexcept nogil:
 
 
 cdef int parse_seqadj(const Attribute* nest) noexcept nogil:
-    """Only whether it is whole: the reference reads it."""
+    """Validate a sequence adjustment, which only the reference reads. Return 0 or MALFORMED."""
     cdef const uint8_t* at = nest.at
     cdef Attribute leaf
     cdef int more
@@ -47,20 +48,20 @@ cdef int parse_seqadj(const Attribute* nest) noexcept nogil:
 
 
 cdef bint parse_synproxy(const Attribute* nest) noexcept nogil:
-    """Does it say anything? An entry made by ctnetlink has the extension, with zeros."""
+    """Return True if CTA_SYNPROXY has a nonzero value. Entries created by ctnetlink have zeros."""
     cdef const uint8_t* at = nest.at
     cdef Attribute leaf
     cdef int more
     while True:
         more = next_attribute(&at, nest.at + nest.size, &leaf)
         if more <= 0:
-            return more < 0  # Damaged: the reference refuses it.
+            return more < 0  # If it is malformed, the reference rejects it.
         if leaf.size < 4 or get32(leaf.at):
             return True
 
 
 cdef int parse_other(const Attribute* attribute, Flow* flow, uint16_t* zone) noexcept nogil:
-    """An attribute that few messages have."""
+    """Parse one rare attribute, such as the zone, helper or labels. Return 0 or MALFORMED."""
     cdef uint16_t kind = attribute.kind
     if kind == CTA_ZONE:
         if attribute.size < 2:
@@ -93,8 +94,10 @@ cdef int parse_other(const Attribute* attribute, Flow* flow, uint16_t* zone) noe
 
 
 cdef int parse_entry(const Message* message, Flow* flow, Extras* extras) noexcept nogil:
-    """The entry of one CT message: 0 or MALFORMED. `flow.rich` tells what the reference must
-    read again."""
+    """Parse a conntrack message into `flow`, and return 0 or MALFORMED.
+
+    `flow.rich` is nonzero if the reference must parse the message again.
+    """
     cdef const uint8_t* at = message.at
     cdef Attribute attribute
     cdef OneTuple orig
@@ -165,7 +168,7 @@ cdef int parse_entry(const Message* message, Flow* flow, Extras* extras) noexcep
 
 
 cdef inline int event_kind(const Message* message) noexcept nogil:
-    """EVENT_..., or 0 for what is no conntrack event."""
+    """Return the message's EVENT_* type, or 0 if it is not a conntrack event."""
     if message.kind == MSG_CT_NEW:
         # ctnetlink_conntrack_event: IPCT_NEW alone sets CREATE|EXCL.
         return EVENT_NEW if message.flags & NLM_F_CREATE else EVENT_UPDATE
@@ -173,8 +176,11 @@ cdef inline int event_kind(const Message* message) noexcept nogil:
 
 
 def read_events(buffer):
-    """(kind, entry without sequence adjustment, port id, time, rich bits) of each
-    conntrack event; entry None where it is odd. Raises MalformedMessageError."""
+    """Parse received data into a (kind, entry, port id, time, rich bits) tuple for each event.
+
+    The entry lacks its sequence adjustment, and is None for RICH_ODD. Raises
+    MalformedMessageError.
+    """
     cdef const uint8_t[::1] view = buffer
     cdef const uint8_t* at = &view[0] if view.shape[0] else NULL
     cdef const uint8_t* end = at + view.shape[0]

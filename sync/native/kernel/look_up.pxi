@@ -1,12 +1,15 @@
-# One flow, whole, from the kernel: sync.conntrack.sockets.RequestSocket.get.
+# The lookup of one complete flow in the kernel, like `RequestSocket.get`.
 
 cdef enum:
     LOOK_UP_BYTES = 4096
 
 
 cdef bint look_up(int kernel, const Flow* asked, Flow* found) noexcept nogil:
-    """False if the kernel has none, or says anything but one entry. It answers inside the sending call,
-    with one message: the entry or a refusal (ctnetlink_get_conntrack)."""
+    """Look a flow up in the kernel and store it in `found`. Return False if that fails.
+
+    The kernel replies inside the sending call, with the entry or an error
+    (ctnetlink_get_conntrack).
+    """
     cdef uint8_t room[LOOK_UP_BYTES]
     cdef const uint8_t* at = room
     cdef Message message

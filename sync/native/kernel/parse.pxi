@@ -1,4 +1,4 @@
-# ctnetlink messages -> Flow: sync.conntrack.replies on plain memory, with its refusals.
+# ctnetlink messages -> Flow: `sync.conntrack.replies` on C structs, with the same errors.
 
 cdef enum:
     NLMSG_BYTES = 16
@@ -50,7 +50,7 @@ cdef struct Attribute:
     uint16_t kind
 
 cdef struct Extras:
-    # What an event has beside its flow.
+    # An event's data other than its flow.
     uint64_t time_ns
     uint32_t pid
     uint8_t kind
@@ -58,19 +58,21 @@ cdef struct Extras:
 
 
 cdef inline uint16_t host16(const uint8_t* at) noexcept nogil:
+    """Read an unaligned 16-bit integer in host byte order."""
     cdef uint16_t value
     memcpy(&value, at, 2)
     return value
 
 
 cdef inline uint32_t host32(const uint8_t* at) noexcept nogil:
+    """Read an unaligned 32-bit integer in host byte order."""
     cdef uint32_t value
     memcpy(&value, at, 4)
     return value
 
 
 cdef int next_message(const uint8_t** at, const uint8_t* end, Message* message) noexcept nogil:
-    """1 and the next message, 0 at the end of the buffer, MALFORMED."""
+    """Read the next netlink message and advance `at`. Return 1, 0 at the end, or MALFORMED."""
     cdef size_t left = <size_t>(end - at[0])
     cdef size_t length
     if left == 0:
@@ -94,7 +96,7 @@ cdef int next_message(const uint8_t** at, const uint8_t* end, Message* message) 
 
 cdef inline int next_attribute(const uint8_t** at, const uint8_t* end,
                                Attribute* attribute) noexcept nogil:
-    """1 and the next attribute, 0 at the end, MALFORMED."""
+    """Read the next netlink attribute and advance `at`. Return 1, 0 at the end, or MALFORMED."""
     cdef size_t left = <size_t>(end - at[0])
     cdef size_t length
     if left < 4:
@@ -111,13 +113,13 @@ cdef inline int next_attribute(const uint8_t** at, const uint8_t* end,
 
 
 cdef inline bint headed(const uint8_t* at, uint16_t length, uint16_t kind) noexcept nogil:
-    """Does this attribute header stand here?"""
+    """Return True if the attribute header at `at` has this length and type."""
     return host16(at) == length and host16(at + 2) == kind
 
 
 cdef inline bint tuple_headed(const uint8_t* at, size_t address, uint16_t first_ip,
                               uint16_t proto_nest) noexcept nogil:
-    """The headers before a tuple's keys, as the kernel writes them."""
+    """Return True if a tuple's address and protocol headers have the kernel's usual layout."""
     return (
         headed(at, <uint16_t>(12 + 2 * address), 1 | NLA_NESTED)
         and headed(at + 4, <uint16_t>(4 + address), first_ip)
@@ -128,7 +130,9 @@ cdef inline bint tuple_headed(const uint8_t* at, size_t address, uint16_t first_
 
 
 cdef int parse_tuple(const Attribute* nest, OneTuple* one) noexcept nogil:
-    """0 or MALFORMED. The four shapes that the kernel writes, else the general walk."""
+    """Parse a tuple, with a fast path for the kernel's four usual layouts. Return 0 or
+    MALFORMED.
+    """
     cdef const uint8_t* at = nest.at
     cdef size_t size = nest.size
     cdef size_t address = 4 if size == 48 or size == 56 else 16
@@ -159,7 +163,7 @@ cdef int parse_tuple(const Attribute* nest, OneTuple* one) noexcept nogil:
 
 
 cdef inline uint64_t big_number(const Attribute* attribute) noexcept nogil:
-    """The bytes as one number; 2^32 for any that has more than 32 bits."""
+    """Return an attribute's bytes as a big-endian number, or 2^32 if it exceeds 32 bits."""
     cdef uint64_t value = 0
     cdef size_t i
     for i in range(attribute.size):
@@ -170,6 +174,7 @@ cdef inline uint64_t big_number(const Attribute* attribute) noexcept nogil:
 
 
 cdef int parse_tuple_general(const Attribute* nest, OneTuple* one) noexcept nogil:
+    """Parse a tuple of any layout, attribute by attribute. Return 0 or MALFORMED."""
     cdef const uint8_t* at = nest.at
     cdef const uint8_t* end = nest.at + nest.size
     cdef const uint8_t* inner
@@ -236,7 +241,10 @@ cdef int parse_tuple_general(const Attribute* nest, OneTuple* one) noexcept nogi
 
 
 cdef bint parse_sctp(const uint8_t* at, size_t size, Flow* flow) noexcept nogil:
-    """The two shapes that the kernel writes (sctp_to_nlattr): a DESTROY has no tags."""
+    """Parse the SCTP state, and return False if it is not in one of the kernel's two layouts.
+
+    A DESTROY has no verification tags (sctp_to_nlattr).
+    """
     if size not in (12, 28) or not (headed(at, <uint16_t>size, 3 | NLA_NESTED) and headed(at + 4, 5, 1)):
         return False
     if size == 12:
@@ -250,6 +258,7 @@ cdef bint parse_sctp(const uint8_t* at, size_t size, Flow* flow) noexcept nogil:
 
 
 cdef int parse_protoinfo(const Attribute* nest, Flow* flow) noexcept nogil:
+    """Parse CTA_PROTOINFO into the flow's TCP or SCTP state. Return 0 or MALFORMED."""
     cdef const uint8_t* at = nest.at
     cdef const uint8_t* inner
     cdef Attribute outer

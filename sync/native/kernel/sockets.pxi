@@ -1,4 +1,4 @@
-# What the kernel calls its socket interface.
+# Declarations of the C socket, poll and clock interfaces.
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.errno cimport EAGAIN, EINTR, ENOBUFS, errno
@@ -69,7 +69,7 @@ cdef inline double monotonic_s() noexcept nogil:
 
 
 cdef inline int wait_readable(pollfd* fds, unsigned long count, double seconds) noexcept nogil:
-    """As ppoll: how many are, 0 when the time is up, -1 with errno."""
+    """Poll for up to `seconds`. Return the number of ready descriptors, 0 on timeout, or -1."""
     cdef timespec timeout
     seconds = max(seconds, 0.0)
     timeout.tv_sec = <int64_t>seconds

@@ -1,5 +1,5 @@
-# AES-256-GCM and keyed BLAKE2b from the system's libcrypto, loaded when first asked for: no headers
-# and no link to it, and a machine without it runs the Python classes.
+# AES-256-GCM and keyed BLAKE2b from the system's libcrypto. The library is loaded on first use, so
+# the build needs no headers, and a machine without it uses the Python classes.
 
 cdef extern from "dlfcn.h" nogil:
     enum:
@@ -9,7 +9,7 @@ cdef extern from "dlfcn.h" nogil:
     void* dlsym(void* library, const char* name)
 
 cdef enum:
-    # openssl/evp.h and openssl/core.h of OpenSSL 3, kept by its promise of one ABI a major version.
+    # From openssl/evp.h and openssl/core.h of OpenSSL 3, whose ABI is stable within the version.
     EVP_CTRL_AEAD_GET_TAG = 0x10
     EVP_CTRL_AEAD_SET_TAG = 0x11
     OSSL_PARAM_UNSIGNED_INTEGER = 2
@@ -64,6 +64,7 @@ cdef object crypto_verdict = None
 
 
 cdef void* crypto_symbol(void* library, const char* name) except NULL:
+    """Return the address of a symbol in libcrypto. Raises ImportError if it is missing."""
     cdef void* found = dlsym(library, name)
     if found == NULL:
         raise ImportError(f"no {name.decode()}")
@@ -71,6 +72,7 @@ cdef void* crypto_symbol(void* library, const char* name) except NULL:
 
 
 cdef void crypto_load(const char* name) except *:
+    """Load libcrypto and resolve the needed functions and algorithms. Raises ImportError."""
     cdef void* library = dlopen(name, RTLD_NOW | RTLD_LOCAL)
     if library == NULL:
         raise ImportError("it is not there")
@@ -97,7 +99,7 @@ cdef void crypto_load(const char* name) except *:
 
 
 def crypto_problem():
-    """Why `Aead` and `KeyedHash` cannot be made here; empty if they can."""
+    """Return why libcrypto cannot be used on this machine, or an empty string if it can."""
     global crypto_verdict
     if crypto_verdict is None:
         try:
@@ -109,13 +111,13 @@ def crypto_problem():
 
 
 cdef class Aead:
-    """AES-256-GCM under one key, with nonces of 12 bytes and tags of 16. One thread's."""
+    """An AES-256-GCM cipher with one key, 12-byte nonces and 16-byte tags. Not thread-safe."""
 
     cdef void* sealing
     cdef void* opening
 
     def __cinit__(self, bytes key not None):
-        """Raises OSError where `crypto_problem` says why."""
+        """Raises OSError if libcrypto cannot be used."""
         cdef const uint8_t* at = <const uint8_t*>(<const char*>key)
         assert len(key) == AEAD_KEY_BYTES, len(key)
         if crypto_problem():
@@ -138,7 +140,9 @@ cdef class Aead:
 
     cdef bint seal(self, const uint8_t* nonce, const uint8_t* head, size_t head_size,
                    const uint8_t* plain, size_t size, uint8_t* out) noexcept nogil:
-        """`size` sealed bytes and the tag to `out`, which may be `plain`. False: it failed."""
+        """Encrypt `size` bytes into `out`, which may be `plain`, and append the tag. False on
+        failure.
+        """
         cdef int done = 0
         return (
             crypto.encrypt_init(self.sealing, NULL, NULL, NULL, nonce) == 1
@@ -151,8 +155,10 @@ cdef class Aead:
 
     cdef bint open(self, const uint8_t* nonce, const uint8_t* head, size_t head_size,
                    const uint8_t* sealed, size_t size, uint8_t* out) noexcept nogil:
-        """`size` bytes of plaintext to `out`, of which nothing may be used where this says False:
-        the tag, which follows the `size` sealed bytes, does not hold."""
+        """Decrypt `size` bytes into `out`, and return True if the tag that follows them is valid.
+
+        If it is not, `out` must not be used.
+        """
         cdef int done = 0
         return (
             crypto.decrypt_init(self.opening, NULL, NULL, NULL, nonce) == 1
@@ -164,7 +170,7 @@ cdef class Aead:
         )
 
     def seal_bytes(self, bytes nonce not None, bytes plain not None, bytes head not None):
-        """As `cryptography`'s AESGCM.encrypt: sealed bytes and tag."""
+        """Return the ciphertext and tag, like AESGCM.encrypt of `cryptography`."""
         cdef bytes out = PyBytes_FromStringAndSize(NULL, len(plain) + AEAD_TAG_BYTES)
         assert len(nonce) == AEAD_NONCE_BYTES, len(nonce)
         if not self.seal(<const uint8_t*>(<const char*>nonce),
@@ -175,7 +181,7 @@ cdef class Aead:
         return out
 
     def open_bytes(self, bytes nonce not None, bytes sealed not None, bytes head not None):
-        """The plaintext, or None: the tag does not hold."""
+        """Return the decrypted plaintext, or None if authentication fails."""
         cdef Py_ssize_t size = len(sealed) - AEAD_TAG_BYTES
         cdef bytes out
         assert len(nonce) == AEAD_NONCE_BYTES, len(nonce)
@@ -190,18 +196,18 @@ cdef class Aead:
 
 
 cdef class KeyedHash:
-    """BLAKE2b of 8 bytes under one key (RFC 7693), as hashlib's. One thread's."""
+    """A keyed BLAKE2b hash (RFC 7693) with an 8-byte result. Not thread-safe."""
 
     cdef void* context
 
     def __cinit__(self, bytes key not None):
-        """Raises OSError where `crypto_problem` says why."""
+        """Raises OSError if libcrypto cannot be used."""
         cdef size_t size = KEYED_HASH_BYTES
         cdef OsslParam parameters[2]
         assert 1 <= len(key) <= 64, len(key)
         if crypto_problem():
             raise OSError(crypto_problem())
-        memset(parameters, 0, sizeof(parameters))  # The second one is the end.
+        memset(parameters, 0, sizeof(parameters))  # The second element ends the list.
         parameters[0].key = b"size"
         parameters[0].data_type = OSSL_PARAM_UNSIGNED_INTEGER
         parameters[0].data = &size
@@ -219,7 +225,7 @@ cdef class KeyedHash:
 
     cdef bint digest(self, const uint8_t* first, size_t first_size, const uint8_t* second,
                      size_t second_size, uint8_t* out) noexcept nogil:
-        """8 bytes to `out`, over both parts. False: it failed."""
+        """Hash the two parts together into the 8 bytes at `out`. Return False on failure."""
         cdef size_t done = 0
         return (
             crypto.mac_init(self.context, NULL, 0, NULL) == 1
@@ -230,6 +236,7 @@ cdef class KeyedHash:
         )
 
     def digest_bytes(self, bytes first not None, bytes second not None):
+        """Return the 8-byte hash of the two parts together."""
         cdef uint8_t out[8]
         if not self.digest(<const uint8_t*>(<const char*>first), len(first),
                            <const uint8_t*>(<const char*>second), len(second), out):

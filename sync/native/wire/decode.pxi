@@ -1,12 +1,12 @@
-# Delta bytes -> Flow, with the values and the refusals of sync.wire.delta_codec.decode_deltas.
+# Delta bytes -> Flow, with the same values and errors as `sync.wire.delta_codec.decode_deltas`.
 #
-# What this reader does not know (expectations, a flag bit of a later release) it leaves to the
-# reference, which alone decides: DELTA_REFERENCE. Sequence adjustment is stepped over;
-# the flow says in `rich` that it was there, and whoever needs it decodes it once more.
+# Anything unknown here (expectations, a flag of a later release) returns DELTA_REFERENCE, and the
+# reference decides. A sequence adjustment is skipped and noted in `rich`; a caller that needs it
+# must use the reference. The read_* functions return DELTA_OK or the reason for rejection.
 #
-# Fixed fields are bounded by the payload and not by the delta's end, as struct.unpack_from is in
-# the reference; a delta that ran past its own end is refused by its length afterwards. Numbers of
-# varying length and counted bytes are bounded by the delta.
+# As with struct.unpack_from in the reference, fixed fields are bounded by the payload and not by
+# the delta's end; a delta that overruns its end is rejected afterwards by its length. Varints and
+# length-prefixed bytes are bounded by the delta.
 
 cdef enum:
     DELTA_DESTROY = 1 << 0
@@ -64,7 +64,7 @@ cdef struct Reader:
 
 
 cdef inline const uint8_t* fixed(Reader* r, uint32_t count) noexcept nogil:
-    """The next `count` bytes, or NULL past the end of the payload."""
+    """Consume `count` bytes and return a pointer to them, or NULL past the end of the payload."""
     cdef const uint8_t* p
     if r.at > r.total or r.total - r.at < count:
         return NULL
@@ -74,7 +74,7 @@ cdef inline const uint8_t* fixed(Reader* r, uint32_t count) noexcept nogil:
 
 
 cdef int read_leb(Reader* r, uint32_t end, uint32_t* out) noexcept nogil:
-    """A varint in its shortest form, of at most 32 bits, that ends before `end`."""
+    """Decode a shortest-form LEB128 number of at most 32 bits, which must end before `end`."""
     cdef uint64_t value = 0
     cdef uint32_t shift = 0
     cdef uint8_t byte
@@ -96,6 +96,7 @@ cdef int read_leb(Reader* r, uint32_t end, uint32_t* out) noexcept nogil:
 
 
 cdef int read_counted_bytes(Reader* r, uint8_t limit, uint8_t* out, uint8_t* length) noexcept nogil:
+    """Decode a field of 1 to `limit` bytes with a one-byte length prefix."""
     cdef uint8_t count
     if r.at >= r.end:
         return DELTA_TRUNCATED
@@ -115,7 +116,7 @@ cdef inline bint is_icmp(uint8_t proto) noexcept nogil:
 
 
 cdef uint8_t icmp_answer(uint8_t proto, uint8_t kind) noexcept nogil:
-    """hafw.flow.inverse: the type of the answer; a type without one is kept."""
+    """Return the ICMP type that answers `kind`, or `kind` if none does, as `hafw.flow.inverse`."""
     if proto == PROTO_ICMP:
         if kind == 8:
             return 0
@@ -134,7 +135,7 @@ cdef uint8_t icmp_answer(uint8_t proto, uint8_t kind) noexcept nogil:
 
 
 cdef void inverse_ports(const Flow* f, uint16_t* sport, uint16_t* dport) noexcept nogil:
-    """The keys of the reply of a flow without NAT."""
+    """Compute the reply tuple's ports, or ICMP id and type, for a flow without NAT."""
     if is_icmp(f.proto):
         sport[0] = f.osport
         dport[0] = <uint16_t>(
@@ -146,7 +147,7 @@ cdef void inverse_ports(const Flow* f, uint16_t* sport, uint16_t* dport) noexcep
 
 
 cdef int read_head(Reader* r, uint16_t flags, const uint64_t* header_epoch, NativeDelta* d) noexcept nogil:
-    """From the protocol to the epoch: what every delta has."""
+    """Decode the fields that every flow delta has: key, incarnation and version."""
     cdef uint32_t size = 16 if flags & DELTA_V6 else 4
     cdef Flow* f = &d.flow
     cdef int code
@@ -186,7 +187,9 @@ cdef int read_head(Reader* r, uint16_t flags, const uint64_t* header_epoch, Nati
 
 
 cdef int read_nat(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
-    """The reply tuple: the inverse of the original, and where it differs from that."""
+    """Decode the reply tuple: the inverse of the original, with the SNAT and DNAT fields
+    applied.
+    """
     cdef uint32_t size = 16 if flags & DELTA_V6 else 4
     cdef uint16_t plain
     cdef const uint8_t* p
@@ -209,12 +212,12 @@ cdef int read_nat(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
         memcpy(f.rsrc, p, size)
         f.rsport = get16(p + size)
     if is_icmp(f.proto) and f.rdport != plain:
-        return DELTA_BAD_VALUE  # Translation changes an ICMP type.
+        return DELTA_BAD_VALUE  # NAT cannot change an ICMP type.
     return DELTA_OK
 
 
 cdef int read_rare(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
-    """Helper, labels, sequence adjustment, master, SCTP."""
+    """Decode the rare fields: helper, labels, sequence adjustment, master and SCTP state."""
     cdef uint32_t size = 16 if flags & DELTA_V6 else 4
     cdef const uint8_t* p
     cdef int code
@@ -256,6 +259,7 @@ cdef int read_rare(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
 
 
 cdef int read_upsert(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
+    """Decode the fields of an Upsert that follow its version."""
     cdef int code
     cdef const uint8_t* p = fixed(r, 5)
     if p == NULL:
@@ -294,7 +298,7 @@ cdef int read_upsert(Reader* r, uint16_t flags, Flow* f) noexcept nogil:
 cdef int read_delta(
     const uint8_t* payload, uint32_t total, uint32_t start, const uint64_t* header_epoch, NativeDelta* d
 ) noexcept nogil:
-    """The delta whose length stands at `start`; `d.end` is where the next begins."""
+    """Decode the delta at offset `start` into `d`, and set `d.end` to the next delta's offset."""
     cdef Reader r
     cdef uint32_t length
     cdef uint16_t flags
@@ -336,7 +340,7 @@ cdef int read_delta(
 
 
 cdef int check_payload(const uint8_t* payload, uint32_t total, const uint64_t* header_epoch) noexcept nogil:
-    """DELTA_OK if every delta is right, else the first reason why not."""
+    """Return DELTA_OK if all deltas of a payload are valid, or else the first error."""
     cdef NativeDelta d
     cdef uint32_t at = 0
     cdef int code
@@ -349,8 +353,10 @@ cdef int check_payload(const uint8_t* payload, uint32_t total, const uint64_t* h
 
 
 def check_deltas(bytes payload not None, header_epoch):
-    """None if `decode_deltas` would take all of `payload`; the reason of its refusal; or
-    "reference" where only it can tell."""
+    """Validate a payload. Return None if it is valid, or else the reason for rejecting it.
+
+    The reason is "reference" if only the Python decoder can tell.
+    """
     cdef uint64_t epoch = 0
     cdef const uint64_t* stated = NULL
     if header_epoch is not None:

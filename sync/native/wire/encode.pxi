@@ -1,6 +1,6 @@
-# Flow -> delta: sync.wire.delta_codec.encode_delta on plain memory.
+# Flow -> delta: `sync.wire.delta_codec.encode_delta` on C structs.
 
-# The flag bits and the inverse of a tuple are decode.pxi's.
+# The flag bits and the inverse of a tuple are in decode.pxi.
 
 cdef enum:
     DELTA_BYTES_MAX = 192
@@ -9,13 +9,14 @@ cdef enum:
     RICH_UNSAYABLE = RICH_MASTER | RICH_SEQADJ | RICH_SYNPROXY | RICH_SCTP | RICH_ODD
 
 cdef struct Stamp:
-    # Which life of a flow, and under which word.
+    # A flow's incarnation and version.
     uint64_t epoch
     uint32_t incarnation
     uint32_t count
 
 
 cdef inline size_t put_varint(uint8_t* at, uint32_t value) noexcept nogil:
+    """Write a number as LEB128, and return the bytes written."""
     cdef size_t size = 0
     while value >= 0x80:
         at[size] = <uint8_t>(value | 0x80)
@@ -27,7 +28,10 @@ cdef inline size_t put_varint(uint8_t* at, uint32_t value) noexcept nogil:
 
 cdef size_t put_head(uint8_t* at, const Flow* flow, const Stamp* stamp, uint64_t header_epoch,
                      uint16_t* flags) noexcept nogil:
-    """From the protocol to the epoch; the flags come first, later."""
+    """Write a delta's key, incarnation and version, and return the size so far.
+
+    The first two bytes are left for the flags, which the caller writes last.
+    """
     cdef size_t size = address_bytes(flow)
     cdef uint8_t* begin = at
     if flow.family == FAMILY_V6:
@@ -55,12 +59,14 @@ cdef size_t put_head(uint8_t* at, const Flow* flow, const Stamp* stamp, uint64_t
 
 
 cdef size_t put_counted(uint8_t* at, const uint8_t* text, uint8_t size) noexcept nogil:
+    """Write bytes with a one-byte length prefix, and return the bytes written."""
     at[0] = size
     memcpy(at + 1, text, size)
     return 1 + <size_t>size
 
 
 cdef size_t with_length(uint8_t* room, const uint8_t* body, size_t size) noexcept nogil:
+    """Write a delta's body with its varint length prefix, and return the bytes written."""
     cdef size_t head = put_varint(room, <uint32_t>size)
     memcpy(room + head, body, size)
     return head + size
@@ -68,7 +74,9 @@ cdef size_t with_length(uint8_t* room, const uint8_t* body, size_t size) noexcep
 
 cdef size_t encode_upsert(uint8_t* room, const Flow* flow, const Stamp* stamp,
                           uint64_t header_epoch, bint refresh) noexcept nogil:
-    """The bytes written, at most DELTA_BYTES_MAX; 0 for a flow that the reference must say."""
+    """Write an Upsert delta and return its size, or 0 if only the reference can encode the
+    flow.
+    """
     cdef uint8_t body[DELTA_BYTES_MAX]
     cdef uint8_t* at
     cdef size_t size = address_bytes(flow)
@@ -128,7 +136,7 @@ cdef size_t encode_upsert(uint8_t* room, const Flow* flow, const Stamp* stamp,
 
 cdef size_t encode_destroy(uint8_t* room, const Flow* flow, const Stamp* stamp,
                            uint64_t header_epoch, uint64_t contribution) noexcept nogil:
-    """The bytes written, at most DELTA_BYTES_MAX."""
+    """Write a Destroy delta and return its size, at most DELTA_BYTES_MAX."""
     cdef uint8_t body[DELTA_BYTES_MAX]
     cdef uint16_t flags = DELTA_DESTROY
     cdef size_t size = put_head(body, flow, stamp, header_epoch, &flags)
@@ -139,7 +147,7 @@ cdef size_t encode_destroy(uint8_t* room, const Flow* flow, const Stamp* stamp,
 
 def upsert_bytes(entry, uint32_t incarnation, uint64_t epoch, uint32_t count, bint refresh,
                  uint64_t header_epoch):
-    """The delta of an entry, or None for one that the reference must say."""
+    """Return the encoded Upsert delta of an entry, or None if only the reference can encode it."""
     cdef uint8_t room[DELTA_BYTES_MAX]
     cdef Flow flow
     cdef Stamp stamp = Stamp(epoch, incarnation, count)
@@ -150,7 +158,7 @@ def upsert_bytes(entry, uint32_t incarnation, uint64_t epoch, uint32_t count, bi
 
 def destroy_bytes(key, uint32_t incarnation, uint64_t epoch, uint32_t count,
                   uint64_t contribution, uint64_t header_epoch):
-    """The delta that says that a flow is gone."""
+    """Return the encoded Destroy delta of a flow."""
     cdef uint8_t room[DELTA_BYTES_MAX]
     cdef Flow flow
     cdef Stamp stamp = Stamp(epoch, incarnation, count)

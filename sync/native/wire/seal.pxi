@@ -1,4 +1,4 @@
-# sync.wire.datagram.Sealer: the same datagrams, in place and without the GIL.
+# `sync.wire.datagram.Sealer` in C: it builds the same datagrams, in place and without the GIL.
 
 from os import urandom
 
@@ -20,8 +20,10 @@ cdef enum:
 
 
 cdef class Sealer:
-    """Seals the datagrams of one session; `sync.wire.datagram` says how. `draw` stands for getrandom where
-    a test wants to know what it gave."""
+    """Encrypts and authenticates the datagrams of one session, as `sync.wire.datagram` describes.
+
+    A test can pass `draw` to replace getrandom.
+    """
 
     cdef Aead aead
     cdef KeyedHash hashed
@@ -35,7 +37,7 @@ cdef class Sealer:
 
     def __init__(self, bytes master not None, *, uint8_t key_id, uint32_t cluster_id,
                  uint8_t sender_id, uint64_t session, draw=None):
-        """Raises OSError where `crypto_problem` says why."""
+        """Raises OSError if libcrypto cannot be used."""
         self.cluster_id = cluster_id
         self.sender_id = sender_id
         self.session = session
@@ -46,13 +48,15 @@ cdef class Sealer:
         self.use_key(key_id, master)
 
     def use_key(self, uint8_t key_id, bytes master not None):
-        """Seal with this key of the cluster from now on. Seq goes on where it was."""
+        """Switch to this sync key for future datagrams. The sequence numbers continue."""
         self.aead = Aead(derive_key(master, cluster_id=self.cluster_id, sender_id=self.sender_id,
                                     session=self.session))
         self.key_id = key_id
 
     def seal(self, int type, uint64_t seq, uint64_t epoch, bytes payload not None):
-        """A whole datagram. `seq` must be above every earlier one of the same type."""
+        """Return the complete encrypted datagram. `seq` must exceed every earlier one of its
+        type.
+        """
         cdef size_t size = len(payload)
         assert 1 <= type < WIRE_TYPES_MAX, type
         assert size <= 0xFFFF, size
@@ -64,8 +68,11 @@ cdef class Sealer:
 
     cdef int seal_at(self, int kind, uint64_t seq, uint64_t epoch, uint8_t* at,
                      size_t size) noexcept nogil:
-        """The `size` bytes of payload stand at `at` + 48, and 16 bytes after them are free."""
-        cdef uint8_t bound[56]  # What `fresh` is over, before the payload.
+        """Write the header at `at`, encrypt the payload after it in place, and append the tag.
+
+        Return SEALED, SEAL_REPEATS or SEAL_FAILED.
+        """
+        cdef uint8_t bound[56]  # The input of `fresh` that precedes the payload.
         cdef uint8_t nonce[12]
         if seq <= self.last[kind]:
             return SEAL_REPEATS
@@ -96,14 +103,17 @@ cdef class Sealer:
         return SEALED
 
     cdef bint draw_to(self, uint8_t* out) noexcept nogil:
-        """16 bytes for this very datagram: none are drawn ahead (docs/adr/0008)."""
+        """Write 16 random bytes for one datagram. None are drawn in advance (docs/adr/0008)."""
         if self.drawn_by_python:
             with gil:
                 return self.draw_by_python(out)
-        # random(7): up to 256 bytes come whole.
+        # random(7): a request of up to 256 bytes is never cut short.
         return getrandom(out, WIRE_RANDOM_BYTES, 0) == WIRE_RANDOM_BYTES
 
     cdef bint draw_by_python(self, uint8_t* out) noexcept:
+        """Write 16 bytes from the test's `draw` function. Return False if it gives another
+        number.
+        """
         cdef bytes drawn = self.draw(WIRE_RANDOM_BYTES)
         if len(drawn) != WIRE_RANDOM_BYTES:
             return False
@@ -112,7 +122,9 @@ cdef class Sealer:
 
 
 cdef int sealed_or_raise(int done, uint64_t seq) except -1:
-    """A nonce that came twice would give the key away: never caught, the process dies."""
+    """Assert that sealing succeeded. A repeated nonce would compromise the key, so the process
+    dies.
+    """
     assert done != SEAL_REPEATS, f"seq {seq} was sealed before"
     assert done == SEALED, "libcrypto or getrandom failed"
     return 0
