@@ -50,7 +50,7 @@ class Refusals:
         self._seen: tuple[int | None, ...] = (None,) * len(names)
         self._last_ns: dict[str, int] = {}
 
-    def to_say(self, counters: Mapping[str, int], now_ns: int) -> list[tuple[str, int]]:
+    def due_for_log(self, counters: Mapping[str, int], now_ns: int) -> list[tuple[str, int]]:
         """Return (name, count) of each counter that grew, for the first time or after a pause."""
         seen = tuple(map(counters.get, self._names))
         if seen == self._seen:

@@ -129,7 +129,7 @@ class LeaseCore:
         """Why the era file could not be written, or empty."""
         self.wrong_voters_ns: int | None = None
         """When a peer last used a different voter set with the same id as ours."""
-        self.twin_ns: int | None = None
+        self.duplicate_id_ns: int | None = None
         """When another process with this node's id last sent a datagram."""
         self._persisting = False
         self._era_retry_ns = now_ns
@@ -277,7 +277,7 @@ class LeaseCore:
         self._beats_sent[sent.envelope.seq] = now_ns
         while len(self._beats_sent) > BEATS_SENT_MAX:
             del self._beats_sent[next(iter(self._beats_sent))]
-        effects: list[Effect] = [sent, *view.fitness.news()]
+        effects: list[Effect] = [sent, *view.fitness.changes_to_log()]
         for group in self.groups.values():
             effects += group.grant_alone(now_ns)
         return effects + self._asks.tick(now_ns)
@@ -345,7 +345,7 @@ class LeaseCore:
             view.counters["own_echo_heard"] += 1
         else:
             view.counters["own_id_heard"] += 1
-            self.twin_ns = now_ns
+            self.duplicate_id_ns = now_ns
             view.doubt(now_ns)
 
     def _same_voters(self, envelope: Envelope) -> bool:

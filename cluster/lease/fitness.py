@@ -37,7 +37,7 @@ class Fitness:
         self._reasons: dict[int, list[Condition]] = {}
         self._noted = "", ""
         self._recomputed = False
-        """True if the reasons were recomputed since the last call of `news`."""
+        """True if the reasons were recomputed since the last call of `changes_to_log`."""
 
     def take(self, faults: OwnFaults | BlockedSaid) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
@@ -111,7 +111,7 @@ class Fitness:
         """Return the reasons for being unfit as sentences."""
         return sentences(self.conditions())
 
-    def news(self) -> list[Note]:
+    def changes_to_log(self) -> list[Note]:
         """Return a log event if fitness or upstream checks have changed since the last call."""
         if not self._recomputed:
             return []

@@ -419,7 +419,7 @@ class GroupCore:
     def beat(self, now_ns: int) -> GroupBeat:
         """Build this group's entry for the next heartbeat."""
         view, index = self._view, self.params.index
-        synced, reason = view.own_fit(index, now_ns)
+        synced, reason = view.own_readiness(index, now_ns)
         held = self.proposer.held
         return GroupBeat(
             group=index,

@@ -137,12 +137,12 @@ class NodeView:
         """True if datagrams go over every path, instead of in round robin."""
         self._search_until_ns = 0
         self.pace = Pace(params.heartbeat_ns, now_ns)
-        self.act_in(voters)
+        self.use_voters(voters)
         self.pair = PairWatch(params, now_ns) if params.two_node else None
         self.flaps = FlapWatch(self)
         self._request = 0
 
-    def act_in(self, voters: VoterSet) -> None:
+    def use_voters(self, voters: VoterSet) -> None:
         """Make `voters` the current voter set, for requesting, counting and casting votes."""
         self.voters = voters
         self.advertised_voters = Voters(voters.id, voters.members)
@@ -319,7 +319,7 @@ class NodeView:
         heard_for_ns = HEARD_BEATS * self.params.heartbeat_ns
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
-    def round_trip_told(self, node: int, now_ns: int) -> int | None:
+    def round_trip_at(self, node: int, now_ns: int) -> int | None:
         """Return the round trip to the peer if it was measured at exactly `now_ns`, else None."""
         peer = self.peers.get(node)
         return peer.rtt_ns if peer is not None and peer.rtt_at_ns == now_ns else None
@@ -341,7 +341,7 @@ class NodeView:
         if not self.can_carry(node, now_ns):
             return False
         if node == self.params.node_id:
-            return self.own_fit(group, now_ns)[0]
+            return self.own_readiness(group, now_ns)[0]
         beat = self.peers[node].groups.get(group)
         return beat is not None and beat.synced
 
@@ -392,7 +392,7 @@ class NodeView:
         beat = self.peers[node].groups.get(group) if self.alive(node, now_ns) else None
         return beat is not None and beat.upstream
 
-    def own_fit(self, group: int, now_ns: int) -> tuple[bool, str]:
+    def own_readiness(self, group: int, now_ns: int) -> tuple[bool, str]:
         """Return whether this node can forward the group and is synced, and the reason if not."""
         fault = self.fitness.why_not(group)
         return (False, fault) if fault else self.own_sync(group, now_ns)

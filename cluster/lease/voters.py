@@ -449,7 +449,7 @@ class VoterChange:
         """Make `voters` the current set, and clear the state of the change."""
         view = self._view
         view.voters_lost = self._lost_in(voters)
-        view.act_in(voters)
+        view.use_voters(voters)
         self._find_next()
         self.settles_ns, self.rival, self._asked, self._higher = None, None, None, None
         self._era_floor = 0

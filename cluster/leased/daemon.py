@@ -36,11 +36,16 @@ from cluster.gate.deadlines import GateWriter
 from cluster.gate.watch import GateWatch
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
+    NS_PER_MS,
     Announce,
     Arrived,
     AskPosition,
+    BlockedSaid,
     Effect,
+    Event,
+    HeavyUntil,
     LeaseParams,
+    MoveAsked,
     Note,
     PersistEra,
     PersistVoters,
@@ -48,17 +53,18 @@ from cluster.lease.events import (
     ReplyVoters,
     Send,
     SetGate,
+    StandingSaid,
     StopAsked,
+    SyncdSaid,
     TellSyncd,
     Unreadable,
+    VotersAsked,
 )
-from cluster.lease.group import BATCH_GAP_NS
+from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
-from cluster.leased.clock_rate import ClockRate
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import plan_paths
-from cluster.leased.local_events import awaits_syncd, local_event
-from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter
+from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.realtime import Collector, Punctuality, be_helper, make_realtime, read_clocks
 from cluster.leased.sockets import LinkSockets, Recent
 from cluster.leased.standing_file import read_standing
@@ -71,10 +77,11 @@ from cluster.machine.watch import MachineWatch
 from cluster.refusals import LEASED, Refusals
 from hafw.conditions import Condition
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
+from hafw.conditions.model import accept
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig
+from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
 from hafw.instance import claim_instance
 from hafw.kernel.device_list import is_up
@@ -82,11 +89,21 @@ from hafw.keyring import read_key
 from hafw.local_socket import LocalSocket
 from hafw.logs import configure_logs
 from hafw.messages import (
+    Blocked,
     Fitness,
+    HeavyWork,
+    LeasedMessage,
     LeasedStatus,
+    MoveReply,
+    MoveRequest,
+    NewEpochRequest,
+    PositionReply,
     PositionRequest,
+    Standing,
     StatusRequest,
+    SyncBeacon,
     VotersReply,
+    VotersRequest,
     decode_leased,
     encode,
 )
@@ -108,6 +125,50 @@ tables exist.
 
 def now_boottime_ns() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+def awaits_syncd(groups: Iterable[GroupCore]) -> bool:
+    """Return True if a claim or move is in progress, so a gate may be waiting for hafw-syncd.
+
+    At other times the local socket does not wake a gateway's loop, because beacons would cause a
+    third of its idle wake-ups. Messages then wait for at most one heartbeat, and are read before
+    the age of the last beacon is checked.
+    """
+    return any(
+        group.handover.busy
+        or group.proposer.claim is not None
+        or (group.proposer.held is not None and not group.proposer.held.opened)
+        for group in groups
+    )
+
+
+def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | None:
+    """Convert a local message to an event of the core, with `sender` as the reply address.
+
+    Return None for status requests, and for replies, which nobody sends to hafw-leased.
+    """
+    match message:
+        case SyncBeacon() | PositionReply() | NewEpochRequest():
+            return SyncdSaid(message)
+        case MoveRequest():
+            return MoveAsked(sender, message)
+        case Standing():
+            return StandingSaid(message)
+        case Blocked(reasons, conditions):
+            return BlockedSaid(
+                {
+                    group: accept(conditions[group], text) if group in conditions else text
+                    for group, text in reasons.items()
+                }
+            )
+        case HeavyWork(for_s):
+            return HeavyUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
+        case VotersRequest(number, members):
+            return VotersAsked(sender, VoterSet(id=number, members=tuple(members)))
+        case StatusRequest() | MoveReply() | VotersReply() | LeasedStatus():
+            return None
+        case _:
+            assert_never(message)
 
 
 class Leased:
@@ -168,7 +229,7 @@ class Leased:
         lease, sync = config.lease, config.sync
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
         self._local_waits = self._has_syncd and lease.heartbeat_ms <= sync.beacon_ms
-        paths = self._links.peers_of()
+        paths = self._links.plans()
         self._link_meter = LinkMeter(
             ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}
         )
@@ -310,7 +371,7 @@ class Leased:
                 sender, envelope = self._codec.open(datagram)
             except DatagramError as error:
                 counters[error.reason] += 1
-                if self._links.from_a_node(path, error.reason):
+                if self._links.is_from_peer(path, error.reason):
                     if error.reason == "bad_tag":
                         self._other_key_ns[datagram[3]] = now_ns
                     elif error.reason == "wrong_version":
@@ -319,10 +380,10 @@ class Leased:
                     self._execute(self._core.handle(Unreadable(), now_ns=now_ns))
             else:
                 self._execute(self._core.handle(Arrived(sender, envelope), now_ns=now_ns))
-                first = FirstCopy(sender, now_ns, self._core.view.round_trip_told(sender, now_ns))
+                first = FirstCopy(sender, now_ns, self._core.view.round_trip_at(sender, now_ns))
                 self._recent.add(datagram, first)
                 self._link_meter.first(first, path)
-            for reason, count in self._refusals.to_say(counters, now_ns):
+            for reason, count in self._refusals.due_for_log(counters, now_ns):
                 # The sender's id in a rejected datagram is not authenticated.
                 self._log_event(
                     "datagram_refused", reason=reason, count=count, path=path,

@@ -156,10 +156,10 @@ class DiskWriter:
         be_helper()
         while True:
             time.sleep(LOOK_S)
-            if message := self.put_back():
+            if message := self.restore_missing():
                 log("state_files_removed", text=message)
 
-    def put_back(self) -> str:
+    def restore_missing(self) -> str:
         """Rewrite missing state files. Return a message about them, or "" if none was missing."""
         with self._lock:
             try:

@@ -1,4 +1,4 @@
-"""Measure the lease loop's delay and the round trips over its heartbeat paths. Pure.
+"""Measure the lease loop's delay, its clock's rate and the round trips to its peers. Pure.
 
 Durations are counted in histogram buckets, so a sample costs less than a microsecond and a minute
 of samples is a few hundred numbers. Minimum and maximum are exact. A percentile is the upper edge
@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from hafw.conditions import Condition, leased
+from hafw.config.model import DRIFT
 from hafw.messages import LinkStatus, LoopDelay, Spread
 
 NS_PER_MS = 1_000_000
@@ -30,6 +32,10 @@ LOOP_BUCKETS = 25
 """The size of the loop delay histogram. Bucket n counts delays above 2^(n-1) and up to 2^n
 microseconds, and the last bucket counts everything above 8.4 s.
 """
+SPAN_NS = 10_000_000_000
+RATE_ERROR_MAX = DRIFT / 2
+_SUSPEND_ERROR = 0.2
+"""A larger error is no slew: the machine was suspended, which only CLOCK_BOOTTIME counts."""
 
 
 def _bucket(duration_ns: int) -> int:
@@ -144,6 +150,35 @@ class DelayMeter:
             worst_ms=self._worst_ns / NS_PER_MS,
             worst_age_s=max(0, now_ns - self._worst_at_ns) / 1e9,
         )
+
+
+class ClockRate:
+    """A monitor of the rate of CLOCK_BOOTTIME relative to CLOCK_MONOTONIC_RAW.
+
+    The lease tolerates a rate error of DRIFT on every clock. A time daemon that slews changes the
+    rate of CLOCK_BOOTTIME (chrony by up to 8.3 % by default), but never that of the raw clock.
+    Comparing the two over `SPAN_NS` reveals the error well before the tolerance is used up.
+    """
+
+    def __init__(self, boottime_ns: int, raw_ns: int) -> None:
+        self._from = boottime_ns, raw_ns
+        self._error = 0.0
+
+    def observe(self, boottime_ns: int, raw_ns: int) -> None:
+        """Take simultaneous readings of both clocks, and update the error every `SPAN_NS`."""
+        boottime_from, raw_from = self._from
+        if raw_ns - raw_from < SPAN_NS:
+            return
+        self._from = boottime_ns, raw_ns
+        error = (boottime_ns - boottime_from) / (raw_ns - raw_from) - 1
+        self._error = 0.0 if abs(error) > _SUSPEND_ERROR else error
+
+    def alarms(self) -> list[Condition]:
+        """Return an alarm if the last measured rate error exceeds `RATE_ERROR_MAX`."""
+        if abs(self._error) <= RATE_ERROR_MAX:
+            return []
+        percent = abs(self._error) * 100
+        return [leased.CLOCK_RATE(percent=percent, fast=self._error > 0, limit=DRIFT * 100)]
 
 
 class FirstCopy(msgspec.Struct):

@@ -167,7 +167,7 @@ class LinkSockets:
         }
         return True
 
-    def from_a_node(self, path: str, fault: str) -> bool:
+    def is_from_peer(self, path: str, fault: str) -> bool:
         """Return True if a rejected datagram must still have come from a node of this cluster.
 
         That is so if it was signed with our key, or if it has our header and came over a link,
@@ -180,7 +180,7 @@ class LinkSockets:
         """Return the file descriptors of the sockets that were open at the last `check`."""
         return self._by_fd
 
-    def peers_of(self) -> list[PathPlan]:
+    def plans(self) -> list[PathPlan]:
         """Return the plan of each path, which includes the peers on it."""
         return [path.plan for path in self._paths]
 

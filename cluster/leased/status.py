@@ -106,7 +106,7 @@ def _group_status(
     held = group.proposer.held
     until_ns = held.deadline_ns if held is not None else group.acceptor.until_ns
     announce_ns, accept_ns, dropped_in, dropped_out = gate(index) if gate else (0, 0, 0, 0)
-    synced, reason = core.view.own_fit(index, now_ns)
+    synced, reason = core.view.own_readiness(index, now_ns)
     return GroupLeaseStatus(
         group=index,
         active=group.active,
@@ -153,7 +153,7 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
         yield leased.ERA_FILE_UNWRITABLE(error=core.era_error)
     yield from _voter_conditions(core, now_ns)
     yield from view.fitness.conditions()
-    if core.twin_ns is not None and now_ns - core.twin_ns < _DUPLICATE_ID_NS:
+    if core.duplicate_id_ns is not None and now_ns - core.duplicate_id_ns < _DUPLICATE_ID_NS:
         yield leased.DUPLICATE_NODE(peer=params.label(params.node_id))
     for peer in view.alive_peers(now_ns):
         if peer.beat is not None and not view.credible(peer.beat.era):

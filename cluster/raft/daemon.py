@@ -214,7 +214,7 @@ class Raftd:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
         self._log.info("raftd_started", uid=self._uid, entries=self._raft.facts().entries)
-        keep_at = duty_at = 0.0
+        keep_at = periodic_at = 0.0
         try:
             while not self._stopping:
                 now = time.monotonic()
@@ -228,13 +228,13 @@ class Raftd:
                 if now >= keep_at:
                     keep_at = now + KEEP_LOOK_S
                     self._net.keep_alive(now)
-                if len(ready) > 0 or now >= duty_at:
+                if len(ready) > 0 or now >= periodic_at:
                     for connection, message in self._local.receive(now):
                         self._answer(connection, message)
                 self._raft.tick()
-                if now >= duty_at:
-                    duty_at = now + DUTY_S
-                    self._duties(now)
+                if now >= periodic_at:
+                    periodic_at = now + DUTY_S
+                    self._run_periodic(now)
             self._raft.close()
         except OSError as error:
             raise StateError(f"hafw-raftd cannot write its journal: {error.strerror}") from None
@@ -247,7 +247,7 @@ class Raftd:
         self._stopping = True
 
     def _on_message(self, sender: int, message: dict[str, Any]) -> None:
-        self._raft.said(sender, message)
+        self._raft.on_message(sender, message)
 
     def _on_report(self, sender: int, report: bytes) -> None:
         """Store a peer's status report, unless it is too long."""
@@ -257,21 +257,21 @@ class Raftd:
         self._counters["reports_heard"] += 1
         self._reports.heard(sender, report, now=time.monotonic())
 
-    def _pass_on(self, now: float) -> None:
+    def _send_reports(self, now: float) -> None:
         """Send this node's status report to the peers for which it is due."""
         for peer, report in self._reports.due(self._net.connected(), now=now):
             self._net.send_report(peer, report, now)
 
     def _on_refused(self, link: str, named: int) -> None:
         """Log a rejected datagram, with rate limiting. `named` is its unverified sender id."""
-        for reason, count in self._refusals.to_say(self._counters, time.monotonic_ns()):
+        for reason, count in self._refusals.due_for_log(self._counters, time.monotonic_ns()):
             self._log.warning(
                 "datagram_refused", reason=reason, count=count, path=link, named=named
             )
 
-    def _duties(self, now: float) -> None:
+    def _run_periodic(self, now: float) -> None:
         """Once a second: send reports, log leader changes and, as leader, propose cluster.yaml."""
-        self._pass_on(now)
+        self._send_reports(now)
         facts = self._raft.facts()
         if facts.leader_id:
             self._leader_at = now
@@ -324,7 +324,7 @@ class Raftd:
                 now = time.monotonic()
                 if report:
                     self._reports.post(report, change, now=now)
-                    self._pass_on(now)
+                    self._send_reports(now)
                 connection.answer(ReportsReply(self._reports.known(have, now=now)))
             case ProposeReply() | RaftStatus() | ReportsReply():
                 self._counters["local_unexpected"] += 1

@@ -209,7 +209,7 @@ class RaftLog:
             due = self._get("raftElectionDeadline")
         return float(min(max(due - now, 0.0) + 0.0005, 0.25))
 
-    def said(self, sender: int, message: dict[str, Any]) -> None:
+    def on_message(self, sender: int, message: dict[str, Any]) -> None:
         """Handle a peer's Raft message, as `cluster.raft.wire.decode_message` returns it."""
         kind = message["type"]
         if self.amnesia and kind == "request_vote":

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.leased.clock_rate import SPAN_NS, ClockRate
+from cluster.leased.meters import SPAN_NS, ClockRate
 
 START = 7 * 10**15
 RAW = 3 * 10**15

@@ -78,16 +78,16 @@ def test_what_is_removed_under_the_process_is_written_again(paths, removed):
         ended(heard)
         writer.write_era(7)
         ended(heard)
-        assert (writer.put_back(), writer.alarms()) == ("", [])
+        assert (writer.restore_missing(), writer.alarms()) == ("", [])
         if removed:
             (paths.lib / removed).unlink()
         else:
             shutil.rmtree(paths.lib)
-        said = writer.put_back()
+        said = writer.restore_missing()
         assert said.startswith(f"somebody removed {paths.lib / (removed or 'voters')}")
         assert said.endswith(": written again")
         assert [alarm.code for alarm in writer.alarms()] == ["state_files_restored"]
-        assert writer.put_back() == ""
+        assert writer.restore_missing() == ""
         again = DiskWriter(paths, wake, CONFIG)
         assert (again.era, again.record, again.wrong) == (7, TOLD, "")
 
@@ -99,10 +99,10 @@ def test_what_cannot_be_written_again_is_an_alarm_until_it_can(paths):
         assert writer.begin() == ""
         shutil.rmtree(paths.lib)
         paths.lib.write_text("no folder")
-        assert "cannot write it again (" in writer.put_back()
+        assert "cannot write it again (" in writer.restore_missing()
         assert writer.alarms()[0].fields["directory"] == str(paths.lib)
         paths.lib.unlink()
-        assert writer.put_back().endswith(": written again")
+        assert writer.restore_missing().endswith(": written again")
         assert read_era(paths.era) == 1
 
 
@@ -113,7 +113,7 @@ def test_two_nodes_get_back_the_set_that_their_file_named(paths):
         writer = DiskWriter(paths, wake, PAIR)
         assert writer.begin() == ""
         paths.voters.unlink()
-        writer.put_back()
+        writer.restore_missing()
         assert DiskWriter(paths, wake, CONFIG).record == LATER
 
 

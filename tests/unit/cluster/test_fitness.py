@@ -16,7 +16,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.fitness import OUTDONE_BEATS
 from cluster.lease.wire import Beat, Prepare, Release, routes_told
-from cluster.leased.local_events import local_event
+from cluster.leased.daemon import local_event
 from hafw.conditions import fitness
 from hafw.conditions.model import UNCLASSIFIED
 from hafw.messages import Blocked, MoveRequest, Position, PositionReply

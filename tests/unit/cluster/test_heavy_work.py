@@ -8,7 +8,7 @@ from msgspec import structs
 import tests.unit.cluster.lease_bench as lease_bench
 from cluster.lease.events import HeavyUntil, MoveAsked, SetGate
 from cluster.lease.wire import Beat, Propose, Release
-from cluster.leased.local_events import local_event
+from cluster.leased.daemon import local_event
 from hafw.messages import HEAVY_S_MAX, HeavyWork, MoveRequest
 from hafw.node.keepers import long_lease as heavy
 from hafw.node.keepers.long_lease import REPEAT_S, heavy_work, holds_long

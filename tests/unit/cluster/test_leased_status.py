@@ -82,7 +82,7 @@ def test_other_alarms():
 
 def test_a_new_node_says_what_it_waits_for():
     bench = Bench()
-    bench.core.view.act_in(VoterSet(id=0, members=VOTERS.members))
+    bench.core.view.use_voters(VoterSet(id=0, members=VOTERS.members))
     bench.beat(9)
     [alarm] = status(bench).conditions
     assert (alarm.code, alarm.fields) == ("voters_unknown", {"peers": ["node 2"]})
@@ -203,9 +203,9 @@ def test_a_peer_tells_its_round_trip_once():
     bench.now += 5 * MS
     bench.hear(9, Beat(3, True, False, [], [(1, send.envelope.seq, 2 * MS)], VOTED, None))
     view = bench.core.view
-    assert view.round_trip_told(9, bench.now) == view.peers[9].rtt_ns
-    assert view.round_trip_told(9, bench.now + 1) is None
-    assert view.round_trip_told(44, bench.now) is None
+    assert view.round_trip_at(9, bench.now) == view.peers[9].rtt_ns
+    assert view.round_trip_at(9, bench.now + 1) is None
+    assert view.round_trip_at(44, bench.now) is None
     witness = status(bench).peers[1]
     assert (witness.votes, witness.able) == (True, False)
 

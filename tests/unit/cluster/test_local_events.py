@@ -2,7 +2,7 @@
 
 from cluster.lease.events import MoveAsked, SyncdSaid
 from cluster.lease.wire import Accepted, Prepare, Promise, Propose, Release
-from cluster.leased.local_events import awaits_syncd
+from cluster.leased.daemon import awaits_syncd
 from hafw.human import make_epoch
 from hafw.messages import MoveRequest, NewEpochRequest, Position, PositionReply
 from tests.unit.cluster.lease_bench import MS, Bench, T, sent

@@ -10,15 +10,15 @@ START = 50_000_000_000
 def test_the_first_of_a_kind_is_said_and_the_others_are_counted():
     counters: Counter[str] = Counter()
     refusals = Refusals(("bad_tag", "replayed"))
-    assert refusals.to_say(counters, START) == []
+    assert refusals.due_for_log(counters, START) == []
     said = []
     for number in range(1000):
         counters["bad_tag"] += 1
         counters["something_else"] += 1
-        said += refusals.to_say(counters, START + number)
+        said += refusals.due_for_log(counters, START + number)
     assert said == [("bad_tag", 1)]
     counters["replayed"] += 2
-    assert refusals.to_say(counters, START + 2000) == [("replayed", 2)]
+    assert refusals.due_for_log(counters, START + 2000) == [("replayed", 2)]
 
 
 def test_it_is_said_again_after_quiet_and_not_while_it_goes_on():
@@ -29,10 +29,10 @@ def test_it_is_said_again_after_quiet_and_not_while_it_goes_on():
     for pause_ns in (0, QUIET_NS - 1, QUIET_NS - 1, QUIET_NS, 1):
         now_ns += pause_ns
         counters["bad_tag"] += 1
-        said += refusals.to_say(counters, now_ns)
+        said += refusals.due_for_log(counters, now_ns)
     assert said == [("bad_tag", 1), ("bad_tag", 4)]
     # Looking without a new one is no new one.
-    assert refusals.to_say(counters, now_ns + 3 * QUIET_NS) == []
+    assert refusals.due_for_log(counters, now_ns + 3 * QUIET_NS) == []
 
 
 def test_no_name_is_watched_twice():

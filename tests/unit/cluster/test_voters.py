@@ -277,7 +277,7 @@ def test_votes_of_nodes_outside_of_the_set_do_not_count():
     bench = Bench()
     effects = bench.pass_time(2100 * MS, bench.calm)
     [prepare] = sent(effects, Prepare)[:1]
-    bench.core.view.act_in(VoterSet(id=1, members=(1, 9)))
+    bench.core.view.use_voters(VoterSet(id=1, members=(1, 9)))
     bench.core.view.voters_hash = VOTERS.hash  # As if it named the same set.
     bench.hear(2, Promise(1, prepare.epoch, 3, 0, 0, False, True))
     claim = bench.core.groups[1].proposer.claim
@@ -328,7 +328,7 @@ def newcomer():
     """Node 1 has cluster.yaml alone, which names 1, 2 and 9."""
     bench = Bench()
     record = VoterRecord.newcomer(VOTERS)
-    bench.core.view.act_in(record.current)
+    bench.core.view.use_voters(record.current)
     bench.core.voters.record = record
     return bench
 

@@ -6,8 +6,7 @@ import sys
 
 import structlog
 
-from hafw.log_limit import AGAIN_S, BURST, KINDS_MAX, Repeats
-from hafw.logs import configure_logs
+from hafw.logs import AGAIN_S, BURST, KINDS_MAX, Repeats, configure_logs
 
 
 def line(event="raft_role_changed", **facts):
