@@ -107,7 +107,7 @@ class AccountingConfig(Model):
                     "folder: records have no destination; give `folder`, `ipfix` or both"
                 )
         elif not self.folder.startswith("/") or not self.folder.isprintable():
-            problems.append("folder: must be a whole path, such as /var/log/hafw")
+            problems.append("folder: must be an absolute path, such as /var/log/hafw")
         if not self.flows and (self.ipfix or not self.log_groups):
             problems.append("flows: `false` needs `log_groups`, and excludes `ipfix`")
         for place, one in enumerate(self.ipfix):

@@ -38,7 +38,7 @@ PATTERN_WORDS = {
     SEGMENT_PATTERN: "a lower-case letter, then up to 7 of a-z and 0-9",
     DEVICE_PATTERN: "a device name: 1 to 15 characters without space, / or :",
     COMMENT_PATTERN: 'one line of 1 to 100 characters without " and \\',
-    DEVICES_PATTERN: "a device name, or its beginning and * for all that begin so (ppp*)",
+    DEVICES_PATTERN: "a device name, or a prefix followed by * (ppp*)",
 }
 """What a name must look like, for error messages and the reference page."""
 
@@ -46,7 +46,7 @@ PATTERN_NAMES = {
     NAME_PATTERN: "name",
     SEGMENT_PATTERN: "segment name",
     DEVICE_PATTERN: "device name",
-    DEVICES_PATTERN: "device name or beginning",
+    DEVICES_PATTERN: "device name or prefix",
 }
 
 

@@ -131,7 +131,7 @@ def cluster(folder, section):
     ("section", "words"),
     [
         ("{}", "give `folder`, `ipfix` or both"),
-        ("{folder: logs}", "a whole path"),
+        ("{folder: logs}", "an absolute path"),
         ("{log_groups: [1]}", "add `folder"),
         ("{folder: /x, flows: false}", "needs `log_groups`"),
         ("{folder: /x, protocols: [tpc]}", "one of icmp, tcp"),
