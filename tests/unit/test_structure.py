@@ -1,6 +1,7 @@
 """The rules of the layout that no linter knows: who may import whom, and how much stands where."""
 
 import ast
+import re
 from functools import cache
 from pathlib import Path
 
@@ -27,7 +28,8 @@ cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules hafw.policy.
 cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
 hafw.accounting
 cluster.gate hafw.classifier
-cluster.lease hafw.kernel hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
+cluster.lease hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
+hafw.kernel
 hafw.config sync.wire
 cluster hafw sync.native
 hafw.conditions
@@ -126,3 +128,80 @@ def test_what_is_hard_to_get_right_is_written_once(words, home):
         path.relative_to(ROOT).as_posix(): path.read_text() for path in modules("hafw", "cluster")
     }
     assert [name for name, text in texts.items() if words in text] == [home]
+
+
+NETLINK_CALLS = {
+    "attribute", "be32", "dump", "dump_nftables", "message", "nft_request", "open_socket",
+    "pack_attributes", "pack_expression", "request", "string", "try_request", "u32",
+}  # fmt: skip
+FIELDS = (".attributes", ".fields")
+
+
+def raw_netlink(source):
+    """Return the lines that open or frame netlink by hand, or give an attribute a bare number."""
+    uses_layer = re.search(r"(?m)^from hafw\.kernel.*(netlink|nft|uapi)", source)
+    nodes = list(ast.walk(ast.parse(source))) if uses_layer else []
+
+    def called(node):
+        return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
+
+    def is_number(node):
+        keys = node.keys if isinstance(node, ast.Dict) else [node]
+        return any(isinstance(key, ast.Constant) and type(key.value) is int for key in keys)
+
+    def is_attributes(node):
+        name = ast.unparse(node)
+        return called(node) == "attributes" or name in parsed or name.endswith(FIELDS)
+
+    parsed = {
+        ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
+        for node in nodes
+        if isinstance(node, ast.Assign | ast.NamedExpr) and called(node.value) == "attributes"
+    }
+    lines = enumerate(source.splitlines(), 1)
+    found = {number for number, line in lines if re.search(r'AF_NETLINK|"=IHH|"=HH"', line)}
+    for node in nodes:
+        match node:
+            case ast.Subscript(value, key) | ast.Compare(key, [ast.In() | ast.NotIn()], [value]):
+                bare = is_number(key) and is_attributes(value)
+            case ast.Call(ast.Attribute(value, "get" | "pop"), [key, *_]):
+                bare = is_number(key) and is_attributes(value)
+            case ast.Call(_, [first, *rest]) if called(node) in {
+                *NETLINK_CALLS,
+                "number",
+                "value",
+            }:
+                dictionaries = [one for one in rest if isinstance(one, ast.Dict)]
+                bare = any(map(is_number, [first, *dictionaries]))
+            case _:
+                bare = False
+        if bare:
+            found.add(node.lineno)
+    return sorted(found)
+
+
+def test_netlink_is_framed_in_one_place_and_attributes_have_names():
+    exempt = ("hafw/kernel/netlink.py", "sync/conntrack/", "sync/native/")  # The hot path.
+    found = [
+        f"{name}:{line}"
+        for path in modules("hafw", "cluster", "sync")
+        if not (name := path.relative_to(ROOT).as_posix()).startswith(exempt)
+        for line in raw_netlink(path.read_text())
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)",
+        'struct.pack("=HH", 8, kind)',
+        "attributes(body)[4]",
+        "rule = attributes(body); rule.get(4)",
+        "4 in (chain := attributes(body)) and 5 in chain",
+        "netlink.attribute(1, name)",
+        'pack_expression("cmp", {1: 0})',
+    ],
+)
+def test_raw_netlink_is_noticed(mistake):
+    assert raw_netlink(f"from hafw.kernel import netlink\n{mistake}") == [2]

@@ -1,6 +1,6 @@
 """An independent check of replication: read two conntrack tables with pyroute2 and compare them.
 
-The reader deliberately shares no code with `sync.conntrack`, so that one bug cannot hide itself.
+The reader deliberately shares no parser with `sync.conntrack`, so that one bug cannot hide itself.
 
 The comparison covers both tuples (and so NAT), zone, helper, mark, labels, sequence adjustment,
 window scales, TCP and SCTP state, verification tags, synproxy and all status bits. It ignores the
@@ -12,7 +12,7 @@ Flows of no group, and TCP or SCTP flows that were never ASSURED, must have no r
 
 from __future__ import annotations
 
-import socket
+import errno
 import struct
 import time
 from collections import Counter
@@ -35,6 +35,7 @@ from hafw.flow import (
     TCP_OVER,
     mark_group,
 )
+from hafw.kernel import netlink, uapi
 from hafw.lab.bench.harness import Progress
 from hafw.lab.namespaces import call_in
 
@@ -44,16 +45,12 @@ TIMEOUT_SLACK_S = 3
 """Timeouts are whole seconds, and the two tables are not read at the same moment."""
 AGAIN_AFTER_S = 1.0
 EXAMPLES_MAX = 5
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_DUMP = struct.pack("=IHHIIBBH", 20, 0x0101, 0x0301, 1, 0, 0, 0, 0)
-"""A dump of both families: nlmsghdr (IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP) and
-nfgenmsg.
-"""
-
-
 _SENTINELS = [
-    key.orig.src + struct.pack("=HH", 4 + len(key.orig.dst), kind) + key.orig.dst
-    for key, kind in ((SENTINELS[AF_INET], 2), (SENTINELS[AF_INET6], 4))
+    key.orig.src + netlink.attribute(kind, key.orig.dst)
+    for key, kind in (
+        (SENTINELS[AF_INET], uapi.CTA_IP_V4_DST),
+        (SENTINELS[AF_INET6], uapi.CTA_IP_V6_DST),
+    )
 ]
 """The addresses of hafw's sentinel entries, as they appear in a netlink message."""
 
@@ -132,21 +129,14 @@ def _both_tuples(message: bytes) -> bytes:
 
 def _dump() -> Iterator[bytes]:
     """Yield one netlink message for each conntrack entry of the current namespace."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12) as sock:
-        sock.settimeout(10.0)
-        sock.send(_DUMP)
-        while True:
-            received = sock.recv(1 << 17)
-            offset = 0
-            while offset < len(received):
-                length, kind = struct.unpack_from("=IH", received, offset)
-                if kind in (_NLMSG_ERROR, _NLMSG_DONE):
-                    code = -int(struct.unpack_from("=i", received, offset + 16)[0])
-                    if code:
-                        raise KernelError(code, "a dump", "the conntrack table")
-                    return
-                yield received[offset : offset + length]
-                offset += (length + 3) & ~3
+    get = netlink.CTNETLINK | uapi.IPCTNL_MSG_CT_GET
+    try:
+        with netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=10) as sock:
+            for received in netlink.dump_datagrams(sock, get, netlink.nfgenmsg()):
+                yield from (netlink.message(kind, 0, body) for kind, body in received)
+    except OSError as error:
+        code = error.errno or errno.ETIMEDOUT
+        raise KernelError(code, "a dump", "the conntrack table") from None
 
 
 def _decoded(data: bytes) -> tuple[Key, Seen]:
