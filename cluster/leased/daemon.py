@@ -424,7 +424,7 @@ class Leased:
         unanswered = self._upstream.turn(now_ns)
         if self._machine is None or self._gate_watch is None:
             return
-        self._machine.look(ready, now_ns)
+        self._machine.poll(ready, now_ns)
         seen = self._machine.faults, self._gate_watch.unfit, unanswered
         if seen != self._seen:
             self._seen, (faults, bare, _) = seen, seen

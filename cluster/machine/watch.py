@@ -104,7 +104,7 @@ class MachineWatch:
             sockets += [self._routes, self._tables]
         return [sock.fileno() for sock in sockets]
 
-    def look(self, ready: Collection[int], now_ns: int) -> bool:
+    def poll(self, ready: Collection[int], now_ns: int) -> bool:
         """Read the `ready` descriptors and run the due checks. Return True if `faults` changed."""
         before = self.faults
         if now_ns >= self._window_ns:

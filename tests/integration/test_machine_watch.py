@@ -75,7 +75,7 @@ def watch(space):
     )
     with entered(SPACE):
         made = MachineWatch(Needs({"lan": "lan0"}, ports, {1: frozenset((4, 6))}))
-        made.look([], now_boottime_ns())
+        made.poll([], now_boottime_ns())
         assert made.faults == OwnFaults()
         yield made
         made.close()
@@ -87,7 +87,7 @@ def await_faults(watch, wanted, what):
     while not wanted(watch.faults):
         assert not patience.is_over, f"{what}: {watch.faults}"
         ready, _, _ = select.select(watch.descriptors(), [], [], 0.05)
-        watch.look(ready, now_boottime_ns())
+        watch.poll(ready, now_boottime_ns())
 
 
 def reported(code, **fields):
@@ -156,7 +156,7 @@ def test_lost_messages_are_made_up_for(watch):
 
 def test_others_routes_and_rules_wake_nobody(watch):
     while ready := select.select(watch.descriptors(), [], [], 0.05)[0]:
-        watch.look(ready, now_boottime_ns())  # What its own start has told.
+        watch.poll(ready, now_boottime_ns())  # What its own start has told.
     ip("route add 198.51.100.0/24 via 192.0.2.9")
     ip("-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
     assert select.select(watch.descriptors(), [], [], 0.05)[0] == []
@@ -166,9 +166,9 @@ def test_a_dump_that_waits_holds_nobody_up(space):
     errands, lock_is_free = Errands(), threading.Event()
     with entered(SPACE), closing(MachineWatch(Needs({"lan": "lan0"}, (), {}), errands)) as watch:
         errands.start(lambda: lock_is_free.wait(30))
-        watch.look([], now_boottime_ns())
+        watch.poll([], now_boottime_ns())
         ip("link set far down")
-        watch.look(watch.descriptors(), now_boottime_ns())
+        watch.poll(watch.descriptors(), now_boottime_ns())
         assert not watch.faults.dead
         lock_is_free.set()
         await_faults(watch, lambda faults: faults.dead == {"lan"}, "dumped")
@@ -188,7 +188,7 @@ def test_a_storm_of_transactions_is_looked_at_a_few_times(watch, monkeypatch):
     for turn in range(50):
         run("nft", f"add table inet other{turn}")
         ready, _, _ = select.select(watch.descriptors(), [], [], 0)
-        watch.look(ready, now_ns)  # All within one window.
+        watch.poll(ready, now_ns)  # All within one window.
     assert 0 < len(asked) <= LOOKS_MAX
-    watch.look([], now_ns + 10**9)
+    watch.poll([], now_ns + 10**9)
     assert len(asked) > 1
