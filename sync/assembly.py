@@ -19,7 +19,8 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.keyring import Keyring, decode_keyring, read_key_file
-from hafw.messages import ResyncReply
+from hafw.local_socket import LocalSocket
+from hafw.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
 from hafw.paths import NodePaths
 from hafw.root_helper import AsRoot
 from sync import codecs as native
@@ -38,7 +39,6 @@ from sync.groups.own_pass import TIMEOUT_SYSCTLS
 from sync.groups.publisher import Publisher, RandomBits
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import Roles
-from sync.localbus import LocalBus
 from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox
 from sync.peers.link_state import Paths
@@ -58,6 +58,28 @@ if TYPE_CHECKING:
 
 EVENTS_RCVBUF_BYTES = 64 << 20
 FIND_BLANK_S = 1.0
+
+
+class LocalBus(LocalSocket[SyncdMessage]):
+    """The local socket of hafw-syncd, for requests from this node and messages to hafw-leased."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        super().__init__(paths.syncd_socket, decode_syncd, Counter(), paths.leased_socket)
+        self._leased = str(paths.leased_socket)
+
+    def to_leased(self, message: LeasedMessage) -> None:
+        """Send a message to hafw-leased. It may be lost, because all that is needed is
+        repeated.
+        """
+        self.answer(message, self._leased)
+
+    def answer(self, message: LeasedMessage | SyncdMessage, address: str) -> None:
+        """Send a message to a local socket address, and count it if it cannot be delivered."""
+        if address and not self.send(encode(message), address):
+            self.on_undelivered()
+
+    def on_undelivered(self) -> None:
+        self.counters["local_unsent"] += 1
 
 
 class Parts:
@@ -88,7 +110,7 @@ class Parts:
         self.registry, random = native.make_registry(FlowHash(ring.flow_secret))
         hold_s = config.sync.hold_s
         self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
-        self.asker = Asker()
+        self.host_prober = Asker()
         self.problems = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
@@ -125,7 +147,8 @@ class Parts:
             config, self.reach, self.transport, self.outbox, self.reader, self.server
         )
         self.verifier = Verifier(
-            node.id, self.registry, self.roles.states, self.follower.upkeep.watches, self.applier,
+            node.id, self.registry, self.roles.states, self.follower.reconciler.watches,
+            self.applier,
             start_dump=self._start_dump, answer=self.bus.answer,
         )  # fmt: skip
 
@@ -160,7 +183,7 @@ class Parts:
             send=lambda msg: self.transport.unicast_everywhere(msg.to, self.outbox.seal(msg)),
             datagram_bytes=lambda: self.reach.paths.datagram_bytes,
             has_replicas=lambda group: not self.groups[group].suspect,
-            ask_hosts=self.asker.ask,
+            ask_hosts=self.host_prober.ask,
         )  # fmt: skip
         for name in names:
             site = Site(config, node_name, name)
@@ -175,7 +198,7 @@ class Parts:
         self.reader = EventReader(
             self.events,
             holder=self.holder,
-            upkeep=self.follower.upkeep,
+            upkeep=self.follower.reconciler,
             outbox=self.outbox,
             publisher=self.publisher,
             pump=native.make_pump(self.registry, random, self.applier),
@@ -257,7 +280,7 @@ class Parts:
             return [syncd.EVENT_FILTER_FAILED(error=str(error))]
         return []
 
-    def find_blank(self) -> None:
+    def find_empty_groups(self) -> None:
         """Record which groups have no conntrack entries yet, so that their first sweep is skipped.
 
         Must be called before the first replica is created.
@@ -267,9 +290,9 @@ class Parts:
             if (left_s := until - time.monotonic()) > 0 and self._start_dump(number).shows_nothing(
                 left_s
             ):
-                self.follower.upkeep.blank.add(number)
+                self.follower.reconciler.blank.add(number)
 
-    def whole(self, sender_id: int) -> bool:
+    def has_all_flows_of(self, sender_id: int) -> bool:
         """Return True if this node needs no snapshot for any group that the sender holds.
 
         Return False while the holder of some group is unknown.
@@ -294,7 +317,7 @@ class Parts:
         except (StateError, OSError) as error:
             return str(error)
         if ring.flow_secret != self.ring.flow_secret:
-            return f"key {self._key_file} is of another cluster, or new: restart hafw-syncd"
+            return f"key {self._key_file} is new or belongs to another cluster: restart hafw-syncd"
         self.ring = ring
         self.inbox.opener.accept_keys(ring.by_id)
         self.reception.forget_keys()
@@ -314,7 +337,7 @@ class Parts:
             self.holder.counters, self.holder.expectations.counters,
             *(check.counters for check in self.holder.end_checks),
             self.follower.counters, self.follower.table.counters,
-            self.follower.upkeep.counters,
+            self.follower.reconciler.counters,
             self.applier.counters, self.roles.counters, self.server.counters,
             self.client.counters, self.verifier.counters,
             *(balance.counters() for balance in self.balanced.values()),
@@ -329,7 +352,7 @@ class Parts:
         self.transport.close()
         self.events.close()
         self.applier.close()
-        self.asker.close()
+        self.host_prober.close()
         self.bus.close()
         self.waker.close()
 
@@ -342,9 +365,9 @@ class Parts:
             if state.active:
                 refused[group] = "this node holds it"
             elif self.inbox.stream.accepted_session(state.holder_id) is None:
-                refused[group] = "nobody holds it whose stream is accepted here"
+                refused[group] = "it has no holder, or the holder's stream is not accepted yet"
             else:
-                self.follower.fetch_anew(group, now=now)
+                self.follower.force_snapshot(group, now=now)
         return ResyncReply(sorted(self.roles.states.keys() - refused.keys()), refused)
 
     def read_timeouts(self) -> None:
@@ -376,7 +399,7 @@ class Parts:
             self._start_raw,
             self.bus.to_leased,
             self.clean_epochs.note,
-            self.asker.ask,
+            self.host_prober.ask,
             native.make_strict(self.registry),
             native.adopters(self.registry),
         )

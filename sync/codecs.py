@@ -113,7 +113,7 @@ def make_outbox(
         boot=boot,
         first_said=first_said,
     )
-    transport.aim(outbox.sender.aim)
+    transport.watch_destinations(outbox.sender.aim)
     return outbox
 
 

@@ -101,13 +101,13 @@ class Reception:
     def _run_natively(self, arrivals: Arrivals, now: float) -> None:
         """Process the loaded datagrams natively, up to the first that needs the Python path."""
         follower = self._follower
-        follower.intake.apply_asked()
+        follower.processor.apply_asked()
         self._load_positions(arrivals)
         why = arrivals.run()
         if self._account(arrivals, now):
             self.applied_at = None
         if why == arrivals.FULL:
-            follower.intake.send()
+            follower.processor.send()
         elif why == arrivals.REST:
             # Its delay has already been measured.
             self._waiting.append(Arrived(*arrivals.rest(), delay_from_ns=0))
@@ -149,7 +149,7 @@ class Reception:
         arrivals, ours = self._arrivals, list(peers)
         if arrivals is None or not 0 < len(ours) <= arrivals.DESCRIPTORS_MAX - len(others):
             return False
-        self._follower.intake.apply_asked()
+        self._follower.processor.apply_asked()
         self._load_positions(arrivals)
         try:
             last, *done = arrivals.turns(ours, others, applier.fileno(), until, DATAGRAMS_NATIVELY)
@@ -158,7 +158,7 @@ class Reception:
         else:
             self._way = self._transport.way(peers[ours[last]])
             applier.note_done(*done)
-        self._follower.intake.send()
+        self._follower.processor.send()
         if self._account(arrivals, time.monotonic()):
             self.applied_at = arrivals.applied_at
         self.has_more = True

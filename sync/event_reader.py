@@ -53,7 +53,7 @@ class EventReader:
         """`sent` is the outbox if the native pump is to send directly."""
         self._events = events
         self._holder = holder
-        self._upkeep = upkeep
+        self._reconciler = upkeep
         self._outbox = outbox
         self._publisher = publisher
         self._pump = pump
@@ -95,11 +95,11 @@ class EventReader:
                 return read(others)
             finally:
                 if others:
-                    self._upkeep.on_events(others, now=time.monotonic())
+                    self._reconciler.on_events(others, now=time.monotonic())
         except Overrun:
             self.unusual += 1
             self._holder.on_overrun()
-            self._upkeep.on_overrun(now=time.monotonic())
+            self._reconciler.on_overrun(now=time.monotonic())
             for balance in self._balanced:
                 balance.on_overrun(now=time.monotonic())
             raise

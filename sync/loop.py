@@ -141,7 +141,7 @@ class Syncd:
     def run(self) -> None:
         """Run the main loop until `stop` is called."""
         self._log.info("syncd_started", session=f"{self._outbox.session:016x}")
-        self._parts.find_blank()
+        self._parts.find_empty_groups()
         # With hundreds of thousands of records a full collection takes half a second, which would
         # delay the beacon. Records have no cycles, so reference counting frees them.
         gc.collect()
@@ -209,7 +209,7 @@ class Syncd:
         messages, self._inbox.handoffs = self._inbox.handoffs, []
         for sender_id, session, message in messages:
             if message.group in self._balanced:
-                self._balanced[message.group].on_word(
+                self._balanced[message.group].on_message(
                     sender_id, session, message, now=time.monotonic()
                 )
         for number, balance in self._balanced.items():
@@ -374,7 +374,7 @@ class Syncd:
         """Write the delivered deltas to the kernel and record the position, before any beacon."""
         self._follower.flush(now=now)
         self._inbox.note_applied(
-            self._parts.whole, now=self._reception.applied_at or time.monotonic()
+            self._parts.has_all_flows_of, now=self._reception.applied_at or time.monotonic()
         )
 
     def _deliver(self, now: float) -> None:
@@ -491,7 +491,7 @@ class Syncd:
         self._second_at = now + 1.0
         self._transport.refresh(now=now)
         self._server_problems = self._server.bind()
-        if flows := self._holder.deleted.take_news():
+        if flows := self._holder.deleted.take_restored_count():
             self._log.warning("table_flushed", flows_put_back=flows)
         if abs(len(self._parts.registry) - self._trimmed) >= TRIM_FLOWS:
             # As the registry's segments grow, they leave heap holes of a fifth of their size.

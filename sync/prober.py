@@ -41,7 +41,7 @@ class Prober:
         self._reader = reader
         self._server = server
         self._datagram_bytes = SIZES[0]
-        self._transport.direct(self._paths.by_unicast)
+        self._transport.set_unicast_peers(self._paths.by_unicast)
 
     def work(self, *, now: float) -> None:
         """Send the probes that are due, and apply new results. Called before each beacon."""
@@ -51,7 +51,7 @@ class Prober:
         if not self._paths.probed:
             return
         self._paths.probed = False
-        self._transport.direct(self._paths.by_unicast)
+        self._transport.set_unicast_peers(self._paths.by_unicast)
         fits = self._paths.datagram_bytes
         if fits != self._datagram_bytes:
             self._datagram_bytes = fits
@@ -66,14 +66,14 @@ class Prober:
         for peer_id in self._detour.doubted:
             for segment in self._transport.segments[peer_id]:
                 self._probe(ProbeOver(peer_id, segment, SIZES[-1]), now)
-        self._transport.detour(self._detour.away)
-        self._server.stand_in(self._transport.addresses_on(self._detour.asked_over))
+        self._transport.set_detours(self._detour.away)
+        self._server.listen_on_segments(self._transport.addresses_on(self._detour.asked_over))
 
     def _probe(self, probe: ProbeOver, now: float) -> None:
         """Send one probe, padded to the size under test."""
         message = Probe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
         payload = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
-        self._transport.over(probe.peer_id, probe.link, self._outbox.seal(payload))
+        self._transport.send_over(probe.peer_id, probe.link, self._outbox.seal(payload))
 
     def alarms(self, *, now: float) -> list[Condition]:
         """Return alarms about network faults that replication works around: a small MTU, missing

@@ -89,7 +89,7 @@ class Reporter:
         ]
         alarms += [
             syncd.DIGESTS_DIFFER(group=names[number], count=FAILURES_MAX)
-            for number, watch in self._follower.upkeep.watches.items()
+            for number, watch in self._follower.reconciler.watches.items()
             if watch.alarm and not self._roles[number].active
         ]
         alarms += [
@@ -104,9 +104,9 @@ class Reporter:
         ]
         alarms += [
             syncd.REPLICA_MARKS_RESTORED(group=names[number], count=count)
-            for number, count in self._follower.upkeep.marks.lately(now=now).items()
+            for number, count in self._follower.reconciler.marks.recently_restored(now=now).items()
         ]
-        if flushed := self._holder.deleted.lately(now=now):
+        if flushed := self._holder.deleted.recently_restored(now=now):
             alarms.append(syncd.CONNTRACK_FLUSHED(count=flushed))
         alarms += self._key_alarms(now)
         return SyncdStatus(
@@ -148,7 +148,7 @@ class Reporter:
         if reason and (left_s := round(self._follower.left_s(number, now=now))):
             reason += f"; for about {left_s} s more a fault would cost flows"
         count = self._registry.count(number)
-        watch = self._follower.upkeep.watches[number]
+        watch = self._follower.reconciler.watches[number]
         clean_at = watch.clean_at
         return SyncGroupStatus(
             group=number,
@@ -246,7 +246,7 @@ class Reporter:
                 gap_age_at_contact_s=gap_age_s,
                 lag=0 if view is None else view.high_water - view.applied_seq,
                 beacon_s=self._config.sync.beacon_ms / 1e3,
-                repair=self._follower.upkeep.watches[number].reason(
+                repair=self._follower.reconciler.watches[number].reason(
                     self._config.node_name(holder_id) if holder_id else ""
                 ),
                 table_full=number in self._follower.retries.table_full_until,

@@ -130,7 +130,7 @@ class Verifier:
         """Advance a group's verification, or end it if the group's holder has changed."""
         state = self._roles[group.number]
         if (state.active, state.epoch) != (group.active, group.epoch):
-            self._end(group, now, "another node came to hold the group meanwhile")
+            self._end(group, now, "the group's holder changed during the verification")
         elif group.dump is not None:
             self._read(group, group.dump, now)
         elif group.suspects:

@@ -156,7 +156,7 @@ class Dumper:
                 self.expectations = requests.dump_expectations()
             if buckets() < size:
                 what = "the conntrack table"
-                raise KernelError(errno.EAGAIN, "a dump", what, "its hash was made smaller")
+                raise KernelError(errno.EAGAIN, "a dump", what, "its hash table has shrunk")
             self._put(None)
         except KernelError as error:
             self._put(error)

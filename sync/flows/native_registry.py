@@ -44,6 +44,7 @@ class _MarkedExpectations(ExpectTable):
         self._table = table
 
     def put(self, expectation: Expectation) -> bool:
+        """Store an expectation and mark its master as rich. Return False if the table is full."""
         done = super().put(expectation)
         if done:
             self._table.mark_rich(expectation.master)
@@ -75,6 +76,7 @@ class NativeRegistry:
         return self._newest[1]
 
     def get(self, key: FlowKey) -> Record | None:
+        """Return the flow's record, or None if the flow is not known."""
         flow = self._flow(key)
         known = self.table.get(flow)
         if known is None:
@@ -96,6 +98,7 @@ class NativeRegistry:
         )
 
     def count(self, group: int) -> int:
+        """Return the number of flows in a group."""
         return self.table.count(group)
 
     def put(
@@ -108,6 +111,7 @@ class NativeRegistry:
         add: int = 0,
         clear: int = 0,
     ) -> None:
+        """Store a flow's record, by the rules of `FlowRegistry.put`."""
         key, table = entry.key, self.table
         flow = self._flow(key)
         if len(self.expectations) and self.expectations.of(key):
@@ -148,6 +152,7 @@ class NativeRegistry:
             self._side.pop(flow, None)
 
     def remove(self, key: FlowKey) -> Record | None:
+        """Remove a flow and its expectations, and return its record if it was known."""
         flow = self._flow(key)
         record = self.get(key)
         if record is not None:
@@ -157,14 +162,17 @@ class NativeRegistry:
         return record
 
     def digest(self, group: int) -> Digest:
+        """Return the sum of contributions and the number of flows in each bucket of a group."""
         return self.table.digest(group)
 
     # -- flags
 
     def set(self, key: FlowKey, flags: int) -> bool:
+        """Set flags on a flow. Return False if the flow is not known."""
         return self.table.set(self._flow(key), flags)
 
     def clear(self, key: FlowKey, flags: int) -> bool:
+        """Clear flags on a flow. Return False if the flow is not known."""
         return self.table.clear(self._flow(key), flags)
 
     def set_all(
@@ -175,15 +183,19 @@ class NativeRegistry:
         unless: int = 0,
         buckets: Collection[int] | None = None,
     ) -> int:
+        """Set flags on the group's flows without a flag of `unless`, and return their number."""
         return self.table.set_all(group, flags, unless=unless, buckets=buckets)
 
     def clear_all(self, group: int, flags: int) -> None:
+        """Clear flags on all flows of a group."""
         self.table.clear_all(group, flags)
 
     def count_flag(self, group: int, flag: int) -> int:
+        """Return the number of the group's flows that have this single flag."""
         return self.table.count_flag(group, flag)
 
     def drop_flagged(self, group: int, flag: int) -> int:
+        """Remove the group's flows that have this single flag, and return their number."""
         count, rich = self.table.drop_flagged(group, flag)
         for flow in rich:
             self._side.pop(flow, None)

@@ -215,9 +215,11 @@ class FlowRegistry(Protocol):
 
     def __contains__(self, key: FlowKey) -> bool: ...
 
-    def get(self, key: FlowKey) -> Record | None: ...
+    def get(self, key: FlowKey) -> Record | None:
+        """Return the flow's record, or None if the flow is not known."""
 
-    def count(self, group: int) -> int: ...
+    def count(self, group: int) -> int:
+        """Return the number of flows in a group."""
 
     def put(
         self,
@@ -236,7 +238,8 @@ class FlowRegistry(Protocol):
         entry without a TCP state keeps the known state of the same incarnation.
         """
 
-    def remove(self, key: FlowKey) -> Record | None: ...
+    def remove(self, key: FlowKey) -> Record | None:
+        """Remove a flow and its expectations, and return its record if it was known."""
 
     def set(self, key: FlowKey, flags: int) -> bool:
         """Set flags on a flow. Return False if the flow is not known."""
@@ -257,7 +260,8 @@ class FlowRegistry(Protocol):
         With `buckets`, only the flows in these buckets are considered.
         """
 
-    def clear_all(self, group: int, flags: int) -> None: ...
+    def clear_all(self, group: int, flags: int) -> None:
+        """Clear flags on all flows of a group."""
 
     def count_flag(self, group: int, flag: int) -> int:
         """Return the number of the group's flows that have this single flag."""
@@ -265,7 +269,8 @@ class FlowRegistry(Protocol):
     def drop_flagged(self, group: int, flag: int) -> int:
         """Remove the group's flows that have this single flag, and return their number."""
 
-    def digest(self, group: int) -> Digest: ...
+    def digest(self, group: int) -> Digest:
+        """Return the sum of contributions and the number of flows in each bucket of a group."""
 
 
 class Registry:
@@ -288,6 +293,7 @@ class Registry:
         return self._flow(key) in self._group_of
 
     def get(self, key: FlowKey) -> Record | None:
+        """Return the flow's record, or None if the flow is not known."""
         return self._get(self._flow(key))
 
     def _flow(self, key: FlowKey) -> int:
@@ -303,6 +309,7 @@ class Registry:
         return None if group is None else self._groups[group][flow]
 
     def count(self, group: int) -> int:
+        """Return the number of flows in a group."""
         return len(self._groups.get(group, ()))
 
     def put(
@@ -315,6 +322,7 @@ class Registry:
         add: int = 0,
         clear: int = 0,
     ) -> None:
+        """Store a flow's record, by the rules of `FlowRegistry.put`."""
         flow, group = self._flow(entry.key), mark_group(entry.mark)
         old = self._get(flow)
         flags, tcp_state = add, -1 if entry.tcp is None else entry.tcp.state
@@ -354,6 +362,7 @@ class Registry:
         self._sums[group], self._counts[group] = [0] * BUCKETS, [0] * BUCKETS
 
     def remove(self, key: FlowKey) -> Record | None:
+        """Remove a flow and its expectations, and return its record if it was known."""
         flow = self._flow(key)
         record = self._get(flow)
         if record is not None:
@@ -376,6 +385,7 @@ class Registry:
             self._count_flags(group, record.flags, -1)
 
     def digest(self, group: int) -> Digest:
+        """Return the sum of contributions and the number of flows in each bucket of a group."""
         if group not in self._groups:
             return ((0, 0),) * BUCKETS
         sums = (one & 0xFFFF_FFFF_FFFF_FFFF for one in self._sums[group])
@@ -384,6 +394,7 @@ class Registry:
     # -- flags
 
     def set(self, key: FlowKey, flags: int) -> bool:
+        """Set flags on a flow. Return False if the flow is not known."""
         record = self.get(key)
         if record is None:
             return False
@@ -394,6 +405,7 @@ class Registry:
         return True
 
     def clear(self, key: FlowKey, flags: int) -> bool:
+        """Clear flags on a flow. Return False if the flow is not known."""
         record = self.get(key)
         if record is None:
             return False
@@ -411,6 +423,7 @@ class Registry:
         unless: int = 0,
         buckets: Collection[int] | None = None,
     ) -> int:
+        """Set flags on the group's flows without a flag of `unless`, and return their number."""
         selected = [
             record
             for flow, record in self._groups.get(group, {}).items()
@@ -425,6 +438,7 @@ class Registry:
         return len(selected)
 
     def clear_all(self, group: int, flags: int) -> None:
+        """Clear flags on all flows of a group."""
         flags = sum(flag for flag in Flag if flags & flag and self.count_flag(group, flag))
         if not flags:
             return
@@ -435,9 +449,11 @@ class Registry:
                 self._flagged[group, flag] = 0
 
     def count_flag(self, group: int, flag: int) -> int:
+        """Return the number of the group's flows that have this single flag."""
         return self._flagged.get((group, flag), 0)
 
     def drop_flagged(self, group: int, flag: int) -> int:
+        """Remove the group's flows that have this single flag, and return their number."""
         if not self.count_flag(group, flag):
             return 0
         gone = [

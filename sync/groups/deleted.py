@@ -216,11 +216,11 @@ class DeletedFlows:
         self._restored_count += 1
         self.counters["flushed_flows_put_back"] += 1
 
-    def lately(self, *, now: float) -> int:
+    def recently_restored(self, *, now: float) -> int:
         """Return the number of flows restored after a flush within `ALARM_S`, for the status."""
         return self._restored_count if now - self._flushed_at <= ALARM_S else 0
 
-    def take_news(self) -> int:
+    def take_restored_count(self) -> int:
         """Return the number of restored flows once per flush, when all are back; otherwise 0."""
         if not self._unlogged or self._classified:
             return 0

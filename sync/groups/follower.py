@@ -226,10 +226,10 @@ class Follower:
         self._start_sweep = start_sweep
         self._clock_ns = clock_ns
         self.table = ReplicaTable(registry, groups)
-        self.intake = Intake(self.table, applier, receiver)
-        self.upkeep = Upkeep(
+        self.processor = Intake(self.table, applier, receiver)
+        self.reconciler = Upkeep(
             registry, roles, applier, start_dump=start_sweep,
-            delete_unknown_raw=partial(self.intake.sweep_raw, passing=True),
+            delete_unknown_raw=partial(self.processor.sweep_raw, passing=True),
             is_whole=lambda group: group in self.sources,
         )  # fmt: skip
         self.sources: dict[int, Source] = {}
@@ -256,7 +256,7 @@ class Follower:
         """
         match item:
             case Arrived():
-                stopped = self.intake.live(item, lambda delta: self._on_delta(delta, item, now))
+                stopped = self.processor.live(item, lambda delta: self._on_delta(delta, item, now))
                 self.count_deltas()
                 if stopped is not None:
                     return stopped
@@ -272,22 +272,22 @@ class Follower:
         """Add the stream deltas handled since the last call, in Python or natively, to the
         counter.
         """
-        self.counters["deltas_received"] += self.intake.take_count()
+        self.counters["deltas_received"] += self.processor.take_count()
 
     def flush(self, *, now: float) -> None:
         """Write the collected operations to the kernel, and handle the replicas it refuses.
 
         Afterwards, everything that the stream has delivered is applied.
         """
-        if self.intake.flush():
+        if self.processor.flush():
             for key, code in self._applier.take_refused().items():
-                self.upkeep.blank.clear()
+                self.reconciler.blank.clear()
                 record = self._registry.get(key)
                 if record is not None and not self._groups[record.group].active:
                     self.counters["replicas_refused"] += 1
                     if code == errno.EEXIST and record.group in self.sources:
                         # Another flow has one of its tuples for now. The next digest retries.
-                        self.upkeep.watches[record.group].note_missing()
+                        self.reconciler.watches[record.group].note_missing()
                     elif code in TABLE_FULL_ERRNOS:
                         self.retries.table_full(record.group, now=now)
                         self.sources.pop(record.group, None)
@@ -312,7 +312,7 @@ class Follower:
                     self._switch_holder(group, item, now)
                     self._on_compared(effect, item.seq, now)
                 case _:
-                    self.intake.ask(effect)
+                    self.processor.ask(effect)
         return None
 
     def _switch_holder(self, group: int, digest: Arrived, now: float) -> None:
@@ -330,7 +330,7 @@ class Follower:
                 self._client.credit(0, done=True)
                 self._abort("not_needed", now, next_link=False)
             self.sources[group] = Source(holder_id, sessions[holder_id], digest.seq)
-            self.upkeep.watches[group].begin_anew(seq=digest.seq - 1)
+            self.reconciler.watches[group].begin_anew(seq=digest.seq - 1)
             self.counters["snapshots_spared"] += 1
         self._unbroken[group] = set(sessions)
 
@@ -342,7 +342,7 @@ class Follower:
         """Record a digest comparison, and require a full snapshot if repairs keep failing."""
         if result.group not in self.sources:
             return
-        watch = self.upkeep.watches[result.group]
+        watch = self.reconciler.watches[result.group]
         hopeless = watch.hopeless
         watch.compared(result.first, result.count, set(result.wrong), seq=seq, now=now)
         if watch.hopeless and not hopeless:
@@ -370,9 +370,9 @@ class Follower:
         """Stop following a group, because this node now holds it."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("held_here", now)
-        self.upkeep.stop(group)
+        self.reconciler.stop(group)
         self.sources.pop(group, None)
-        self.upkeep.blank.discard(group)
+        self.reconciler.blank.discard(group)
         self.retries.held(group)
         self.refusals.pop(group, None)
 
@@ -380,7 +380,7 @@ class Follower:
         """Mark all flows of a group as stale, and return their number."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("became_stale", now)
-        self.upkeep.stop(group)
+        self.reconciler.stop(group)
         self.sources.pop(group, None)
         count = self.table.mark_stale(group)
         self.counters["entries_gone_stale"] += count
@@ -395,7 +395,7 @@ class Follower:
             self._abort("other_holder", now)
         self.retries.other_holder(group)
 
-    def fetch_anew(self, group: int, *, now: float) -> None:
+    def force_snapshot(self, group: int, *, now: float) -> None:
         """Force a full snapshot of a group that another node holds, at the operator's request."""
         if self._fetch is not None and self._fetch.group == group:
             self._abort("by_hand", now, next_link=False)
@@ -407,7 +407,7 @@ class Follower:
     def busy(self) -> bool:
         """Whether a sweep has results waiting, so that `work` should be called without delay."""
         sweep = None if self._fetch is None else self._fetch.sweep
-        return self.upkeep.busy or (sweep is not None and (sweep.ready or sweep.done))
+        return self.reconciler.busy or (sweep is not None and (sweep.ready or sweep.done))
 
     def left_s(self, group: int, *, now: float) -> float:
         """Estimate the seconds until the group's snapshot is complete, or return 0."""
@@ -433,7 +433,7 @@ class Follower:
         """Do one bounded step: handle a snapshot reply, sweep a chunk, or send the next
         request.
         """
-        self.upkeep.work(now=now)
+        self.reconciler.work(now=now)
         fetch = self._fetch
         if fetch is None:
             self._request_next(now)
@@ -458,7 +458,7 @@ class Follower:
         self._abort("no_progress", now)
 
     def close(self) -> None:
-        self.upkeep.close()
+        self.reconciler.close()
         if self._fetch is not None and self._fetch.sweep is not None:
             self._fetch.sweep.cancel()
         self._client.close()
@@ -467,7 +467,7 @@ class Follower:
         """Request a full snapshot or a bucket repair for the first group that needs one."""
         for group in sorted(self._groups):
             whole = self.wants_snapshot(group)
-            watch = self.upkeep.watches[group]
+            watch = self.reconciler.watches[group]
             buckets = None if whole else self._to_repair(group)
             if not (whole or buckets) or not self.retries.may_ask(group, now=now):
                 continue
@@ -476,9 +476,9 @@ class Follower:
             assert session is not None
             self.retries.asked(group, now=now)
             if buckets is None:
-                if self.upkeep.owes_a_sweep(group):  # The snapshot's own sweep replaces it.
+                if self.reconciler.owes_a_sweep(group):  # The snapshot's own sweep replaces it.
                     self._unbroken.pop(group, None)
-                self.upkeep.stop(group)
+                self.reconciler.stop(group)
             else:
                 watch.repair_begins()
             self.table.await_snapshot(group, buckets)
@@ -495,7 +495,7 @@ class Follower:
         source, state = self.sources.get(group), self._roles[group]
         if source is None or state.active or source.holder_id != state.holder_id:
             return frozenset()
-        return self.upkeep.watches[group].to_repair
+        return self.reconciler.watches[group].to_repair
 
     def _on_reply(self, fetch: Fetch, message: SnapshotReply, now: float) -> None:
         """Advance the snapshot transfer by one message from the server."""
@@ -525,7 +525,7 @@ class Follower:
                 self._client.credit(fetch.chunks, done=True)
                 self._client.close()
                 unseen = self._registry.count_flag(fetch.group, Flag.UNSEEN)
-                if fetch.group in self.upkeep.blank and not unseen:
+                if fetch.group in self.reconciler.blank and not unseen:
                     self.counters["sweeps_spared"] += 1
                     self._complete(fetch, fetch.head)
                 else:
@@ -537,13 +537,13 @@ class Follower:
             self._abort("chunk_out_of_turn", now)
             return
         try:
-            deltas = self.intake.read(chunk.deltas, fetch.head.epoch)
+            deltas = self.processor.read(chunk.deltas, fetch.head.epoch)
         except DeltaError as error:
             self.counters[f"quarantined_{error.reason}"] += 1
             self._abort("chunk_undecodable", now)
             return
-        self.intake.snapshot(deltas, fetch.head.epoch, fetch.group)
-        entries = self.intake.take_count()
+        self.processor.snapshot(deltas, fetch.head.epoch, fetch.group)
+        entries = self.processor.take_count()
         self.counters["snapshot_entries"] += entries
         fetch.entries += entries
         self.flush(now=now)
@@ -561,7 +561,7 @@ class Follower:
         if chunk is not None:
             fetch.progress_at = now
             self.flush(now=now)
-            self.counters["orphans_deleted"] += self.intake.sweep(chunk, fetch.group)
+            self.counters["orphans_deleted"] += self.processor.sweep(chunk, fetch.group)
         elif fetch.sweep.done:
             if fetch.sweep.error is not None:
                 self._abort("sweep_failed", now)
@@ -577,8 +577,8 @@ class Follower:
             self.counters["snapshot_too_many_deaths"] += 1
             fetch.incomplete = True
         self.table.snapshot_swept(fetch.group)
-        self.upkeep.blank.discard(fetch.group)
-        watch, group = self.upkeep.watches[fetch.group], fetch.group
+        self.reconciler.blank.discard(fetch.group)
+        watch, group = self.reconciler.watches[fetch.group], fetch.group
         if fetch.buckets is not None:
             watch.repair_ends(fetch.buckets, self._groups[group].repaired, seq=fetch.end_seq)
             self.counters["repairs_done"] += 1
@@ -600,7 +600,7 @@ class Follower:
         if next_link:
             self._client.close()
         self.table.abort_snapshot(fetch.group)
-        self.upkeep.watches[fetch.group].repair_failed()
+        self.reconciler.watches[fetch.group].repair_failed()
         self._fetch = None
         self.counters[f"snapshot_aborted_{reason}"] += 1
         if next_link:

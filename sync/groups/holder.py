@@ -470,7 +470,7 @@ class Holder:
 
     # -- publications
 
-    def say_again(self, entry: FlowEntry) -> None:
+    def republish(self, entry: FlowEntry) -> None:
         """Publish an entry that hafw-syncd itself has changed, for which no event is received."""
         if (held := self.held.get(mark_group(entry.mark))) is not None:
             self._publish(self._publisher.publish(entry, held.epoch, refresh=True, looked_up=True))

@@ -55,7 +55,7 @@ class MarksRestored:
         self._counts[group] += 1
         self._at[group] = now
 
-    def lately(self, *, now: float) -> dict[int, int]:
+    def recently_restored(self, *, now: float) -> dict[int, int]:
         """Return the total count for each group in which a mark was restored within
         `MARKS_ALARM_S`.
         """

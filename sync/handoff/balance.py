@@ -88,15 +88,17 @@ class Balance:
         elif isinstance(effect, Follow) and effect.holder_id != self._owning.core.director:
             self._owning.release_all()
 
-    def on_word(self, sender: int, session: int, word: Order | Answer, *, now: float) -> None:
+    def on_message(
+        self, sender: int, session: int, message: Order | Answer, *, now: float
+    ) -> None:
         """Handle an order from the director, or an answer from an owner."""
         directing = self._directing
-        if isinstance(word, Answer):
+        if isinstance(message, Answer):
             if self._is_director:
-                directing.carry_out(directing.core.on_answer(sender, word, now=now), now)
+                directing.carry_out(directing.core.on_answer(sender, message, now=now), now)
         elif sender == self._role.last_holder_id:
             why_not, load = self._why_unusable(now), self._load.value
-            self._owning.on_order(sender, session, word, why_not=why_not, load=load, now=now)
+            self._owning.on_order(sender, session, message, why_not=why_not, load=load, now=now)
 
     def on_event(self, event: CtEvent, *, now: float) -> None:
         """Pass a conntrack event to the owner and director sides, unless hafw-syncd caused it."""

@@ -414,7 +414,7 @@ class Directing:
             mark = entry.mark & MARK_MASK, MARK_MASK
             update = build_update(flow.key, mark=mark, status=status, timeout_s=timeout_s)
             self._ports.applier.ask([update])
-        self._ports.holder.say_again(entry)
+        self._ports.holder.republish(entry)
 
     def _on_end(self, end: End, now: float) -> None:
         """Take back a flow that its owner reports as closed, deleted or routed differently.
@@ -446,7 +446,7 @@ class Directing:
             ):
                 self._set_state(entry, OPEN)  # The SYN arrived between the check and the write.
             elif not flow.owner:
-                self._ports.holder.say_again(closed)
+                self._ports.holder.republish(closed)
             self._forget(flow, now)
 
     def _entry_has_state(self, flow: LongFlow, tcp_state: int) -> bool:

@@ -57,7 +57,7 @@ class Owner:
         """Process an order from the group's holder. A duplicate gets the previous answer again."""
         effects = self.tick(now=now)
         if (director, session) != (self.director, self._session):
-            effects += self.release_all()
+            effects += self.let_go()
             self.director, self._session = director, session
         if self._last is not None and order.number <= self._last.number:
             return [self._last] if order.number == self._last.number else []
@@ -101,9 +101,9 @@ class Owner:
 
     def tick(self, *, now: float) -> list[Effect]:
         """Release all flows if the director has sent no order for too long."""
-        return self.release_all() if self.director and now >= self._until else []
+        return self.let_go() if self.director and now >= self._until else []
 
-    def release_all(self) -> list[Effect]:
+    def let_go(self) -> list[Effect]:
         """Release all flows and start a new run. Packets in flight are still admitted."""
         flows, self.flows = self.flows, set()
         self._run += 1

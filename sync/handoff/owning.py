@@ -104,7 +104,7 @@ class Owning:
         """Release all flows, because the group has another director, possibly this node."""
         self.released |= dict.fromkeys(self._loose)  # Late packets may have set their windows.
         self._loose.clear()
-        self._carry_out(self.core.release_all())
+        self._carry_out(self.core.let_go())
 
     def tick(self, *, now: float) -> bool:
         """Check paths, and turn a batch of released flows back into replicas.

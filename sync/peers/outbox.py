@@ -202,19 +202,23 @@ class NativeOutbox(Outbox):
         )
 
     def _begin_stream(self, published: int) -> tuple[KeptDatagrams, Ledger]:
+        """Restart the native sender for a new session, and return it with a new ack tracker."""
         assert isinstance(self.sealer, Sealer)
         self.sender.begin(self.sealer, published)
         return self.sender, Ledger(self._ring_datagrams, published, self.sender)
 
     def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
+        """Queue `count` encoded deltas of one epoch in the native sender."""
         self.sender.published = self._count_published()
         self.sender.put(epoch, deltas, count)
 
     def fit(self, datagram_bytes: int) -> None:
+        """Limit the size of future datagrams."""
         super().fit(datagram_bytes)
         self.sender.room = deltas_room(datagram_bytes)
 
     def flush(self) -> None:
+        """Send the queued deltas, and report any send errors."""
         self.sender.flush()
         self.note_failures()
 
@@ -226,6 +230,7 @@ class NativeOutbox(Outbox):
             self._failed(self.sender.take_failures())
 
     def tally(self) -> Counter[str]:
+        """Return the counters, updated from the native sender's totals."""
         for name, total in (
             ("datagrams_sent", self.sender.datagrams),
             ("bytes_sent", self.sender.bytes),

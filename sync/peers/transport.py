@@ -127,7 +127,7 @@ class Transport:
         names = [link.name for link in self._links if link.segment]
         return {peer: [n for n in names if n in of] for peer, of in sorted(self._peers.items())}
 
-    def detour(self, away: Mapping[int, str]) -> None:
+    def set_detours(self, away: Mapping[int, str]) -> None:
         """Set the peers that no link reaches, each with the segment to use instead.
 
         Datagrams for such a peer also go over that segment. `unicast_everywhere` uses all
@@ -162,7 +162,7 @@ class Transport:
         """Return the link that a socket receives on, and whether it receives multicast."""
         return self._ways.get(sock)
 
-    def direct(self, by_unicast: frozenset[tuple[int, str]]) -> None:
+    def set_unicast_peers(self, by_unicast: frozenset[tuple[int, str]]) -> None:
         """Set the (peer, link) pairs to which `to_all` sends a unicast copy."""
         if by_unicast != self._by_unicast:
             self._by_unicast = by_unicast
@@ -172,7 +172,7 @@ class Transport:
     def link_count(self) -> int:
         return sum(not link.segment for link in self._links)
 
-    def aim(self, aim: Callable[[list[tuple[int, bytes, int]]], None]) -> None:
+    def watch_destinations(self, aim: Callable[[list[tuple[int, bytes, int]]], None]) -> None:
         """Register a callback that receives the destinations of `to_all`, now and after each
         change.
 
@@ -301,7 +301,7 @@ class Transport:
         for link, address in self._destinations:
             self._send(link, datagram, address)
 
-    def over(self, peer_id: int, link_name: str, datagram: bytes) -> None:
+    def send_over(self, peer_id: int, link_name: str, datagram: bytes) -> None:
         """Send a datagram to one peer by unicast, over the named link or segment."""
         for link in self._links:
             if link.name == link_name:

@@ -199,7 +199,7 @@ class SnapshotServer:
     def _endpoint(self, address: str) -> str:
         return f"tcp://{literal(address)}:{self._port}"
 
-    def stand_in(self, addresses: set[str]) -> None:
+    def listen_on_segments(self, addresses: set[str]) -> None:
         """Set the segment addresses to listen on in addition to the links. Open connections
         stay.
         """
@@ -267,7 +267,7 @@ class SnapshotServer:
     def cancel_group(self, group: int) -> None:
         """Refuse and drop the running snapshots of a group that this node no longer holds."""
         for node_id, job in [item for item in self._jobs.items() if item[1].group == group]:
-            self._refuse(job.identity, job.request, "the group is not held any more")
+            self._refuse(job.identity, job.request, "the group is no longer held here")
             self._drop(node_id)
 
     def on_readable(self, *, now: float) -> None:
@@ -335,7 +335,7 @@ class SnapshotServer:
         job = self._jobs.get(message.node_id)
         known = job is not None and (job.request, job.group) == (message.request, message.group)
         if job is None or not known or not job.applied <= message.have <= job.sent:
-            return self._refuse(identity, message.request, "that request is not known any more")
+            return self._refuse(identity, message.request, "unknown or expired request")
         self.counters["snapshots_resumed"] += 1
         self._acknowledge(job, message.have, now)
         job.identity, job.broken = identity, False

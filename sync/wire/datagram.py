@@ -180,8 +180,11 @@ class Seals(Protocol):
     def session(self) -> int: ...
     @property
     def key_id(self) -> int: ...
-    def use_key(self, key_id: int, master: bytes) -> None: ...
-    def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes: ...  # noqa: A002
+    def use_key(self, key_id: int, master: bytes) -> None:
+        """Switch to this sync key for future datagrams."""
+
+    def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes:  # noqa: A002
+        """Return the complete encrypted datagram for a payload."""
 
 
 class Sealer:

@@ -114,13 +114,13 @@ class World:
         self.receiver: Receiver | None = None
         if isinstance(registry, NativeRegistry):
             self.receiver = Receiver(registry.table, self.groups, HOLD_S, TOMBSTONES_MAX)
-        self.intake = Intake(self.table, self.applier, self.receiver)
-        self.upkeep = Upkeep(
+        self.processor = Intake(self.table, self.applier, self.receiver)
+        self.reconciler = Upkeep(
             registry,
             {},
             self.applier,
             start_dump=no_dump,
-            delete_unknown_raw=partial(self.intake.sweep_raw, passing=True),
+            delete_unknown_raw=partial(self.processor.sweep_raw, passing=True),
             is_whole=lambda group: True,
         )
         self.seen: list[object] = []
@@ -135,44 +135,44 @@ class World:
                 if isinstance(effect, Hole | Compared):
                     self.seen.append(effect)
                 else:
-                    self.intake.ask(effect)
+                    self.processor.ask(effect)
             # What a flow expects is looked up as it is replaced: both must look at one time.
-            self.intake.flush()
+            self.processor.flush()
             return None
 
-        rest = Arrived(sender_id, 1, self.intake.read(payload, header_epoch), header_epoch, 0)
-        while stopped := self.intake.live(rest, slow):
+        rest = Arrived(sender_id, 1, self.processor.read(payload, header_epoch), header_epoch, 0)
+        while stopped := self.processor.live(rest, slow):
             newer, rest = stopped.newer, stopped.rest
             self.seen.append(newer)
             self.groups[newer.group].epoch = newer.epoch
             self.groups[newer.group].active = False
-        self.taken += self.intake.take_count()
+        self.taken += self.processor.take_count()
 
     def snapshot(self, payload, header_epoch, group):
-        deltas = self.intake.read(payload, header_epoch)
+        deltas = self.processor.read(payload, header_epoch)
         for part in [deltas] if isinstance(deltas, bytes) else [[delta] for delta in deltas]:
-            self.intake.snapshot(part, header_epoch, group)
-            self.intake.flush()  # As in `live`.
-        self.taken += self.intake.take_count()
+            self.processor.snapshot(part, header_epoch, group)
+            self.processor.flush()  # As in `live`.
+        self.taken += self.processor.take_count()
 
     def sweep(self, dump, group):
         self.flush()
         chunk = parse_dump(dump).entries if self.receiver is None else dump
-        self.swept += self.intake.sweep(chunk, group)
+        self.swept += self.processor.sweep(chunk, group)
 
     def delete_unknown(self, dump, group):
         """As `Upkeep` after lost events, without its end."""
         self.flush()
         chunk = parse_dump(dump).entries if self.receiver is None else dump
         self.registry.set_all(group, Flag.UNPASSED)
-        self.swept += self.upkeep.delete_unknown(chunk, group)
+        self.swept += self.reconciler.delete_unknown(chunk, group)
 
     def ops(self, ops):
         self.flush()
         self.applier.apply(ops)
 
     def flush(self):
-        self.intake.flush()
+        self.processor.flush()
         for key in self.applier.take_refused():
             self.table.forget(key)
 

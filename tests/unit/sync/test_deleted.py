@@ -100,8 +100,8 @@ def test_a_flush_is_undone_and_nobody_hears_of_it(bench):
     bench.work(1.0 + QUIET_S)
     assert len(bench.there()) == 3
     assert bench.said == []
-    assert bench.deleted.take_news() == bench.deleted.lately(now=2.0) == 3
-    assert bench.deleted.take_news() == 0
+    assert bench.deleted.take_restored_count() == bench.deleted.recently_restored(now=2.0) == 3
+    assert bench.deleted.take_restored_count() == 0
     assert len(bench.held[GROUP].liberal) == 2
     # Orders are orders again.
     bench.delete(FLOWS[0], now=5.0)

@@ -77,7 +77,7 @@ def test_a_clash_is_left_to_the_digest(code, *, stays):
         assert one.follower.counters["replicas_refused"] == 1
         assert one.registry.get(entry.key) is None
         assert (1 in one.follower.sources) == stays
-        watch = one.follower.upkeep.watches[1]
+        watch = one.follower.reconciler.watches[1]
         assert watch.missing == stays
         # The node is unsynced either way, until the holder's digest or snapshot says otherwise.
         assert bool(watch.reason("gw1")) == stays

@@ -78,7 +78,7 @@ def test_segments_carry_nothing_while_links_reach_the_peer(ways):
 
 def test_a_segment_that_stands_in_carries_everything_for_the_peer(ways):
     links = ways.transport.shared[PEER]
-    ways.transport.detour({PEER: WAN})
+    ways.transport.set_detours({PEER: WAN})
     assert ways.unicast() == [links[0], WAN], "the links are tried all the time"
     assert ways.asked() == [WAN]
     assert sorted(ways.to_all()) == sorted([*links, WAN])
@@ -86,14 +86,14 @@ def test_a_segment_that_stands_in_carries_everything_for_the_peer(ways):
     for name in links:
         ways.shut(name)
     assert ways.unicast() == [WAN]
-    ways.transport.detour({})
+    ways.transport.set_detours({})
     assert ways.unicast() == []
     assert ways.transport.counters["send_no_link"] == 1
 
 
 def test_a_peer_that_no_segment_reaches_is_still_asked_over_all(ways):
     links = ways.transport.shared[PEER]
-    ways.transport.detour({PEER: ""})
+    ways.transport.set_detours({PEER: ""})
     assert ways.unicast() == links[:1]
     assert ways.asked() == ways.to_all() == links
     assert ways.everywhere() == {*links, LAN, WAN}
