@@ -30,7 +30,7 @@ class Errands:
         self._thread = ThreadPoolExecutor(1)
         self._thread.submit(first)
 
-    def send(self, work: Callable[..., _Result], *arguments: object) -> Future[_Result]:
+    def submit(self, work: Callable[..., _Result], *arguments: object) -> Future[_Result]:
         """Queue a call for the worker thread, or run it now if the thread has not started."""
         if self._thread is not None:
             return self._thread.submit(work, *arguments)

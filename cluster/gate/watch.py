@@ -81,9 +81,9 @@ class GateWatch:
             return ""
         self._next_ns = now_ns + max(REST_NS, ROUND_NS // max(1, len(self._devices)))
         if self._map_check is None:
-            self._map_check = self._executor.send(self._is_map_replaced)
+            self._map_check = self._executor.submit(self._is_map_replaced)
         if self._devices and self._device_check is None:
-            self._device_check = self._executor.send(self._is_attached, self._next)
+            self._device_check = self._executor.submit(self._is_attached, self._next)
         return ""
 
     def _record_result(self, now_ns: int, *, ungated: bool) -> None:

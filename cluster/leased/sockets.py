@@ -102,7 +102,7 @@ class _PathSocket:
         except OSError:
             opened.close()
             raise
-        self._joined = self._executor.send(_join, opened, request)
+        self._joined = self._executor.submit(_join, opened, request)
         return opened
 
     def send(self, datagram: bytes, to: int, counters: Counter[str]) -> None:
@@ -133,7 +133,7 @@ class _PathSocket:
 
     def close(self) -> None:
         if self.socket is not None:
-            self._executor.send(self.socket.close)
+            self._executor.submit(self.socket.close)
             self.socket = self._joined = None
 
 

@@ -131,7 +131,7 @@ class MachineWatch:
             changes, _ = rtnetlink.parse_interface_datagram(datagram)
             relevant = self._machine.take(changes) or relevant
         if self._dump_due:
-            self._dump = self._dump or self._executor.send(_dump_interfaces)
+            self._dump = self._dump or self._executor.submit(_dump_interfaces)
             if not self._dump.done():
                 return
             dumped, self._dump = self._dump.result(), None

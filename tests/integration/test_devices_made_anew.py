@@ -44,7 +44,7 @@ def test_a_path_leaves_and_joins_its_group_beside_the_loop():
     assert new != old, "the old one is still open"
     assert GROUP not in ip("maddress show dev a0\n")
     lock_is_free.set()
-    assert not errands.send(os.path.exists, f"/proc/self/fd/{old}").result()
+    assert not errands.submit(os.path.exists, f"/proc/self/fd/{old}").result()
     assert GROUP in ip("maddress show dev a0\n")
     links.close()
 
