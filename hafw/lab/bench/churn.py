@@ -428,6 +428,7 @@ class ChurnGenerator:
             self.done["squatters"] += 1
 
     def _next_slot(self) -> int:
+        """Return an address slot that no flow has used yet."""
         self._slot += 1
         return self._slot
 

@@ -77,10 +77,10 @@ static uint32_t port_of(int fd)
 	return address.nl_pid;
 }
 
-/* The buffers of recvmmsg(). Receiving a batch returns 0 if nothing is queued, -1 after an overrun. */
 static char buffers[VLEN][SLOT];
 static struct mmsghdr headers[VLEN];
 
+/* Receive one batch of datagrams. Return their number, or -1 after an overrun. */
 static int receive(int fd)
 {
 	static struct iovec vectors[VLEN];

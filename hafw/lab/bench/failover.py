@@ -385,7 +385,7 @@ class CutSeries:
                     count = f"fault {len(self._faults) + 1} of {self._plan.faults}"
                     self._say(f"{self._spec.name}, {self._load}: {count}")
                     self._faults.append(self._cut_power())
-                    self._add_findings(self._cluster.verdict())
+                    self._add_findings(self._cluster.take_findings())
                 if loops and self._plan.quiet_s:
                     self._count_false_takeovers()
         except HafwError as error:
@@ -398,12 +398,14 @@ class CutSeries:
         """
         self._agents.start()
         if not wait_until(ESTABLISH_BOUND_S, self._is_established, poll_s=0.05):
-            raise StateError(f"no flow within {ESTABLISH_BOUND_S:g} s: {self._cluster.missing()}")
+            raise StateError(
+                f"no flow within {ESTABLISH_BOUND_S:g} s: {self._cluster.health_problem()}"
+            )
         time.sleep(ESTABLISHED_S)
         wait_healthy(self._cluster)
         self._agents.forget()
         self._arp_checker.take()
-        self._cluster.verdict()
+        self._cluster.take_findings()
 
     def _is_established(self) -> bool:
         """Return True if every probe flow has received a reply."""
@@ -488,14 +490,14 @@ class CutSeries:
         one.
         """
         wait_healthy(self._cluster)
-        self._cluster.verdict()
+        self._cluster.take_findings()
         self._false_takeovers = 0
         while self._quiet_s < self._plan.quiet_s:
             self._say(f"{self._spec.name}, {self._load}: {self._quiet_s:.0f} s without a fault")
             piece_s = min(QUIET_SLICE_S, self._plan.quiet_s - self._quiet_s)
             time.sleep(piece_s)
             self._quiet_s += piece_s
-            found = self._cluster.verdict()
+            found = self._cluster.take_findings()
             self._false_takeovers += found.takeovers
             self._add_findings(found)
 
@@ -514,7 +516,7 @@ class CutSeries:
         return SeriesResult(
             system=self._spec.name,
             load=self._load,
-            timers=self._spec.words,
+            timers=self._spec.timers_text,
             floor_ms=self._spec.floor_ms,
             faults_wanted=self._plan.faults,
             faults=self._faults,

@@ -222,6 +222,7 @@ class ForwardingTestbed:
         return time_packets(self._program, self.client, path, PACKETS, cpu)
 
     def close(self) -> None:
+        """Stop renewing the gates, and remove the namespaces and the pinned BPF objects."""
         self._ending.set()
         self._lease.join()
         self._nft.close()

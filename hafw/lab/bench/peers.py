@@ -89,7 +89,9 @@ def measure_setup(
     Raise RefusedError if a lab is already up.
     """
     spec, pair = SETUPS[name]
-    column = SetupResult(name, "hafw" if spec.timers else "keepalived + conntrackd", spec.words)
+    column = SetupResult(
+        name, "hafw" if spec.timers else "keepalived + conntrackd", spec.timers_text
+    )
 
     @contextmanager
     def step(what: str) -> Iterator[None]:

@@ -71,7 +71,7 @@ from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 FULL_BATCH = 64
 DONE_BOUND_S = 600.0
 PACED_S_MAX = 10
-ALONE_RATE = 1000
+UNBATCHED_RATE_MAX = 1000
 """Up to this rate, each event needs a datagram of its own to arrive within half a millisecond."""
 QUIET_S = 0.3
 SLOW_SHARE = 0.05
@@ -80,10 +80,10 @@ TAIL_SHARE, TAIL_S = 0.1, 1.0
 filled datagram for most of a second.
 """
 REPLICA_AIMS = {0: "<= 1.4 x floor", 1e4: "<= 1.5 x floor"}
-ETHERNET_IP_UDP = 14 + 20 + 8
-OUR_HEADER_AND_TAG = HEADER_BYTES + TAG_BYTES
+FRAME_OVERHEAD_BYTES = 14 + 20 + 8
+HAFW_OVERHEAD_BYTES = HEADER_BYTES + TAG_BYTES
 
-BOUND_S = 1800.0
+LARGE_TABLE_BOUND_S = 1800.0
 SNAPSHOT_PATIENCE_S = 30.0
 LOAD_RATE = 50_000.0
 PROBE_PORT = 7070
@@ -259,7 +259,7 @@ class SyncBench:
     idle_s: float
     codec: str = ""
 
-    def flows(self, count: int, *, replica: bool = False, kind: str = "") -> Path:
+    def write_flow_file(self, count: int, *, replica: bool = False, kind: str = "") -> Path:
         """Write a file of requests that create `count` flows, and return its path."""
         return write_flows(
             self.spaces.folder / f"flows-{int(replica)}", count, replica=replica, kind=kind
@@ -287,7 +287,7 @@ class SyncBench:
         finally:
             system.stop()
 
-    def make(self, file: Path, rate: float) -> CtbenchResult:
+    def insert_flows(self, file: Path, rate: float) -> CtbenchResult:
         """Insert a file of flows into the owner's kernel, `rate` per second (0: unlimited)."""
         return self.loops.insert(self.owner, file, rate=rate, batch=_batch_size(rate))
 
@@ -330,14 +330,14 @@ def measure_usage_per_flow(
     bench: SyncBench, system: Replicator, flows: int, rate: float, kind: str = ""
 ) -> PerFlowUsage:
     """Replicate `flows` flows with one system, and return its CPU time and memory per flow."""
-    file = bench.flows(flows, kind=kind)
+    file = bench.write_flow_file(flows, kind=kind)
     with bench.running(system):
-        pids = system.owner(), system.replica()
+        pids = system.owner_pid(), system.replica_pid()
         idle_ns_s = idle_cpu(pids, bench.idle_s)
         cpu = [UsageMeter(pid) for pid in pids]
         memory = [UsageMeter(pid, read=pss_bytes) for pid in pids]
         begun = time.monotonic()
-        bench.make(file, rate)
+        bench.insert_flows(file, rate)
         complete, _ = wait_for_count(bench.replica, flows, DONE_BOUND_S)
         if complete:
             wait_for(f"{system.name} to finish", lambda: system.is_done(flows), DONE_BOUND_S)
@@ -349,7 +349,7 @@ def measure_usage_per_flow(
         ]
         grown = [meter.used() / flows for meter in memory]
         missing = flows - conntrack_count(bench.replica)
-        note = join_notes(system.trouble(), f"{missing} missing" if missing else "")
+        note = join_notes(system.describe_losses(), f"{missing} missing" if missing else "")
     return PerFlowUsage(used[0], used[1], sum(idle_ns_s) / 2e7, grown[0], grown[1], note)
 
 
@@ -357,10 +357,10 @@ def floor_receive(bench: SyncBench, flows: int, rate: float, *links: str) -> flo
     """Return the CPU µs per event of a C loop that only receives conntrack events and, with
     `links`, relays a datagram on each.
     """
-    file = bench.flows(flows)
+    file = bench.write_flow_file(flows)
     flush_conntrack(bench.owner)
     with bench.loops.running(bench.owner, "receive", *links) as end:
-        bench.make(file, rate)
+        bench.insert_flows(file, rate)
         time.sleep(QUIET_S)
         outcome = end()
     flush_conntrack(bench.owner)
@@ -373,7 +373,7 @@ def floor_insert(bench: SyncBench, flows: int, rate: float) -> float:
     """Return the CPU µs per entry of a C loop that only inserts conntrack entries, with an event
     socket open.
     """
-    file = bench.flows(flows, replica=True)
+    file = bench.write_flow_file(flows, replica=True)
     flush_conntrack(bench.replica)
     outcome = bench.loops.insert(
         bench.replica, file, rate=rate, batch=_batch_size(rate), listens=True
@@ -390,24 +390,24 @@ def measure_cpu(
     """
     figures: list[Figure] = []
     for pace in sorted({rate, *other_rates}):
-        words = f"{pace:,.0f}/s" if pace else "full speed"
+        label = f"{pace:,.0f}/s" if pace else "full speed"
         flows = most if pace in (0, rate) else min(most, int(pace * PACED_S_MAX))
-        bench.say(f"cpu: floors, {words}")
+        bench.say(f"cpu: floors, {label}")
         receive, insert = floor_receive(bench, flows, pace), floor_insert(bench, flows, pace)
-        if 0 < pace <= ALONE_RATE:
+        if 0 < pace <= UNBATCHED_RATE_MAX:
             relay = floor_receive(bench, flows, pace, "sync0", "sync1")
             figures.append(
-                ratio_figure(f"CPU per event, {words}", "bare relay", relay, "us", receive)
+                ratio_figure(f"CPU per event, {label}", "bare relay", relay, "us", receive)
             )
         for system in bench.systems:
-            bench.say(f"cpu: {system.name}, {words}")
+            bench.say(f"cpu: {system.name}, {label}")
             usage = measure_usage_per_flow(bench, system, flows, pace)
             aim = "< conntrackd" if system is bench.ours else ""
             for what, used, floor, target in (
                 ("event", usage.owner_us, receive, aim),
                 ("entry", usage.replica_us, insert, aim and REPLICA_AIMS.get(pace, aim)),
             ):
-                figure = f"CPU per {what}, {words}", system.name, used, "us", floor
+                figure = f"CPU per {what}, {label}", system.name, used, "us", floor
                 figures.append(ratio_figure(*figure, aim=target, note=usage.note))
             if pace == rate:
                 figures.append(Figure("CPU when idle", system.name, usage.idle_percent, "%"))
@@ -443,7 +443,7 @@ def measure_packets(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
         floor = end()
     bench.say("packets: hafw")
     with bench.running(bench.ours):
-        pid = bench.ours.owner()
+        pid = bench.ours.owner_pid()
         (idle_ns_s,) = idle_cpu((pid,), bench.idle_s)
         # The table already holds the sentinel entries.
         cpu, initial = UsageMeter(pid), conntrack_count(bench.owner)
@@ -455,7 +455,7 @@ def measure_packets(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
         used_us = per_flow_us(cpu.used(), idle_ns_s, passed, max(1, made))
         missing = made - conntrack_count(bench.replica)
         note = "" if complete else f"{missing} of {made} missing"
-        trouble = bench.ours.trouble()
+        trouble = bench.ours.describe_losses()
     return [
         ratio_figure(f"CPU per event, real packets, {rate:,.0f}/s", bench.ours.name,
                used_us, "us", floor.cpu_ns / max(1, floor.done) / 1e3,
@@ -543,15 +543,15 @@ def try_rate(bench: SyncBench, system: Replicator, rate: float, seconds: float) 
     success.
     """
     flows = int(rate * seconds)
-    file = bench.flows(flows)
+    file = bench.write_flow_file(flows)
     with bench.running(system):
-        made = bench.make(file, rate)
+        made = bench.insert_flows(file, rate)
         ended = time.monotonic()
         complete, at = wait_for_count(bench.replica, flows, DONE_BOUND_S)
         if not complete:
             missing = flows - conntrack_count(bench.replica)
-            return f"{missing} of {flows} missing; {system.trouble()}".rstrip("; ")
-        if trouble := system.trouble():
+            return f"{missing} of {flows} missing; {system.describe_losses()}".rstrip("; ")
+        if trouble := system.describe_losses():
             return trouble
         if differ := count_differences(bench.owner, bench.replica):
             return f"{differ} entries differ"
@@ -573,14 +573,14 @@ def measure_wire(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
             bench.running(system),
             _capture_sync_link(bench.replica, _is_delta if is_hafw else _is_conntrackd) as seen,
         ):
-            bench.make(bench.flows(flows), rate)
+            bench.insert_flows(bench.write_flow_file(flows), rate)
             wait_for_count(bench.replica, flows, DONE_BOUND_S)
             time.sleep(QUIET_S)
         datagrams, payload = len(seen), sum(seen)
-        overhead = OUR_HEADER_AND_TAG if is_hafw else 0
+        overhead = HAFW_OVERHEAD_BYTES if is_hafw else 0
         note = f"{datagrams} datagrams, {flows / max(1, datagrams):.1f} flows each"
         aim = "<= 48 bytes" if is_hafw else ""
-        frames = payload + datagrams * ETHERNET_IP_UDP
+        frames = payload + datagrams * FRAME_OVERHEAD_BYTES
         inner = (payload - datagrams * overhead) / flows
         if is_hafw:
             figures.append(Figure("bytes per NEW, delta alone", system.name, inner, "bytes",
@@ -631,7 +631,7 @@ def measure_delay(bench: SyncBench, rate: float, seconds: float) -> list[Figure]
     kernel timestamps.
     """
     flows = int(rate * seconds)
-    file = bench.flows(flows)
+    file = bench.write_flow_file(flows)
     figures: list[Figure] = []
     for system in bench.systems:
         bench.say(f"delay: {system.name}")
@@ -641,7 +641,7 @@ def measure_delay(bench: SyncBench, rate: float, seconds: float) -> list[Figure]
             bench.loops.running(bench.owner, "stamp", str(stamps[0])) as end_owner,
             bench.loops.running(bench.replica, "stamp", str(stamps[1])) as end_replica,
         ):
-            bench.make(file, rate)
+            bench.insert_flows(file, rate)
             wait_for_count(bench.replica, flows, DONE_BOUND_S)
             time.sleep(QUIET_S)
             lost = end_owner().failed + end_replica().failed
@@ -675,14 +675,16 @@ def measure_snapshot(bench: SyncBench, flows: int) -> list[Figure]:
     """
     bench.say("snapshot: bare insertion")
     flush_conntrack(bench.replica)
-    bare = bench.loops.insert(bench.replica, bench.flows(flows, replica=True), listens=True)
+    bare = bench.loops.insert(
+        bench.replica, bench.write_flow_file(flows, replica=True), listens=True
+    )
     flush_conntrack(bench.replica)
     bare_s = bare.wall_ns / 1e9
     other = bench.spaces[2]
     with bench.running(bench.ours):
         other.stop(signal.SIGKILL)
         bench.say("snapshot: loading the owner")
-        bench.make(bench.flows(flows), LOAD_RATE)
+        bench.insert_flows(bench.write_flow_file(flows), LOAD_RATE)
         _wait_owned(bench, flows)
         bench.say("snapshot: into the empty node")
         if left := conntrack_count(bench.replica):
@@ -690,12 +692,14 @@ def measure_snapshot(bench: SyncBench, flows: int) -> list[Figure]:
         other.start()
         begun = time.monotonic()
         complete, last = wait_for_count(
-            bench.replica, flows, BOUND_S, patience_s=SNAPSHOT_PATIENCE_S
+            bench.replica, flows, LARGE_TABLE_BOUND_S, patience_s=SNAPSHOT_PATIENCE_S
         )
-        wait_for(lambda: f"gw2 to be synced ({other.reason})", lambda: other.synced, BOUND_S)
+        wait_for(
+            lambda: f"gw2 to be synced ({other.reason})", lambda: other.synced, LARGE_TABLE_BOUND_S
+        )
         synced_s = time.monotonic() - begun
         missing = "" if complete else f"{flows - conntrack_count(bench.replica)} missing"
-        note = join_notes(missing, bench.ours.trouble())
+        note = join_notes(missing, bench.ours.describe_losses())
     name, aim = f"snapshot of {flows:,}, answer to", "<= 2 x bare insertion"
     return [
         ratio_figure(f"{name} last entry", "hafw", last - begun, "s", bare_s, aim=aim, note=note),
@@ -725,7 +729,11 @@ def measure_successor(flows: int) -> list[Figure]:
         one, _, third = testbed.nodes
         file = write_flows(testbed.folder / "flows", flows)
         Ctbench(compile_ctbench(testbed.folder)).insert(one.space, file, rate=LOAD_RATE)
-        wait_for("replicas", lambda: all(n.entries() >= flows for n in testbed.nodes), BOUND_S)
+        wait_for(
+            "replicas",
+            lambda: all(n.entries() >= flows for n in testbed.nodes),
+            LARGE_TABLE_BOUND_S,
+        )
         time.sleep(DIGEST_S)
         one.stop(signal.SIGKILL)
         flush_conntrack(one.space)
@@ -734,13 +742,13 @@ def measure_successor(flows: int) -> list[Figure]:
         third.status()  # The reply proves that the daemon has processed the role change.
         third_s = 0.0  # The last time it was seen unsynced; it may fall behind during adoption.
         while not (_is_adopted(testbed) and third.synced):
-            if time.monotonic() - begun > BOUND_S:
+            if time.monotonic() - begun > LARGE_TABLE_BOUND_S:
                 raise StateError(f"the third gateway is not synced: {third.reason}")
             unsynced = not third_s or not third.synced
             time.sleep(POLL_S)
             third_s = time.monotonic() - begun if unsynced else third_s
         one.start()
-        returned_s = one.wait_synced(BOUND_S)
+        returned_s = one.wait_synced(LARGE_TABLE_BOUND_S)
         if any(node.entries() < flows for node in testbed.nodes):
             raise StateError("a synced gateway lacks flows")
     return [
@@ -754,20 +762,22 @@ def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[
     testbed, (one, other) = bench.spaces, bench.spaces.nodes
     with bench.running(bench.ours):
         testbed.carry(1)
-        bench.make(bench.flows(flows), LOAD_RATE)
+        bench.insert_flows(bench.write_flow_file(flows), LOAD_RATE)
         _wait_owned(bench, flows)
-        wait_for("replicas", lambda: other.status().groups[0].replicas >= flows, BOUND_S)
+        wait_for(
+            "replicas", lambda: other.status().groups[0].replicas >= flows, LARGE_TABLE_BOUND_S
+        )
         with _udp_probe(bench) as arrivals:
             wait_for("the probe's replica", lambda: conntrack_count(bench.replica) > flows, 30.0)
             one.stop(signal.SIGKILL)  # The old owner goes silent.
             changed_at = time.monotonic()
             testbed.lead(2)
             testbed.carry(2)
-            wait_for("the adoption", lambda: _is_adopted(testbed), BOUND_S)
+            wait_for("the adoption", lambda: _is_adopted(testbed), LARGE_TABLE_BOUND_S)
             adopted_s = time.monotonic() - changed_at
             time.sleep(max(0.0, seconds - adopted_s))
             after = [at for at in arrivals.copy() if at > changed_at]
-            note = bench.ours.trouble()
+            note = bench.ours.describe_losses()
     if not after:
         raise StateError("no packet passed after the takeover")
     gap = max(b - a for a, b in zip([changed_at, *after], after, strict=False))
@@ -786,7 +796,7 @@ def _wait_owned(bench: SyncBench, flows: int) -> None:
     wait_for(
         lambda: f"gw1 to own {flows} flows (it owns {node.status().groups[0].owned})",
         lambda: node.status().groups[0].owned >= flows and node.synced,
-        BOUND_S,
+        LARGE_TABLE_BOUND_S,
     )
 
 

@@ -233,15 +233,11 @@ class SyncGateway:
             lambda: f"{self.name} to be synced ({self.reason})", lambda: self.synced, timeout_s
         )
 
-    def sysctl(self, name: str) -> int:
-        """Read an integer sysctl in the gateway's namespace."""
-        return int(run_in(self.space, "sysctl", "-n", name))
-
     def entries(self) -> int:
         """Return the kernel's count of conntrack entries, including expired ones that await
         collection.
         """
-        return self.sysctl("net.netfilter.nf_conntrack_count")
+        return int(run_in(self.space, "sysctl", "-n", "net.netfilter.nf_conntrack_count"))
 
 
 class SyncTestbed:
@@ -300,10 +296,6 @@ class SyncTestbed:
         """Return the number of frames that the switch has dropped since `lose`."""
         words = run_in(self.switch, "nft", "list", "table", "bridge", "lossy").split()
         return int(words[words.index("packets") + 1])
-
-    def heal(self) -> None:
-        """Stop dropping frames on the sync links."""
-        run_in(self.switch, "nft", "delete", "table", "bridge", "lossy")
 
     def close(self) -> None:
         """Kill the daemons, and stop standing in for hafw-leased."""

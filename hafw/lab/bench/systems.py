@@ -189,16 +189,16 @@ class Replicator(Protocol):
     def stop(self) -> None:
         """Kill both daemons and flush both conntrack tables."""
 
-    def owner(self) -> int:
+    def owner_pid(self) -> int:
         """Return the pid of the daemon that sends the flows."""
 
-    def replica(self) -> int:
+    def replica_pid(self) -> int:
         """Return the pid of the daemon that receives the flows."""
 
     def is_done(self, flows: int) -> bool:
         """Return True if the daemons report that `flows` flows are replicated."""
 
-    def trouble(self) -> str:
+    def describe_losses(self) -> str:
         """Describe the losses and overruns since the start; return "" if there were none."""
 
 
@@ -214,24 +214,28 @@ class SyncdPair:
                 node.cpu = cpu
 
     def start(self) -> None:
+        """Start hafw-syncd on both gateways and wait until they are synced."""
         self._testbed.start()
 
     def stop(self) -> None:
+        """Kill both daemons and flush both conntrack tables."""
         for node in self._testbed.nodes:
             node.stop(signal.SIGKILL)
         flush_conntrack(*(node.space for node in self._testbed.nodes))
 
-    def owner(self) -> int:
+    def owner_pid(self) -> int:
         return self._testbed[1].pid
 
-    def replica(self) -> int:
+    def replica_pid(self) -> int:
         return self._testbed[2].pid
 
     def is_done(self, flows: int) -> bool:
+        """Return True if both daemons count `flows` flows and the replica is synced."""
         owner, replica = (node.status().groups[0] for node in self._testbed.nodes)
         return owner.owned == replica.replicas == flows and replica.synced
 
-    def trouble(self) -> str:
+    def describe_losses(self) -> str:
+        """Describe the non-zero counters of lost events, datagrams and replicas."""
         running = [node for node in self._testbed.nodes if node.process is not None]
         found = {
             name: count
@@ -273,6 +277,7 @@ class ConntrackdPair:
             self._files.append(file)
 
     def start(self) -> None:
+        """Start conntrackd on both gateways and wait until both answer."""
         for index, (node, file) in enumerate(zip(self._testbed.nodes, self._files, strict=True)):
             argv = [*nsenter(node.space, self._cpus[index]), str(self._program)]
             with (self._testbed.folder / f"conntrackd{index}.log").open("wb") as log:
@@ -282,6 +287,7 @@ class ConntrackdPair:
         time.sleep(SETTLE_S)
 
     def stop(self) -> None:
+        """Kill both daemons and flush both conntrack tables."""
         for daemon in self._daemons:
             daemon.kill()
             daemon.wait(START_S)
@@ -291,16 +297,17 @@ class ConntrackdPair:
                 file.with_suffix(suffix).unlink(missing_ok=True)
         flush_conntrack(*(node.space for node in self._testbed.nodes))
 
-    def owner(self) -> int:
+    def owner_pid(self) -> int:
         return self._daemons[0].pid
 
-    def replica(self) -> int:
+    def replica_pid(self) -> int:
         return self._daemons[1].pid
 
-    def is_done(self, flows: int) -> bool:  # noqa: ARG002 - conntrackd cannot report this
+    def is_done(self, flows: int) -> bool:  # noqa: ARG002
+        """Return True, because only the conntrack tables show conntrackd's progress."""
         return True
 
-    def trouble(self) -> str:
+    def describe_losses(self) -> str:
         """Describe the overruns, losses and failed injections that `conntrackd -s` counts."""
         found = []
         for number in (1, 2):
@@ -354,7 +361,7 @@ class SystemSpec:
     advert_ms: float | None = None
 
     @property
-    def words(self) -> str:
+    def timers_text(self) -> str:
         """The timers as text for a table: heartbeat/lease, or the advert interval."""
         if self.timers is not None:
             return f"{self.timers[0]}/{self.timers[1]}"
@@ -412,20 +419,20 @@ class FailoverCluster(Protocol):
     def holders(self) -> list[str]:
         """Return the gateways that currently hold the VIP."""
 
-    def missing(self) -> str:
+    def health_problem(self) -> str:
         """Describe why the cluster is not ready for another fault, or return "" if it is
         healthy.
         """
 
-    def verdict(self) -> ClusterFindings:
+    def take_findings(self) -> ClusterFindings:
         """Return the takeovers and split-brain time since the previous call."""
 
 
 def wait_healthy(cluster: FailoverCluster, poll_s: float = 0.02) -> None:
     """Wait until a cluster is ready for another fault. Raise StateError on timeout."""
     wait_for(
-        lambda: f"a healthy cluster: {cluster.missing()}",
-        lambda: not cluster.missing(),
+        lambda: f"a healthy cluster: {cluster.health_problem()}",
+        lambda: not cluster.health_problem(),
         HEALTHY_BOUND_S,
         poll_s=poll_s,
     )
@@ -448,16 +455,20 @@ class HafwCluster:
         self._gate_checker = GateJudge(lab.config_file, DRILL_GROUP)
 
     def close(self) -> None:
+        """Stop the gate checker."""
         self._gate_checker.close()
 
     def holders(self) -> list[str]:
+        """Return the gateways whose gates are open."""
         return self._sight.open_gateways()
 
-    def missing(self) -> str:
+    def health_problem(self) -> str:
+        """Describe why the cluster is not ready and synced, or return "" if it is."""
         found = not_ready(self.lab.config, with_sync=True) or self._sight.mute_voters()
         return "; ".join(found)
 
-    def verdict(self) -> ClusterFindings:
+    def take_findings(self) -> ClusterFindings:
+        """Return the takeovers and split-brain time that the gates showed since the last call."""
         record = self._gate_checker.take()
         gates = record.verdict(())
         lax = [r for r in self._sight.strict("now") if r.tcp_loose or r.tcp_be_liberal]
@@ -526,7 +537,7 @@ class Keepalived:
                     )
                 )  # fmt: skip
         wait_healthy(self, poll_s=0.05)
-        self.verdict()
+        self.take_findings()
 
     def close(self) -> None:
         """Stop all daemons, and kill those that do not exit in time."""
@@ -540,9 +551,10 @@ class Keepalived:
                 daemon.wait()
 
     def holders(self) -> list[str]:
+        """Return the gateways that have the LAN VIP configured."""
         return [node for node in self.lab.gateways if call_in(namespace_of(node), _has_lan_vip)]
 
-    def missing(self) -> str:
+    def health_problem(self) -> str:
         """Describe why the pair has no stable MASTER, or return "" if it has. Raise StateError if
         a daemon exited.
 
@@ -562,7 +574,8 @@ class Keepalived:
         quiet = now_ns() - self._since_ns > SETTLED_NS
         return "" if quiet else f"{found[0]} has only just become MASTER"
 
-    def verdict(self) -> ClusterFindings:
+    def take_findings(self) -> ClusterFindings:
+        """Return the number of transitions to MASTER since the last call."""
         count = sum(count_masters(self._log(node).read_text()) for node in self.lab.gateways)
         new, self._masters = count - self._masters, count
         return ClusterFindings(takeovers=new)
