@@ -14,6 +14,10 @@ class HafwError(Exception):
     """The base of every error that is reported to a person without a traceback."""
 
 
+class KeyMessage(str):
+    """A message about a key of a configuration file, which is shown without the key's value."""
+
+
 @dataclass(frozen=True, slots=True)
 class ConfigProblem:
     """One error in a configuration file, with its location and a hint for fixing it."""

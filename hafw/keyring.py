@@ -35,6 +35,17 @@ MEND = "copy it from another node, or replace the keys of all nodes with: hafwct
 FLOW_HASH_LABEL = b"hafw flow hash 1"
 
 
+class KeyAccessError(StateError):
+    """A key file that others may read, or that does not belong to the uid `owner`."""
+
+    def __init__(self, path: Path, cause: str, *, owner: int | None = None) -> None:
+        self.cause, self.wrong_owner = cause, owner is not None
+        self.command = f"chown {owner}" if self.wrong_owner else "chmod 0600"
+        """The command that corrects the file, without the path."""
+        first = "after making sure who wrote it: " if self.wrong_owner else ""
+        super().__init__(f"{cause}; {first}{self.command} {path}")
+
+
 @lru_cache(maxsize=4)  # Every beacon carries the fingerprints.
 def fingerprint(key: bytes) -> int:
     """Return a 32-bit hash that identifies a key without revealing it."""
@@ -198,13 +209,9 @@ def _read_private(path: Path) -> bytes:
         raise StateError(f"key {path} is not a regular file; {make}")
     with os.fdopen(fd, "rb") as file:
         if info.st_uid != os.geteuid():
-            raise StateError(
-                f"key {path} belongs to uid {info.st_uid}, not to uid {os.geteuid()}; "
-                f"after making sure who wrote it: chown {os.geteuid()} {path}"
-            )
+            cause = f"key {path} belongs to uid {info.st_uid}, not to uid {os.geteuid()}"
+            raise KeyAccessError(path, cause, owner=os.geteuid())
         if info.st_mode & 0o077:
-            raise StateError(
-                f"key {path} has mode {stat.S_IMODE(info.st_mode):04o}, others may read it; "
-                f"chmod 0600 {path}"
-            )
+            cause = f"key {path} has mode {stat.S_IMODE(info.st_mode):04o}, others may read it"
+            raise KeyAccessError(path, cause)
         return file.read(FILE_BYTES_MAX + 1)

@@ -20,6 +20,7 @@ the new holder, so the promises of a majority carry it too (`Promise.given`).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Protocol
 
@@ -104,7 +105,9 @@ SYNCD_SILENT_MS = 3000
 """A holder whose hafw-syncd has been silent for this long gives the group to a synced peer."""
 WAIT_MS_MAX = 600_000
 NOT_HELD = "this node does not hold the group"
-"""The only refusal that a forwarding node acts on: it looks for the holder again."""
+"""The only refusal that a forwarding node acts on: it looks for the holder again. These
+words are therefore part of the protocol, and must not change.
+"""
 
 
 class MoveOrigin(msgspec.Struct, frozen=True):
@@ -115,10 +118,12 @@ class MoveOrigin(msgspec.Struct, frozen=True):
     request: int = 0
 
 
-def no_candidate(node: int, group: GroupParams) -> str:
+def no_candidate(
+    node: int, group: GroupParams, label: Callable[[int], str] = "node {}".format
+) -> str:
     """Return the refusal for a move to a node that is not a candidate of the group."""
-    order = ", ".join(map(str, group.order))
-    return f"node {node} is no candidate for group {group.index}; candidates are nodes {order}"
+    order = ", ".join(map(label, group.order))
+    return f"{label(node)} is no candidate for group {group.label}; candidates are {order}"
 
 
 class Step(Enum):
@@ -224,20 +229,20 @@ class HandOver:
             return NOT_HELD
         if target == view.params.node_id:
             return "that node is already the holder"
+        name = view.params.label(target)
         if target not in group.order:
-            return no_candidate(target, group)
+            return no_candidate(target, group, view.params.label)
         if not view.alive(target, now_ns):
-            return f"node {target} is not heard"
+            return f"{name} is not heard"
         if target not in (view.voters_next or view.voters).members:
-            return f"node {target} does not vote, or is being taken out of the voters"
+            return f"{name} does not vote, or is being taken out of the voters"
         if not view.can_carry(target, now_ns):
             return (
-                f"node {target} cannot carry groups now (in maintenance, stopping, or its era "
-                "file fails)"
+                f"{name} cannot carry groups now (in maintenance, stopping, or its era file fails)"
             )
         beat = view.peers[target].groups.get(group.index)
         if beat is not None and not beat.carrier and not force:
-            return f"node {target} cannot forward: {beat.reason}"
+            return f"{name} cannot forward: {beat.reason}"
         synced, reason = view.own_sync(group.index, now_ns)
         if not synced and not force:
             return f"the holder's own syncd is not in order: {reason}"
@@ -250,7 +255,7 @@ class HandOver:
             return ""
         beat = view.peers[target].groups.get(index)
         why = beat.reason if beat is not None else "it says nothing of this group"
-        return f"node {target} is not synced: {why}"
+        return f"{self._view.params.label(target)} is not synced: {why}"
 
     # ---- running ------------------------------------------------------------------------------
 
@@ -377,11 +382,14 @@ class HandOver:
         epoch = self._group.role.epoch
         if epoch > move.epoch:
             moved = epoch_node(epoch) == move.target
-            reason = "" if moved else f"node {epoch_node(epoch)} took it instead"
+            reason = (
+                "" if moved else f"{self._view.params.label(epoch_node(epoch))} took it instead"
+            )
             return self._end(move, moved=moved, released=True, epoch=epoch, reason=reason)
         if now_ns < move.until_ns:
             return []
-        reason = f"node {move.target} did not take the lease in time; somebody claims it by rank"
+        target = self._view.params.label(move.target)
+        reason = f"{target} did not take the lease in time; somebody claims it by rank"
         return self._end(move, moved=False, released=True, epoch=0, reason=reason)
 
     def _end(
@@ -445,7 +453,7 @@ class HandOver:
         """Start an immediate hand-over to `node` because of a local fault."""
         view, index = self._view, self._group.params.index
         until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
-        reason = f"the group was given to node {node}: {fault}"
+        reason = f"the group was given to {self._view.params.label(node)}: {fault}"
         waiting = self.cancel(reason)
         move = _Move(None, node, Step.POSITION, until_ns, epoch=epoch)
         self._move, self._worse_since_ns = move, None

@@ -182,7 +182,7 @@ class Asks:
             target = self._view.params.label(request.target_id)
             refusal = f"a group is forced to a node by that node: ask {target}"
         elif own not in group.params.order:
-            refusal = no_candidate(own, group.params)
+            refusal = no_candidate(own, group.params, self._view.params.label)
         elif group.active:
             refusal = "this node is already the holder"
         elif group.params.index in self._forced:

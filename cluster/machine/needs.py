@@ -24,7 +24,6 @@ from hafw.kernel.rtnetlink import (
     LinkMessage,
 )
 
-_FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 _LINK_LOCAL = b"\xfe\x80"
 
 Address = tuple[bytes, int]
@@ -227,7 +226,7 @@ class Machine:
         """Return the group and the reason of each unmet need, except for dead segments."""
         links = {link.name: link for link in self._links.values() if link.name in self._names}
         found = [
-            (group, fitness.FORWARDING_OFF(family=family, sysctl=_FORWARDING[family]))
+            (group, fitness.FORWARDING_OFF(ipv6=family == 6))
             for group, families in self._needs.families.items()
             for family in sorted(families)
             if self._forwarding.get((family, ALL_DEVICES)) is False

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import Any
 
 from cluster.lease.wire import VERSION
-from hafw.conditions import fitness, leased
+from hafw.cli.show.glance import root_causes
+from hafw.conditions import fitness
+from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
+from hafw.messages import LeasedStatus, SyncdStatus
+from hafw.node.status.daemon_rows import rotation_conflicts, rotation_progress, voter_conditions
+from hafw.node.status.differs import different_releases
 
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"
 UNFILTERED = str(fitness.NO_POLICY())
+HEARS_NOBODY = "hears no other node"
+NOBODY, NOT_KNOWN = "no node is ACTIVE", "not known who is ACTIVE"
+DIFFERS = "which differs from the ACTIVE node in"
+SLOW_CODEC = "replication costs several times the CPU"
+TWO_NODE = str(TWO_NODE_QUORUM())
+
+Said = dict[tuple[str, str], list[str]]
 
 
 def other_keys(
@@ -25,7 +38,32 @@ def other_keys(
 def other_release(node: str, version: int) -> str:
     """Return the alarm for a node whose heartbeats have another protocol version."""
     return str(
-        leased.HEARTBEAT_VERSION_DIFFERS(
+        HEARTBEAT_VERSION_DIFFERS(
             peer=node, newer=version > VERSION, version=version, own_version=VERSION
         )
     )
+
+
+def voters_notes(config: ClusterConfig, leased: LeasedStatus) -> list[str]:
+    """Return the notes about the voter set as sentences."""
+    return sentences(voter_conditions(config, leased))
+
+
+def rotation_notes(syncd: SyncdStatus) -> list[str]:
+    """Return the note about a rotation of the sync key as a sentence."""
+    return sentences(rotation_progress(syncd))
+
+
+def rotation_alarms(node: str, syncd: SyncdStatus) -> list[str]:
+    """Return the alarms about conflicting rotations of the sync key as sentences."""
+    return sentences(rotation_conflicts(node, syncd))
+
+
+def release_note(reports: Iterable[dict[str, Any]]) -> str:
+    """Return which node runs which release, or "" if all run the same."""
+    return str(different_releases(reports) or "")
+
+
+def said_once(problems: list[dict[str, Any]], *, failures: bool) -> Said:
+    """Return the scopes of each root cause, by its text and remedy."""
+    return {(root.text, root.do): root.scopes for root in root_causes(problems, failures=failures)}

@@ -24,6 +24,8 @@ from hafw.classifier import terms
 from hafw.classifier.line import Line
 from hafw.classifier.startup import ENDED, START_S_MAX, Worker, printable
 from hafw.classifier.terms import Order, Report
+from hafw.conditions import services
+from hafw.conditions.model import sentences
 from hafw.errors import HafwError, StateError
 from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.logs import configure_logs
@@ -244,15 +246,17 @@ class _Classifier:
             report.counters[f"classifier_{name}_{counter}"] = count
         report.counters[f"classifier_{name}_overflowed"] += self._queue.dropped()
         if self._why_old:
-            report.alarms.append(
-                f"classifier {name} runs its previous code, because the changed code cannot "
-                f"start: {self._why_old}"
+            report.conditions.append(
+                services.CLASSIFIER_OUTDATED(classifier=name, reason=self._why_old)
             )
         if self._why_down:
-            report.alarms.append(f"classifier {name} is down (fail: {fail}): {self._why_down}")
+            report.conditions.append(
+                services.CLASSIFIER_DOWN(classifier=name, mode=fail, reason=self._why_down)
+            )
         elif report.at - self._failed_at < ALARM_S:
-            why = self._why_failed
-            report.alarms.append(f"classifier {name} left packets unjudged (fail: {fail}): {why}")
+            report.conditions.append(
+                services.CLASSIFIER_FAILED(classifier=name, mode=fail, reason=self._why_failed)
+            )
 
 
 class _Classd:
@@ -305,12 +309,15 @@ class _Classd:
                 try:
                     self._running[order.name] = _Classifier(order, self._log)
                 except (OSError, ImportError) as error:
-                    report.alarms.append(f"classifier {order.name} has no queue: {error}")
+                    report.conditions.append(
+                        services.CLASSIFIER_NO_QUEUE(classifier=order.name, error=str(error))
+                    )
                     continue
             classifier = self._running[order.name]
             classifier.update(order)
             classifier.supervise(now)
             classifier.add_to(report)
+        report.alarms.extend(sentences(report.conditions))
         with suppress(StateError, OSError):  # /run may be full; touching the lock needs no space.
             if not self._own.in_place():
                 self._own.renew()

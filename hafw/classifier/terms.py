@@ -9,6 +9,7 @@ from typing import Literal
 
 import msgspec
 
+from hafw.conditions import Condition
 from hafw.flow import (
     HANDOFF_STEPS,
     PINNED_ID_MAX,
@@ -60,6 +61,8 @@ class Report(msgspec.Struct, frozen=True):
     """When the report was written, in seconds of CLOCK_MONOTONIC."""
     counters: dict[str, int]
     alarms: list[str]
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases write none."""
 
 
 def wish_of(owner: str | None, handoff: str | int | None, candidates: Mapping[str, int]) -> int:

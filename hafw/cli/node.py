@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from hafw.cli.raft_asking import ask_raft, own_node, propose
+from hafw.cli.raft_asking import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.where import Scope, find_scope, require_root, scope_options, wait_option
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
@@ -101,9 +101,10 @@ def maintenance(
     try:
         _set(scope, member, "maintenance", why)
     except (RefusedError, StateError) as error:
-        words = str(error).removesuffix("; nothing was changed")
+        words = error.reason if isinstance(error, ProposalRefusedError) else str(error)
         back = f"hafwctl node online {member.name}"
-        raise type(error)(f"{words}; {member.name} stays drained, until: {back}") from None
+        kind = StateError if isinstance(error, StateError) else RefusedError
+        raise kind(f"{words}; {member.name} stays drained, until: {back}") from None
     click.echo(f"{member.name} is in maintenance: it claims nothing", err=True)
 
 

@@ -64,6 +64,14 @@ def own_node(scope: Scope) -> str:
     return scope.nodes[0]
 
 
+class ProposalRefusedError(RefusedError):
+    """A command that the cluster has refused for `reason`, so that nothing was changed."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+        super().__init__(f"{reason}; nothing was changed")
+
+
 def propose(name: str, command: Command) -> None:
     """Have the cluster agree, through a change of Raft's leader too.
 
@@ -75,9 +83,10 @@ def propose(name: str, command: Command) -> None:
     if isinstance(answer, Unavailable):
         doubt = "" if answer.state == "down" else "; whether it is done is not known"
         raise StateError(answer.reason + doubt)
+    if not answer.ok and answer.known:
+        raise ProposalRefusedError(answer.reason)
     if not answer.ok:
-        end = "nothing was changed" if answer.known else "whether it is done is not known"
-        raise RefusedError(f"{answer.reason}; {end}")
+        raise RefusedError(f"{answer.reason}; whether it is done is not known")
 
 
 def warn(status: RaftStatus) -> None:

@@ -15,9 +15,20 @@ from hafw.conditions import (
     status,
     syncd,
 )
-from hafw.conditions.model import KINDS, Kind
+from hafw.conditions.model import KINDS, NOTE, Kind
 
-MODULES = (fitness, status, comparison, hafwd, leased, syncd, raftd, keys, services)
+MODULES = {
+    fitness: "Reasons why a node cannot forward",
+    status: "Groups, daemons, peers and policy",
+    comparison: "Comparisons between nodes",
+    hafwd: "hafwd",
+    leased: "hafw-leased",
+    syncd: "hafw-syncd",
+    raftd: "hafw-raftd",
+    keys: "Keys",
+    services: "Accounting and classifiers",
+}
+"""The modules of the catalogue, each with its heading on the reference page."""
 
 
 def codes_of(*modules: ModuleType) -> list[str]:
@@ -29,5 +40,7 @@ UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))
 FROM_RAFTD = frozenset(codes_of(raftd, keys))
-FROM_PEER = frozenset(KINDS).difference(codes_of(comparison))
+FROM_PEER = {code for code, kind in KINDS.items() if kind.severity is not NOTE} - {
+    *codes_of(comparison)
+}
 """The codes that each kind of sender may use."""

@@ -8,7 +8,7 @@ from hafw.conditions.status import RESTART_HAFWD
 SPLIT_BRAIN = Kind(
     "split_brain",
     FAILURE,
-    "TWO ACTIVE NODES: {peers: and } have their gates open",
+    "SPLIT BRAIN: {peers: and } are ACTIVE, with open gates",
     "on {peer}: `systemctl stop hafwd`",
     subject=Subject.GROUP,
 )
@@ -33,7 +33,7 @@ MORE_PROBLEMS = Kind(
 
 # ---- summaries of several `link_unreachable`, in the text output -------------------------------
 
-_CHECK_CABLE = "`ip -br link`; then cable and switch port"
+_CHECK_CABLE = "`ip -br link`; then check the cable and the switch port"
 
 NODE_LINK_CUT = Kind(
     "node_link_cut", FAILURE, "not heard by {peers} on link {link}", "on {node}: " + _CHECK_CABLE
@@ -48,13 +48,13 @@ LINK_CUT = Kind(
 # ---- what should be equal on all gateways ------------------------------------------------------
 
 _MAY_DIFFER = ", or name it in cluster.yaml (may_differ)"
-_ADD_ROUTE = "[`{command}`|add the {route}]" + _MAY_DIFFER
+_ADD_ROUTE = "[`{command}`|add {route}]" + _MAY_DIFFER
 _APPLY = "on {other} or {peer}, where policy.yaml is right: `hafwctl policy apply`"
 
 CLUSTER_FILE_DIFFERS = Kind(
     "cluster_file_differs",
     WARNING,
-    "{peer} runs with another cluster.yaml than {other}",
+    "{peer} runs with a different cluster.yaml than {other}",
     "copy the right one to both, and restart hafwd on {peer}",
 )
 POLICIES_DIFFER = Kind(
@@ -67,7 +67,7 @@ POLICIES_DIFFER = Kind(
 POLICY_DIFFERS = Kind(
     "policy_differs",
     WARNING,
-    "{peer} has another policy in force ({digest}) than {other} ({other_digest})",
+    "{peer} has a different policy in force ({digest}) than {other} ({other_digest})",
     _APPLY,
 )
 ROUTES_DIFFER = Kind(
@@ -94,8 +94,8 @@ SYSCTLS_DIFFER = Kind(
 MTUS_DIFFER = Kind(
     "mtus_differ",
     WARNING,
-    "{peer} has another MTU than {other} on {what}[ and {count} more]: connections with large "
-    "packets may hang after a failover",
+    "{peer} has a different MTU than {other} on {what}[ and {count} more]: connections with "
+    "large packets may hang after a failover",
     "set the same MTU on {peer} and {other}, with `ip link set INTERFACE mtu N` and in the "
     "network configuration",
 )

@@ -34,9 +34,9 @@ _PATTERNS = {
     FieldType.FOREIGN_CHAIN: rf"(?:ip6?|inet|bridge) (?!hafw){_WORD} {_WORD}",
 }
 _NAMES = {
-    FieldType.NAME: "classifier counter daemon device digest group link mode node "
+    FieldType.NAME: "classifier counter daemon device digest group link links mode node "
     "observer other other_digest peer peers program role segment state stored_by sysctl",
-    FieldType.INTERFACE: "interface",
+    FieldType.INTERFACE: "interface interfaces",
     FieldType.ADDRESS: "address network router",
     FieldType.FOREIGN_CHAIN: "chain",
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
@@ -46,15 +46,20 @@ _NAMES = {
     FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+LISTS = frozenset(("interfaces", "links", "peers", "ports", "stored_by"))
+"""The fields that hold a list of their type."""
 
 
 def is_valid(name: str, value: Value) -> bool:
     """Return True if the value, or each item of a list, is empty or has the field's type."""
     if isinstance(value, list):
-        return all(is_valid(name, item) for item in value)
-    kind = FIELD_TYPES[name]
+        return name in LISTS and all(_has_type(FIELD_TYPES[name], item) for item in value)
+    return name not in LISTS and _has_type(FIELD_TYPES[name], value)
+
+
+def _has_type(kind: FieldType, value: Value) -> bool:
     if kind in (FieldType.NUMBER, FieldType.MEASURE):
-        return isinstance(value, int | float)
+        return isinstance(value, int | float) and value >= 0
     if kind is FieldType.FLAG:
         return isinstance(value, bool)
     if not isinstance(value, str):

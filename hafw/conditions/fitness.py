@@ -23,12 +23,12 @@ def _reason(
     return Kind(code, FAILURE, text, remedy, extra=extra, follows=follows, inline=inline)
 
 
-_HAFWD_REPAIRS = "hafwd mends it, or: `systemctl restart hafwd`"
+_HAFWD_REPAIRS = "hafwd repairs it, or: `systemctl restart hafwd`"
 
 NO_CARRIER = _reason(
     "segment_no_carrier",
     "segment {segment}: no carrier on {interface}",
-    "`ip link set {interface} up`; if it is up: cable, switch port",
+    "`ip link set {interface} up`; if it is up, check the cable and the switch port",
     inline=False,
 )
 NO_INTERFACE = _reason(
@@ -44,11 +44,13 @@ NO_POLICY = _reason(
     Follows("policy_missing", node="node"),
 )
 FORWARDING_OFF = _reason(
-    "forwarding_off", "IPv{family} forwarding is off", "`sysctl -w {sysctl}=1`"
+    "forwarding_off",
+    "[IPv6{ipv6}|IPv4] forwarding is off",
+    "`sysctl -w [net.ipv6.conf.all.forwarding{ipv6}|net.ipv4.ip_forward]=1`",
 )
 INTERFACE_FORWARDING_OFF = _reason(
     "interface_forwarding_off",
-    "{interface} forwards no IPv4",
+    "IPv4 forwarding is disabled on {interface}",
     "`sysctl -w net.ipv4.conf.{interface}.forwarding=1`",
 )
 ADDRESS_MISSING = _reason(
@@ -77,7 +79,7 @@ DEFAULT_ROUTE_MISSING = _reason(
 
 VMAC_MISSING = _reason("vmac_missing", "{interface} is missing", _HAFWD_REPAIRS)
 VMAC_DOWN = _reason("vmac_down", "{interface} is down", _HAFWD_REPAIRS)
-VMAC_WRONG_MAC = _reason("vmac_wrong_mac", "{interface} has another MAC", _HAFWD_REPAIRS)
+VMAC_WRONG_MAC = _reason("vmac_wrong_mac", "{interface} has the wrong MAC address", _HAFWD_REPAIRS)
 VIP_MISSING = _reason(
     "vip_missing", "{interface} lacks {address}[ and others{more}]", _HAFWD_REPAIRS
 )
@@ -85,9 +87,13 @@ GATE_MISSING = _reason("gate_missing", "{interface} has no gate", _HAFWD_REPAIRS
 
 # ---- found by hafwd, which tells hafw-leased ---------------------------------------------------
 
+POLICY_OUTDATED = _reason(
+    "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`"
+)
+
 _DROPS = "chain {chain} drops all new flows"
 RULE_DROPS_FLOWS = _reason(
-    "rule_drops_flows", _DROPS, "take that rule out: `nft -a list chain {chain}`"
+    "rule_drops_flows", _DROPS, "`nft -a list chain {chain}`, and delete that rule"
 )
 CHAIN_DROPS_FLOWS = _reason(
     "chain_drops_flows", _DROPS, "`nft 'add chain {chain} {{ policy accept; }}'`"

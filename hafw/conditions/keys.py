@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hafw.conditions.model import FAILURE, Follows, Kind
 
-_COPY = "--force --from COPY && systemctl restart hafwd` (COPY: the key folder of another node)"
+_COPY = "--force --from COPY && systemctl restart hafwd` (COPY: the key directory of another node)"
 
 OTHER_KEYS = Kind(
     "other_keys",

@@ -12,9 +12,9 @@ UPSTREAM_CHECK_FAILS = Kind(
 DAMPED = Kind(
     "damped",
     WARNING,
-    "group {group}: {peer} is damped after {count} losses ({reason}): not preferred, "
-    "[{left_s:.0f} s of quiet are missing|the fault lasts]; to prefer it again at once: hafwctl "
-    "node undamp {peer}",
+    "group {group}: {peer} is damped after {count} losses ({reason}): not preferred, [until it "
+    "has been stable for another {left_s:.0f} s|and the fault persists]; to prefer it again at "
+    "once: hafwctl node undamp {peer}",
 )
 DAMPED_BY_PEERS = Kind(
     "damped_by_peers",
@@ -25,7 +25,8 @@ DAMPED_BY_PEERS = Kind(
 HELD_ALONE = Kind(
     "held_alone",
     FAILURE,
-    "group {group}: held alone, {peer} does not answer: if it lives, both may be ACTIVE",
+    "group {group}: held alone, {peer} does not answer: if it is still running, this is a split "
+    "brain",
 )
 ACTIVE_WITHOUT_SYNCD = Kind(
     "active_without_syncd",
@@ -35,7 +36,7 @@ ACTIVE_WITHOUT_SYNCD = Kind(
 TAKEN_UNSYNCED = Kind(
     "taken_unsynced",
     WARNING,
-    "group {group}: taken unsynced, because no synced candidate was heard",
+    "group {group}: taken unsynced, because no synced candidate was reachable",
 )
 
 # ---- peers -------------------------------------------------------------------------------------
@@ -43,7 +44,7 @@ TAKEN_UNSYNCED = Kind(
 DUPLICATE_NODE = Kind(
     "duplicate_node",
     FAILURE,
-    "another machine runs as {peer}: stop one of the two at once, both may be ACTIVE",
+    "another machine runs as {peer}: stop one of the two at once, or there may be a split brain",
 )
 HEARTBEAT_VERSION_DIFFERS = Kind(
     "heartbeat_version_differs",
@@ -55,9 +56,9 @@ HEARTBEAT_VERSION_DIFFERS = Kind(
 ERA_IMPLAUSIBLE = Kind(
     "era_implausible",
     FAILURE,
-    "{peer} names era {era}, ours is {own_era}: one of the two era files is damaged; on the node "
-    "that differs from the others stop hafwd, write a number just above the others' era into the "
-    "file, start hafwd",
+    "{peer} reports era {era}, but this node has era {own_era}: one of the two era files is "
+    "damaged; on the node that differs from the others stop hafwd, write a number just above the "
+    "others' era into the file, start hafwd",
 )
 
 # ---- voters ------------------------------------------------------------------------------------
@@ -65,34 +66,34 @@ ERA_IMPLAUSIBLE = Kind(
 FOUNDERS_DIFFER = Kind(
     "founders_differ",
     FAILURE,
-    "a node with another voter set {voter_set} is heard: its cluster.yaml names other founders",
+    "a peer has a different voter set {voter_set}: its cluster.yaml names other founders",
 )
 VOTERS_UNKNOWN = Kind(
     "voters_unknown",
     FAILURE,
-    "this node is new and votes once it knows the voters: it waits for a node that does, or for "
-    "all of cluster.yaml to be heard and new, too[ (missing: {peers}). If one cannot come, take "
-    "it out of cluster.yaml on all the others and restart hafwd there; it is added once it is "
-    "there]",
+    "this node is new and votes once it knows the voters: it waits for a node that knows them, "
+    "or until all nodes of cluster.yaml are reachable and new[ (missing: {peers}). If a node "
+    "cannot be started, remove it from cluster.yaml on all the others and restart hafwd there; "
+    "add it again when it is available]",
 )
 VOTER_NOT_CONFIGURED = Kind(
     "voter_not_configured",
     FAILURE,
-    "node {node_id} is in voter set {voter_set} and not in cluster.yaml: it is never heard and "
-    "counts as lost; take it out (hafwctl cluster voters --remove node{node_id}), or put it back "
+    "node {node_id} is in voter set {voter_set} and not in cluster.yaml: it is unreachable and "
+    "counts as lost; remove it (hafwctl cluster voters --remove node{node_id}), or put it back "
     "into the file",
 )
 VOTERS_FILE_LOST = Kind(
     "voters_file_lost",
     FAILURE,
-    "this node has lost its voters file, or was installed anew, and does not vote: take it out of "
-    "the voters and in again while it runs (hafwctl cluster voters --remove, then --add)",
+    "this node has lost its voters file, or was reinstalled, and does not vote: remove it from "
+    "the voters and add it again while it runs (hafwctl cluster voters --remove, then --add)",
 )
 VOTER_SETS_CONFLICT = Kind(
     "voter_sets_conflict",
     FAILURE,
-    "two different voter sets {next_voter_set} are stored: set {voter_set} goes on, until enough "
-    "of its voters are heard for one of the two to give way",
+    "two different voter sets {next_voter_set} are stored: set {voter_set} stays in force until "
+    "enough of its voters are reachable to choose one of the two",
 )
 NOT_A_VOTER = Kind("not_a_voter", NOTE, "this node does not vote: set {voter_set} is {peers}")
 PEERS_NOT_VOTERS = Kind(
@@ -111,7 +112,7 @@ TWO_NODE_QUORUM = Kind(
     "two_node_quorum",
     NOTE,
     "two nodes without a witness (quorum: two-node): if all links and segments between them are "
-    "cut, both forward",
+    "cut, both forward (split brain)",
 )
 
 # ---- files -------------------------------------------------------------------------------------
@@ -152,17 +153,17 @@ CLOCK_RATE = Kind(
 LOOP_NOT_PINNED = Kind(
     "loop_not_pinned",
     WARNING,
-    "the lease loop cannot be bound to CPU {cpu} ({error}): policy loads may hold it up",
+    "the lease loop cannot be bound to CPU {cpu} ({error}): policy loads may delay it",
 )
 LOOP_MEMORY_UNLOCKED = Kind(
     "loop_memory_unlocked",
     WARNING,
-    "the memory of the lease loop is not locked (mlockall: {error}): paging may hold it up; it "
+    "the memory of the lease loop is not locked (mlockall: {error}): paging may delay it; it "
     "needs CAP_IPC_LOCK",
 )
 LOOP_NOT_REALTIME = Kind(
     "loop_not_realtime",
     WARNING,
-    "the lease loop is not real-time (SCHED_FIFO: {error}): other processes may hold it up; it "
+    "the lease loop is not real-time (SCHED_FIFO: {error}): other processes may delay it; it "
     "needs CAP_SYS_NICE",
 )

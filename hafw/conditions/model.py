@@ -91,7 +91,7 @@ class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
     def identity(self) -> tuple[str, ...]:
         """A key that stays equal while only ages and counts in the condition change."""
         return self.code, *(
-            _NUMBER.sub("#", str(value)) if FIELD_TYPES[name] is FieldType.TEXT else str(value)
+            without_numbers(str(value)) if FIELD_TYPES[name] is FieldType.TEXT else str(value)
             for name, value in sorted(self.fields.items())
             if FIELD_TYPES[name] is not FieldType.MEASURE
         )
@@ -150,9 +150,9 @@ class Kind:
     """An entry of the catalogue. Call it with its fields to make a `Condition`.
 
     `text` and `remedy` are `str.format` templates, and their placeholders are the fields; `extra`
-    names fields that neither shows. ``[A]`` is left out if a field in A is empty, 0 or false, and
-    ``[A|B]`` then shows B. In `remedy`, ``{node}`` is the node that has the condition, and a
-    command stands in backticks. With `inline`, the remedy is also appended to the sentence.
+    names fields that neither shows. ``[A]`` is left out if the first field in A is empty, 0 or
+    false, and ``[A|B]`` then shows B. In `remedy`, ``{node}`` is the node that has the condition,
+    and a command stands in backticks. With `inline`, the remedy is also appended to the sentence.
     """
 
     def __init__(
@@ -172,6 +172,8 @@ class Kind:
         self.follows = tuple(follows)
         in_remedy = [name for name in placeholders(remedy) if name != "node"]
         self.fields = tuple(dict.fromkeys((*placeholders(text), *in_remedy, *extra)))
+        self.has_safe_remedy = all(FIELD_TYPES[name] is not FieldType.TEXT for name in in_remedy)
+        """True if the remedy has no free text in it, and so may be built from a peer's fields."""
         assert code not in KINDS, f"two conditions have the code {code}"
         assert FIELD_TYPES.keys() >= set(self.fields), f"{code} has a field without a type"
         KINDS[code] = self
@@ -209,7 +211,7 @@ def render(template: str, fields: Mapping[str, Value]) -> str:
 def _choose_parts(template: str, fields: Mapping[str, Value]) -> str:
     """Resolve the square brackets of a template."""
     return _OPTIONAL.sub(
-        lambda part: part[1] if all(fields[name] for name in placeholders(part[1])) else part[2],
+        lambda part: part[1] if fields[placeholders(part[1])[0]] else part[2],
         template,
     )
 
@@ -221,6 +223,11 @@ def _format(value: Value, spec: str) -> str:
     if isinstance(value, bool):
         return ""
     return value if isinstance(value, str) else format(value, spec)
+
+
+def without_numbers(text: str) -> str:
+    """Mask the numbers in free text, so that a text which counts compares as equal."""
+    return _NUMBER.sub("#", text)
 
 
 def sentences(conditions: Iterable[Condition]) -> list[str]:

@@ -17,7 +17,7 @@ NO_LEADER = Kind(
 RECOVERING = Kind(
     "raft_recovering",
     FAILURE,
-    "this node does not vote in Raft until a leader is heard out: {reason}",
+    "this node does not vote in Raft until it has caught up with a leader: {reason}",
 )
 JOURNAL_REMOVED = Kind(
     "raft_journal_removed",

@@ -35,7 +35,7 @@ CLASSIFIER_DOWN = Kind(
 CLASSIFIER_FAILED = Kind(
     "classifier_failed",
     FAILURE,
-    "classifier {classifier} left packets unjudged (fail: {mode}): {reason}",
+    "classifier {classifier} gave no verdict on some packets (fail: {mode}): {reason}",
 )
 CLASSIFIER_OUTDATED = Kind(
     "classifier_outdated",

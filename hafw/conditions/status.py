@@ -11,13 +11,13 @@ _BY_LEASED = {"daemon": "leased"}
 
 _START_VOTERS = (
     "[a majority of the {voters} voters is needed, and {observer} does not hear {peers: and }: "
-    "start them, or mend the links to them]"
+    "start them, or repair the links to them]"
 )
 
 NO_ACTIVE_NODE = Kind(
     "no_active_node",
     FAILURE,
-    "no node is ACTIVE: nobody's gate is open",
+    "no node is ACTIVE: no gate is open",
     _START_VOTERS,
     subject=Subject.GROUP,
 )
@@ -31,33 +31,32 @@ NO_MAJORITY = Kind(
 HOLDER_UNKNOWN = Kind(
     "holder_unknown",
     FAILURE,
-    "not known who is ACTIVE: leased of {peer} cannot be asked",
+    "not known who is ACTIVE: hafw-leased on {peer} does not answer",
     "on another node: `hafwctl status`",
     subject=Subject.GROUP,
 )
 GATES_UNKNOWN = Kind(
     "gates_unknown",
     FAILURE,
-    "not known who is ACTIVE: neither gates nor leased can be read",
+    "not known who is ACTIVE: the gates cannot be read, and hafw-leased does not answer",
     subject=Subject.GROUP,
 )
 ACTIVE_GATE_CLOSED = Kind(
     "active_gate_closed",
     FAILURE,
-    "leased of {peer} believes it is ACTIVE, but its gate is {text}",
+    "hafw-leased on {peer} reports ACTIVE, but its gate is {text}",
     subject=Subject.GROUP,
 )
 BACKUP_GATE_OPEN = Kind(
     "backup_gate_open",
     FAILURE,
-    "gate of {peer} is open, but its leased [{answers}does not believe it is ACTIVE|cannot be "
-    "asked]",
+    "the gate of {peer} is open, but its hafw-leased does not [{answers}report ACTIVE|answer]",
     subject=Subject.GROUP,
 )
 
 # ---- daemons -----------------------------------------------------------------------------------
 
-RESTART_HAFWD = "on {node}: `systemctl restart hafwd`; what it says: journalctl -u hafwd"
+RESTART_HAFWD = "on {node}: `systemctl restart hafwd`; for its log: journalctl -u hafwd"
 
 HAFWD_DOWN = Kind("hafwd_down", FAILURE, "hafwd is down[: {reason}]", RESTART_HAFWD)
 HAFWD_SILENT = Kind("hafwd_silent", FAILURE, "hafwd is silent[: {reason}]", RESTART_HAFWD)
@@ -78,7 +77,7 @@ DAEMON_STOPPED = Kind(
 DAEMON_NOT_READY = Kind(
     "daemon_not_ready", FAILURE, "{program} is {state}[: {reason}]", extra=["daemon"]
 )
-NODE_UNKNOWN = Kind("node_unknown", FAILURE, "nothing is known of it: {reason}")
+NODE_UNKNOWN = Kind("node_unknown", FAILURE, "nothing is known about this node: {reason}")
 
 # ---- gates and virtual MAC interfaces ----------------------------------------------------------
 
@@ -88,26 +87,26 @@ GATE_UNREADABLE = Kind(
 GATE_ALWAYS_PASSES = Kind(
     "gate_always_passes",
     FAILURE,
-    "UNSAFE: this gate always passes (a drill's variant): no exclusivity",
+    "UNSAFE: this gate always passes (a drill's variant): split brain is possible",
 )
 DEVICE_MISSING = Kind(
     "device_missing",
     FAILURE,
-    "virtual MAC device {interface} is missing",
+    "virtual MAC interface {interface} is missing",
     follows=[_HAFWD_DOWN, Follows("vmac_missing", node="node", interface="interface")],
 )
 DEVICE_DOWN = Kind(
     "device_down",
     FAILURE,
-    "virtual MAC device {interface} is down",
+    "virtual MAC interface {interface} is down",
     follows=[Follows("vmac_down", node="node", interface="interface")],
 )
 DEVICE_UP_UNGATED = Kind(
     "device_up_ungated",
     FAILURE,
-    "virtual MAC device {interface} is up WITHOUT the gate: it counts as open",
+    "virtual MAC interface {interface} is up WITHOUT the gate: it counts as open",
 )
-DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC device {interface} has no gate")
+DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC interface {interface} has no gate")
 
 # ---- peers and voters --------------------------------------------------------------------------
 
@@ -146,8 +145,8 @@ LINK_UNREACHABLE = Kind(
 LINK_FLAPPING = Kind(
     "link_flapping",
     WARNING,
-    "link[s{several}] {link: and } came and went {count} times in the last 5 minutes",
-    "look at cable, switch port and driver, at both ends: `ip -s link; dmesg`",
+    "link[s{several}] {links: and } came and went {count} times in the last 5 minutes",
+    "check cable, switch port and driver at both ends: `ip -s link; dmesg`",
 )
 VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet")
 CANNOT_VOTE = Kind(
@@ -162,14 +161,14 @@ CANNOT_VOTE = Kind(
 NOT_SYNCED = Kind(
     "not_synced",
     FAILURE,
-    "not synced for group {group}: [{reason}|unsaid]",
+    "not synced for group {group}: [{reason}|no reason given]",
     follows=[Follows("other_keys", where=_BY_LEASED, peer="node")],
 )
 STALE_ENTRIES = Kind("stale_entries", WARNING, "{count} stale entries in group {group}")
 
 # ---- policy ------------------------------------------------------------------------------------
 
-_APPLY = "[mend the file, then: `hafwctl policy apply {file}`]"
+_APPLY = "[fix the file, then: `hafwctl policy apply {file}`]"
 
 POLICY_MISSING = Kind(
     "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]

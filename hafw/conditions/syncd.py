@@ -6,29 +6,32 @@ from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
 
 # ---- flows -------------------------------------------------------------------------------------
 
-HOLDER_NOT_SYNCED = Kind("holder_not_synced", FAILURE, "group {group}: held, but {reason}")
+HOLDER_NOT_SYNCED = Kind(
+    "holder_not_synced", FAILURE, "group {group}: this node is ACTIVE but not synced: {reason}"
+)
 DIGESTS_DIFFER = Kind(
     "digests_differ",
     WARNING,
-    "group {group}: digests differ from the holder's after {count} repairs; all is fetched again",
+    "group {group}: digests differ from the holder's after {count} repairs; the whole group is "
+    "fetched again",
 )
 FLOWS_LOST_MARK = Kind(
     "flows_lost_mark",
     WARNING,
-    "group {group}: {count} flows left it unheard and are replicated no more; does somebody "
-    "else's rule set the ct mark without a mask? Its upper 16 bits are hafw's",
+    "group {group}: {count} flows lost the group's ct mark and are no longer replicated; does a "
+    "foreign rule set the ct mark without a mask? Its upper 16 bits are hafw's",
 )
 FLOW_MARKS_RESTORED = Kind(
     "flow_marks_restored",
     WARNING,
     "group {group}: {count} flows had lost their ct mark before this node took over, and have it "
-    "again; does somebody else's rule or tool set it without a mask? Its upper 16 bits are hafw's",
+    "again; does a foreign rule or tool set it without a mask? Its upper 16 bits are hafw's",
 )
 REPLICA_MARKS_RESTORED = Kind(
     "replica_marks_restored",
     WARNING,
-    "group {group}: the ct mark of {count} replicas was changed by somebody else and is set "
-    "again; who sets it must leave its upper 16 bits, which are hafw's",
+    "group {group}: the ct mark of {count} replicas was changed by another program and has been "
+    "restored; whatever sets it must leave its upper 16 bits, which are hafw's",
 )
 CONNTRACK_FLUSHED = Kind(
     "conntrack_flushed",
@@ -37,7 +40,9 @@ CONNTRACK_FLUSHED = Kind(
     "use conntrack -D, with a filter",
 )
 EVENT_FILTER_FAILED = Kind(
-    "event_filter_failed", FAILURE, "{error}: the echo of every replica is read"
+    "event_filter_failed",
+    FAILURE,
+    "{error}: hafw-syncd also reads the events of its own replicas, which costs CPU",
 )
 SLOW_CODEC = Kind(
     "slow_codec", NOTE, "replication costs several times the CPU: its codec is the {text}"
@@ -71,14 +76,15 @@ SYNC_MULTICAST_LOST = Kind(
     "sync_multicast_lost",
     WARNING,
     "sync link {link} ({interface}): multicast to {address} does not reach {peer}, unicast does, "
-    "so all is sent to it by unicast. Does a switch snoop IGMP without a querier? Or set "
+    "so everything is sent to it by unicast. Does a switch snoop IGMP without a querier? Or set "
     "sync.transport to unicast",
 )
 SYNC_PATH_MTU = Kind(
     "sync_path_mtu",
     WARNING,
-    _PATH + ": datagrams of more than {size} bytes do not reach {peer}; what lies between carries "
-    "an MTU of less than {mtu}. All datagrams are made smaller meanwhile",
+    _PATH
+    + ": datagrams of more than {size} bytes do not reach {peer}; the path has an MTU of less "
+    "than {mtu}. All datagrams are made smaller meanwhile",
 )
 SNAPSHOT_SERVER_FAILED = Kind("snapshot_server_failed", FAILURE, "snapshot server {what}: {error}")
 
@@ -90,7 +96,7 @@ HANDOFF_FAILED = Kind(
 DISPATCH_MTU_TOO_SMALL = Kind(
     "dispatch_mtu_too_small",
     FAILURE,
-    "group {group}: link {link} is too narrow for dispatched packets",
+    "group {group}: the MTU of link {link} is too small for dispatched packets",
     "on {node}: `ip link set {interface} mtu {mtu}`",
     inline=True,
 )
@@ -107,20 +113,20 @@ KEY_FILE_REFUSED = Kind("key_file_refused", FAILURE, "{error}")
 KEY_ROTATION_MISSED = Kind(
     "key_rotation_missed",
     FAILURE,
-    "what {peer} sends is refused: it is sealed with key {key}, which {observer} does not have; "
-    "one of the two missed a rotation: compare hafwctl key show on both, then on the one behind: "
-    "hafwctl key rotate accept --node NODE --from COPY",
+    "what {peer} sends is refused: it is encrypted with key {key}, which {observer} does not "
+    "have; one of the two missed a rotation: compare hafwctl key show on both, then on the one "
+    "behind: hafwctl key rotate accept --node NODE --from COPY",
 )
 KEY_ROTATIONS_CONFLICT = Kind(
     "key_rotations_conflict",
     FAILURE,
-    "two rotations of the sync key were begun: {peer} has another key {key} ({other_digest}) than "
-    "{observer} ({digest}); abort one: hafwctl key rotate abort --node {observer}, or --node "
-    "{peer}",
+    "two rotations of the sync key were started: {peer} has another key {key} ({other_digest}) "
+    "than {observer} ({digest}); abort one: hafwctl key rotate abort --node {observer}, or "
+    "--node {peer}",
 )
 KEY_ROTATION_UNDER_WAY = Kind(
     "key_rotation_under_way",
     NOTE,
-    "a rotation of the sync key is under way, {state} here: opens with keys {text}, seals with "
-    "{key}; see hafwctl key show",
+    "a rotation of the sync key is under way, {state} here: decrypts with keys {text}, encrypts "
+    "with {key}; see hafwctl key show",
 )

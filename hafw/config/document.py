@@ -24,7 +24,7 @@ from pydantic import BaseModel, ValidationError
 from hafw.config.parsed import DEPTH_MAX, Mark, Path_
 from hafw.config.plain_yaml import read_plain
 from hafw.config.text_file import FILE_BYTES_MAX, read_text
-from hafw.errors import ConfigError, ConfigProblem
+from hafw.errors import ConfigError, ConfigProblem, KeyMessage
 
 PROBLEMS_MAX = 100
 """The most problems reported for one file. A generated file may repeat one mistake endlessly."""
@@ -155,7 +155,7 @@ def locate(document: Document, path: Path_, message: str, hint: str | None) -> C
     """Build a ConfigProblem with the line of `path`, and with its value if that is a scalar."""
     mark = document.mark(path)
     exact = document.marks.get(path)
-    text = None if exact is None or message.startswith("the key ") else exact.text
+    text = None if exact is None or isinstance(message, KeyMessage) else exact.text
     if text is not None and len(text) > 60:
         text = text[:57] + "..."
     dotted = ".".join(str(part) for part in path)

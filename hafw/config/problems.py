@@ -17,12 +17,11 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from hafw.config.fields import PATTERN_WORDS
+from hafw.errors import KeyMessage
 
 Path_ = tuple[str | int, ...]
 Problem = tuple[Path_, str, str | None]
-"""A path, a message and a hint. A message that starts with ``the key`` is about the key rather
-than its value.
-"""
+"""A path, a message and a hint."""
 
 _RELATION = re.compile(r"^([A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*): (.+)$")
 _FORMATS = {
@@ -136,10 +135,18 @@ def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Ite
     elif kind == "missing":
         yield path, "is required", None
     elif kind == "extra_forbidden":
-        yield path, "the key is not known", _key_hint(str(path[-1]), schema_at(model, path[:-1]))
+        yield (
+            path,
+            KeyMessage("the key is not known"),
+            _key_hint(str(path[-1]), schema_at(model, path[:-1])),
+        )
     elif kind == "string_pattern_mismatch":
         pattern = item["ctx"]["pattern"]
-        message = "the key is not a valid name" if item["loc"][-1] == "[key]" else "is not valid"
+        message = (
+            KeyMessage("the key is not a valid name")
+            if item["loc"][-1] == "[key]"
+            else "is not valid"
+        )
         yield path, message, f"must be {PATTERN_WORDS.get(pattern, f'text like {pattern}')}"
     elif kind in _RANGES:
         yield path, f"must be {range_words(schema) or item['msg']}", None

@@ -14,11 +14,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from shlex import quote
 
+from hafw.conditions.model import FAILURE, WARNING
 from hafw.config.cpus import parse_cpus, plan_cpus, usable_cpus
 from hafw.doctor.findings import Examined, Finding, Said, read
 from hafw.errors import StateError
 from hafw.human import first_few
-from hafw.node.status.remedies import FAILURE, LOOK
 
 QUEUES_ENOUGH = 8
 _RESETS = (
@@ -78,7 +78,7 @@ def offloads(examined: Examined) -> Said:
                     f"{card.name} has {wrong.replace(':', '')}: {harm}",
                     [f"ethtool -K {quote(card.name)} {right}"],
                     "" if in_software else _RESETS,
-                    FAILURE if check == "lro" else LOOK,
+                    FAILURE if check == "lro" else WARNING,
                     safe=in_software,
                 )
     yield f"of {first_few([card.name for card in cards]) or 'no device'}"

@@ -11,11 +11,11 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
+from hafw.conditions.model import FAILURE, WARNING
 from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
 from hafw.kernel import sysctl
 from hafw.kernel.figures import conntrack_failures
 from hafw.kernel.nft_tables import asking_socket
-from hafw.node.status.remedies import FAILURE, LOOK
 
 WATCH_S = 1.0
 FLOW_BYTES = 256 + 128 + 32
@@ -115,7 +115,7 @@ def _fill(table: Table) -> Said:
         "the kernel drops flows that are not assured (early drop), then new ones and replicas",
         set_for_good(_MAX, wanted) if fits else ["hafwctl top"],
         "On each gateway." if fits else "Add memory, or see there who makes the flows.",
-        FAILURE if full else LOOK,
+        FAILURE if full else WARNING,
         safe=fits,
         machine=True,
     )

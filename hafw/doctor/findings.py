@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from hafw.conditions.model import WARNING
 from hafw.config.model import ClusterConfig, NodeConfig
-from hafw.node.status.remedies import LOOK
 
 CHECKS = {
     "kernel": ("features", "jit", "codec"),
@@ -36,7 +36,7 @@ class Finding:
     problem: str
     commands: list[str]
     advice: str = ""
-    severity: str = LOOK
+    severity: str = WARNING
     safe: bool = False
     machine: bool = False
 

@@ -7,15 +7,15 @@ import re
 from pathlib import Path
 from shlex import quote
 
+from hafw.conditions.model import FAILURE
 from hafw.config.model import DRIFT
 from hafw.config.virtual_devices import virtual_devices
 from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of
-from hafw.kernel.features import missing_features
+from hafw.kernel.features import MissingModule, missing_features
 from hafw.node.machine.interfaces import uses_ipv6
 from hafw.node.machine.settings import node_sysctls, virtual_sysctls
-from hafw.node.status.remedies import FAILURE
 
 TCP_IDLE_S_MIN = 7440
 """RFC 5382, REQ-5: hosts send their first keepalive after two hours."""
@@ -36,8 +36,10 @@ def kernel(examined: Examined) -> Said:
     yield f"Linux {platform.release()}"
     ipv6 = uses_ipv6(examined.config, examined.name)
     for lack in missing_features(examined.node.role, ipv6=ipv6):
-        commands = re.findall(r"modprobe \w+", lack) or ["uname -r; cat /proc/cmdline"]
-        yield Finding("features", lack, commands, severity=FAILURE)
+        command = "uname -r; cat /proc/cmdline"
+        if isinstance(lack, MissingModule):
+            command = f"modprobe {lack.module}"
+        yield Finding("features", str(lack), [command], severity=FAILURE)
     if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
         problem = "BPF is not compiled: the gate is interpreted for each packet"
         advice = "It counts for what is loaded from then on."

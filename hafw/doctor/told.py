@@ -1,60 +1,88 @@
-"""What `hafwctl status` knows, as findings: only the daemons see what lies between the nodes, and
-how they differ. Pure."""
+"""Turn the problems of `hafwctl status` into findings of the doctor. Pure.
+
+Only the daemons see what lies between the nodes, and how the nodes differ.
+"""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator
 
+from hafw.conditions import comparison, fitness, hafwd, leased, syncd
+from hafw.conditions.model import Command, Kind
 from hafw.doctor.findings import Finding
-from hafw.node.status.differs import find_differences, release_note
-from hafw.node.status.document import SLOW_CODEC, Document, Row
+from hafw.node.status.condition_rows import condition_of, headline
+from hafw.node.status.differs import different_releases
+from hafw.node.status.document import Document, Row
 from hafw.node.status.verdict import newest_reports
 
-_RULES = re.compile(r"other nftables chains may drop|chain .* drops (all new|what the other)")
-_OF_NO_HAFWD = re.compile(r"virtual MAC device \S+ is missing|there is no gate|: hafwd is down")
-_INTERFACE = re.compile(r"(?!hafw)\S+ (is down|is missing|does not have the address \S+)")
-_COMMAND = re.compile(
-    r"(?:on (\S+): )?((?:ip|sysctl|systemctl|kill|hafwctl) [^,;(]*)[,;]? ?(.*)", re.DOTALL
-)
+_CHECKS: dict[str, tuple[Kind, ...]] = {
+    "interface": (hafwd.INTERFACE_MISSING, hafwd.INTERFACE_DOWN, hafwd.INTERFACE_ADDRESS_MISSING),
+    "path-mtu": (syncd.SYNC_PATH_MTU,),
+    "snooping": (syncd.SYNC_MULTICAST_LOST,),
+    "clock-rate": (leased.CLOCK_RATE,),
+    "may-drop": (hafwd.FOREIGN_CHAINS_MAY_DROP,),
+    "drops-all": (
+        fitness.RULE_DROPS_FLOWS,
+        fitness.CHAIN_DROPS_FLOWS,
+        fitness.IPTABLES_DROPS_FLOWS,
+        hafwd.CHAIN_DROPS_HEARTBEATS,
+        hafwd.IPTABLES_DROPS_HEARTBEATS,
+    ),
+    "differs": (
+        comparison.CLUSTER_FILE_DIFFERS,
+        comparison.POLICIES_DIFFER,
+        comparison.ROUTES_DIFFER,
+        comparison.ROUTES_LACKING,
+        comparison.ROUTES_EXTRA,
+        comparison.SYSCTLS_DIFFER,
+        comparison.MTUS_DIFFER,
+        comparison.SAME_MAC,
+    ),
+}
+"""The conditions that belong to each check. All others belong to the check ``status``."""
+_CHECK_OF = {kind: check for check, kinds in _CHECKS.items() for kind in kinds}
+_COMMANDS = {
+    "path-mtu": (
+        "ip link set PORT mtu 1500",
+        "Or the like, for each switch port and tunnel on the way.",
+    ),
+    "snooping": (
+        "ip link set BRIDGE type bridge mcast_snooping 0",
+        "There, if the switch is a Linux bridge. On others switch the IGMP querier on.",
+    ),
+    "clock-rate": ("chronyc tracking", ""),
+    "may-drop": ("hafwctl doctor", ""),
+}
+"""The command and the advice of the checks that do not use the condition's remedy."""
 
 
 def told(status: Document, examined: Collection[str]) -> Iterator[tuple[str, Finding]]:
-    """With the node or group that each is about. The rules of `examined` nodes were just read."""
-    reports = newest_reports(status)
-    differences = {difference.do for difference in find_differences(reports)}
-    down = {at["scope"] for at in status["problems"] if at["problem"].startswith("hafwd is down")}
+    """Yield the findings in a status document, each with the node or group that it is about.
+
+    Problems with the nftables rules of `examined` nodes are left out: the doctor has just read
+    those rules itself.
+    """
     for row in status["problems"]:
-        if row["scope"] in down and _OF_NO_HAFWD.search(row["problem"]):
-            continue
-        if not (row["scope"] in examined and _RULES.search(row["problem"])):
-            yield _finding(row, "differs" if row["do"] in differences else "status")
-    if releases := release_note(reports):
+        scope, finding = _finding(row)
+        if not (row["scope"] in examined and finding.check in ("may-drop", "drops-all")):
+            yield scope, finding
+    if releases := different_releases(newest_reports(status)):
         advice = "On each node; upgrade the older ones."
-        yield status["cluster"], Finding("differs", releases, ["hafwctl --version"], advice)
+        yield status["cluster"], Finding("differs", releases.text, ["hafwctl --version"], advice)
     for row in status["notes"]:
-        if row["note"].startswith(SLOW_CODEC):
+        if row.get("code") == syncd.SLOW_CODEC.code:
             commands = ["apt-get install gcc libc6-dev python3-dev"]
-            yield row["node"], Finding("codec", row["note"], commands, "Then install hafw anew.")
+            yield row["node"], Finding("codec", row["note"], commands, "Then install hafw again.")
 
 
-def _finding(row: Row, check: str) -> tuple[str, Finding]:
-    scope, problem = row["scope"], re.sub(r"^alarm of \w+: ", "", row["problem"])
-    command, advice = "hafwctl status -v", row["do"]
-    if _INTERFACE.fullmatch(problem):
-        check, command = "interface", "ip -br link"
-    if "carries an MTU of less than" in problem:
-        check, command = "path-mtu", "ip link set PORT mtu 1500"
-        advice = "Or the like, for each switch port and tunnel on the way."
-    elif "snoop IGMP" in problem:
-        check, command = "snooping", "ip link set BRIDGE type bridge mcast_snooping 0"
-        advice = "There, if the switch is a Linux bridge. On others switch the IGMP querier on."
-    elif problem.startswith("the clock runs"):
-        check, command = "clock-rate", "chronyc tracking"
-    elif "chains may drop" in problem:
-        check, command, advice = "may-drop", "hafwctl doctor", ""
-    elif _RULES.search(problem):
-        check, command, advice = "drops-all", advice.rpartition(": ")[2] or "hafwctl doctor", ""
-    elif said := _COMMAND.fullmatch(advice):
-        scope, command, advice = said[1] or scope, said[2].strip(), said[3]
-    return scope, Finding(check, problem, [command], advice, row["severity"])
+def _finding(row: Row) -> tuple[str, Finding]:
+    """Return the finding for a problem, and the node on which to type its command."""
+    scope, condition = row["scope"], condition_of(row)
+    check = _CHECK_OF.get(condition.kind, "status")
+    command = None
+    if check in _COMMANDS:
+        command = Command(scope, *_COMMANDS[check])
+    elif row["do"] == condition.remedy(scope):  # A peer's remedy may have been withheld.
+        command = condition.command(scope)
+    node, line, advice = command or Command(scope, "hafwctl status -v", row["do"])
+    return node, Finding(check, headline(condition), [line], advice, row["severity"])

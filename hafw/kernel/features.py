@@ -24,6 +24,18 @@ _CAPABILITIES = {12: "CAP_NET_ADMIN", 13: "CAP_NET_RAW", 21: "CAP_SYS_ADMIN"}
 _WITNESS_CAPABILITIES = {12: "CAP_NET_ADMIN"}
 
 
+class MissingModule(str):
+    """A message about a missing feature that loading the kernel module `module` would provide."""
+
+    module: str
+
+
+def _missing_module(symptom: str, option: str, module: str) -> MissingModule:
+    message = MissingModule(f"{symptom}: {option} (modprobe {module}) is needed")
+    message.module = module
+    return message
+
+
 def missing_features(
     role: Literal["gateway", "witness"] = "gateway",
     probes: Probes | None = None,
@@ -86,19 +98,18 @@ def _missing_netlink(probe: Probes) -> Iterator[str]:
     """Yield a message for each of nf_tables, ctnetlink and macvlan that the kernel lacks."""
     # nfnetlink tries to load the module of a missing subsystem, then replies EINVAL.
     if probe.netlink(uapi.NETLINK_NETFILTER, NFTABLES | uapi.NFT_MSG_GETGEN, 0, nfgenmsg()):
-        yield "nf_tables does not answer: CONFIG_NF_TABLES (modprobe nf_tables) is needed"
+        yield _missing_module("nf_tables does not answer", "CONFIG_NF_TABLES", "nf_tables")
     if probe.netlink(
         uapi.NETLINK_NETFILTER, CTNETLINK | uapi.IPCTNL_MSG_CT_GET_STATS, 0, nfgenmsg()
     ):
-        yield (
-            "conntrack netlink does not answer: CONFIG_NF_CT_NETLINK "
-            "(modprobe nf_conntrack_netlink) is needed"
+        yield _missing_module(
+            "conntrack netlink does not answer", "CONFIG_NF_CT_NETLINK", "nf_conntrack_netlink"
         )
     # Without a parent interface, a known driver gives EINVAL (macvlan_common_newlink) and an
     # unknown one EOPNOTSUPP (rtnl_newlink). No interface is created either way.
     flags, body = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL, link_header() + link_info("macvlan")
     if probe.netlink(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, flags, body) == errno.EOPNOTSUPP:
-        yield "macvlan is unknown to this kernel: CONFIG_MACVLAN (modprobe macvlan) is needed"
+        yield _missing_module("macvlan is unknown to this kernel", "CONFIG_MACVLAN", "macvlan")
 
 
 @dataclass(frozen=True, slots=True)

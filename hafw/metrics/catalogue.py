@@ -8,12 +8,14 @@ is not known has no sample. A name that ends in ``_total`` is a counter; times a
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from cluster import refusals
+from hafw.conditions.model import FAILURE, WARNING, without_numbers
+from hafw.node.status.condition_rows import unfit_of_report
 from hafw.node.status.document import Tables
-from hafw.node.status.remedies import FAILURE, LOOK, unfit_remedy
 from hafw.node.status.verdict import find_problems
 
 
@@ -32,7 +34,9 @@ _DECLARED = """
 own role release
   node_info one: Always 1.
 problems severity
-  problems count: What `hafwctl status --node` finds: `failure`, or only to `look` at.
+  problems count: What `hafwctl status --node` finds: `failure`, or `look` for a warning.
+conditions code severity
+  conditions count: The same problems by `code`; no series while there is none.
 daemons daemon
   daemon_up up: It runs and answers.
   daemon_restarts_total restarts: How often this hafwd has started it again.
@@ -118,7 +122,9 @@ _REFUSALS = {"leased": refusals.LEASED, "raftd": refusals.RAFTD}
 def more_tables(tables: Tables) -> Tables:
     """One node's status, with what it says in words as figures."""
     report = tables["reports"][0]
-    severities = [row["severity"] for row in find_problems(tables, alone=True)]
+    problems = find_problems(tables, alone=True)
+    severities = [row["severity"] for row in problems]
+    codes = Counter((row["code"], row["severity"]) for row in problems)
     own = {"role": report["role"], "release": report["release"] or "", "one": 1}
     if report["role"] == "gateway":
         own["fit"] = bool(tables["lease"]) and not report["unfit"]
@@ -134,10 +140,16 @@ def more_tables(tables: Tables) -> Tables:
             own[name] = row["value"]
         elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
             own["missed"] = own.get("missed", 0) + row["value"]
-    reasons = {_reason(text) for text in report["unfit"]}
+    reasons = {without_numbers(reason.text) for reason in unfit_of_report(report)}
     return tables | {
         "own": [own],
-        "problems": [{"severity": at, "count": severities.count(at)} for at in (FAILURE, LOOK)],
+        "problems": [
+            {"severity": at.value, "count": severities.count(at)} for at in (FAILURE, WARNING)
+        ],
+        "conditions": [
+            {"code": code, "severity": severity, "count": count}
+            for (code, severity), count in sorted(codes.items())
+        ],
         "unfit": [{"reason": reason, "one": 1} for reason in sorted(reasons)],
         "refused": [{"daemon": daemon, "count": count} for daemon, count in refused.items()],
         "owners": [row for row in tables["balance"] if row["director"] == row["node"]],
@@ -153,11 +165,6 @@ def more_tables(tables: Tables) -> Tables:
             for row in tables["groups"]
         ],
     }
-
-
-def _reason(unfit: str) -> str:
-    """Without what to type, and without times: each text is a series."""
-    return re.sub(r"\b[\d.]+ (m?s)\b", r"some \1", unfit_remedy("", unfit)[0])
 
 
 def samples_of(tables: Tables) -> Samples:

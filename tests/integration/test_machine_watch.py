@@ -101,8 +101,8 @@ def reported(code, **fields):
     [
         ("ip link set far down", lambda faults: faults.dead == {"lan"}),
         ("ip link set lan0 down", lambda faults: faults.dead == {"lan"}),
-        ("sysctl -w net.ipv4.ip_forward=0", reported("forwarding_off", family=4)),
-        ("sysctl -w net.ipv6.conf.all.forwarding=0", reported("forwarding_off", family=6)),
+        ("sysctl -w net.ipv4.ip_forward=0", reported("forwarding_off", ipv6=False)),
+        ("sysctl -w net.ipv6.conf.all.forwarding=0", reported("forwarding_off", ipv6=True)),
         ("ip address del 192.0.2.1/24 dev lan0", reported("address_missing", family=4)),
         ("ip address del 2001:db8:1::1/64 dev lan0", reported("address_missing", family=6)),
         ("ip -6 address flush dev lan0 scope link", reported("link_local_missing")),

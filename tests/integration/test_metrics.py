@@ -225,7 +225,11 @@ def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
             sending.sendto(b"x", ("198.51.100.10", 9))
         for panel in json.loads(well("metrics", "dashboard"))["panels"]:
             has(panel["targets"][0]["expr"])
-        for name in {at.name for at in METRICS} - {"hafw_unfit", "hafw_accounting_missed_total"}:
+        for name in {at.name for at in METRICS} - {
+            "hafw_unfit",
+            "hafw_conditions",
+            "hafw_accounting_missed_total",
+        }:
             has(name)
         active = Running(lab).active()
         faults = Faults(lab)

@@ -15,6 +15,7 @@ from hafw.cli.show.causes import causes
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
+from hafw.conditions.model import FAILURE
 from hafw.doctor.findings import SUBJECTS, Examined, Finding, chosen
 from hafw.doctor.told import told
 from hafw.doctor.visit import Visit, visit
@@ -24,7 +25,6 @@ from hafw.kernel.device_list import read_devices
 from hafw.node.machine.interfaces import interface_problems
 from hafw.node.status.document import Document, Row, Tables
 from hafw.node.status.gather import inside
-from hafw.node.status.remedies import FAILURE
 from hafw.node.status.verdict import newest_reports
 from hafw.paths import NodePaths
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from hafw.cli.show.layout import paragraph
+from hafw.conditions import Severity
 from hafw.node.status.document import Document, Row
 
 _INDENT = " " * 4
@@ -18,7 +19,7 @@ def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
         title, after = ("NOT FIXED", row["error"]) if row["error"] else ("FIXED", row["lasts"])
         blocks.append(_block(title, row, f"{after} {row['advice']}", width))
     blocks += [_block("NOTE", row, row["advice"], width) for row in host]
-    blocks += [_block(row["severity"].upper(), row, row["advice"], width) for row in findings]
+    blocks += [_block(_title(row), row, row["advice"], width) for row in findings]
     last = [_verdict(document)]
     if host:
         last.append("Notes are about the host of this lab or container, and do not count.")
@@ -29,12 +30,17 @@ def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
     return "\n\n".join("\n".join(block) for block in blocks)
 
 
+def _title(finding: Row) -> str:
+    """Return ``FAILURE`` or ``WARNING``."""
+    return Severity(finding["severity"]).name
+
+
 def _subjects(document: Document, node: str, width: int) -> list[str]:
     lines = [node]
     for row in document["subjects"]:
         if row["node"] == node:
             severities = [
-                at["severity"].upper()
+                _title(at)
                 for at in document["findings"]
                 if at["subject"] == row["subject"]
                 and (at["node"] == node or at["subject"] == "cluster")

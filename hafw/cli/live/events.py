@@ -5,16 +5,13 @@ An event has ``event`` (its kind), ``scope``, ``text`` and facts by kind: docs/r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 from hafw.cli.show.causes import causes
-from hafw.cli.show.glance import first_line
+from hafw.cli.show.glance import summary
+from hafw.node.status.condition_rows import condition_columns, condition_of
 from hafw.node.status.document import Document, Row
 from hafw.node.status.verdict import newest_reports
-
-_COUNT = re.compile(r"(?<![\w.:/-])\d+(\.\d+)?(?![\w.:/])")
-"""A number that is no part of a name or an address: a text that counts stays the same problem."""
 
 
 def printable(text: str) -> str:
@@ -72,7 +69,7 @@ def member_states(document: Document) -> dict[str, str]:
 class Watcher:
     def __init__(self) -> None:
         self._states: dict[tuple[str, str, str], Row] = {}
-        self._problems: dict[tuple[str, str], Row] = {}
+        self._problems: dict[tuple[str, ...], Row] = {}
         self._moves: list[Row] | None = None
         self._healthy: bool | None = None
         self._blind = ""
@@ -91,7 +88,7 @@ class Watcher:
         events += self._changed_problems(document)
         if document["healthy"] != self._healthy:
             self._healthy = document["healthy"]
-            text = first_line(document).partition(": ")[2]
+            text = summary(document)
             events.append(_event("cluster", document["cluster"], text, healthy=self._healthy))
         return events
 
@@ -106,16 +103,22 @@ class Watcher:
         knows = any(row["holder"] is not None for row in document["groups"])
         for key in [key for key in self._problems if knows and key not in lasting]:
             row = self._problems.pop(key)
-            yield _event("over", row["scope"], row["problem"], severity=row["severity"])
+            facts = {"severity": row["severity"], **condition_columns(condition_of(row))}
+            yield _event("over", row["scope"], row["problem"], **facts)
         for key, row in told.items():
             if key not in self._problems:
                 self._problems[key] = row
-                facts = {"severity": row["severity"], "do": row["do"]}
+                facts = {
+                    "severity": row["severity"],
+                    "do": row["do"],
+                    **condition_columns(condition_of(row)),
+                }
                 yield _event("problem", row["scope"], row["problem"], **facts)
 
 
-def _key(problem: Row) -> tuple[str, str]:
-    return problem["scope"], _COUNT.sub("#", problem["problem"])
+def _key(problem: Row) -> tuple[str, ...]:
+    """Return what identifies a problem while its ages and counts change."""
+    return problem["scope"], *condition_of(problem).identity
 
 
 def _move(row: Row) -> Row:

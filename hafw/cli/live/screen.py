@@ -12,7 +12,7 @@ from rich.cells import cell_len, set_cell_size
 
 from hafw.cli.live.census import Counted
 from hafw.cli.live.events import holders, member_states, move_in_words, printable
-from hafw.cli.show.glance import first_line, said_once
+from hafw.cli.show.glance import first_line, root_causes
 from hafw.node.status.document import Document, Row
 from hafw.node.status.verdict import newest_reports
 
@@ -172,10 +172,10 @@ def _problems(document: Document, width: int | None) -> list[Line]:
     """With a `width`: whole, and with what to type."""
     lines = []
     for grave in (True, False):
-        for (problem, do), scopes in said_once(document["problems"], failures=grave).items():
-            texts = [f"! {', '.join(scopes)}: {problem}"]
+        for root in root_causes(document["problems"], failures=grave):
+            texts = [f"! {', '.join(root.scopes)}: {root.text}"]
             if width:
-                texts += [f"  -> {do}"] * bool(do)
+                texts += [f"  -> {root.do}"] * bool(root.do)
                 wrap = textwrap.TextWrapper(max(20, width), subsequent_indent="     ").wrap
                 texts = [line for text in texts for line in wrap(text)]
             lines += [(text, "red" if grave else "yellow") for text in texts]

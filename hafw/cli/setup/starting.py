@@ -19,9 +19,10 @@ from hafw.cli.setup.placing import CLUSTER, config_folder
 from hafw.cli.show.causes import causes
 from hafw.cli.status import collect
 from hafw.cli.where import find_scope
+from hafw.conditions import status
+from hafw.conditions.model import FAILURE
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.instance import running_pid
-from hafw.node.status.remedies import FAILURE
 from hafw.paths import NodePaths
 
 LOOK_S = 1.0
@@ -30,9 +31,7 @@ TOLD_S = 2.0
 SYNCED_S = 20.0
 POLICY_ERROR_S = 20.0
 """A policy that fails in the same way for so long will not load by itself."""
-_NOT_LOADED = "the policy does not load"
-_POLICY_ERRORS = ("no policy is in force: ", "the policy is being loaded: ")
-"""How the report of another node begins a problem that has the error of a load."""
+_POLICY_CODES = (status.POLICY_MISSING.code, status.POLICY_LOADING.code)
 _DEFAULTS = Path("/etc/default/hafw")
 """hafwd.service reads the node's name there."""
 _BOOTED = Path("/run/systemd/system")
@@ -77,11 +76,14 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
     """Says what is missing, if it stays so for a while. Raises RefusedError."""
     begun = since = time.monotonic()
     problem, said = "", ""
-    while found := _problem(node):
+    while True:
+        found, of_policy = _problem(node)
+        if not found:
+            break
         now = time.monotonic()
         if found != problem:
             problem, since = found, now
-        if now - begun > within_s or (_NOT_LOADED in problem and now - since > POLICY_ERROR_S):
+        if now - begun > within_s or (of_policy and now - since > POLICY_ERROR_S):
             raise RefusedError(f"not healthy yet: {problem}. Look again with: hafwctl status")
         if now - since > TOLD_S and problem != said:
             say(f"waiting: {problem}")
@@ -90,23 +92,20 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
     say("all nodes are healthy")
 
 
-def _problem(node: str) -> str:
-    """Something that is broken; empty if nothing is. What only wants a look is for the end."""
+def _problem(node: str) -> tuple[str, bool]:
+    """Return the first failure, or "" if there is none, and whether it is an error in a policy."""
     if running_pid(NodePaths(node), "hafwd") is None:
-        return f"hafwd does not run on {node}"
+        return f"hafwd does not run on {node}", False
     try:
         document = collect(find_scope(node, config_folder() / CLUSTER))
     except HafwError as error:
-        return str(error).splitlines()[0]
+        return str(error).splitlines()[0], False
     # Without a policy everything else fails too, and would hide the cause.
-    for row in document["policy"]:
-        if row["error"] and row["state"] in ("failed", "loading"):
-            return f"{row['node']}: {_NOT_LOADED}: {row['error']}"
     for row in document["problems"]:
-        if row["problem"].startswith(_POLICY_ERRORS):
-            return f"{row['scope']}: {_NOT_LOADED}: {row['problem'].partition(': ')[2]}"
+        if row["code"] in _POLICY_CODES and (error := row["fields"]["error"]):
+            return f"{row['scope']}: the policy does not load: {error}", True
     broken = [row for row in causes(document["problems"]) if row["severity"] == FAILURE]
-    return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else ""
+    return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
 
 def say_what_wants_a_look(node: str, say: Callable[[str], None]) -> None:
@@ -114,7 +113,7 @@ def say_what_wants_a_look(node: str, say: Callable[[str], None]) -> None:
     document = collect(find_scope(node, config_folder() / CLUSTER))
     for row in causes(document["problems"]):
         todo = f" ({row['do']})" if row["do"] else ""
-        say(f"have a look: {row['scope']}: {row['problem']}{todo}")
+        say(f"warning: {row['scope']}: {row['problem']}{todo}")
 
 
 def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:

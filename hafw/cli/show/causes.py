@@ -1,167 +1,93 @@
-"""Problems as a tired person wants them: what follows from another one is left out, and a cut path
-is said once, not by each pair of nodes. Pure. JSON has every row.
+"""Reduce the problems of status to their root causes, for people. Pure. JSON has every row.
+
+The catalogue says which conditions follow from which (`hafw.conditions.model.Follows`).
 """
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
-from hafw.messages import HEARS_NOBODY
-from hafw.node.status.remedies import missing_interface_remedy
+from hafw.conditions import comparison, keys, status
+from hafw.node.status.condition_rows import condition_of, problem_row
 
 Row = dict[str, Any]
 
-_PATH = re.compile(r"no heartbeat from ([\w-]+) on link ([\w-]+)$")
-_DEAD = re.compile(r"segment (\S+): (?:no carrier on|there is no interface)")
-_MISSING = re.compile(r"(?:alarm of hafwd: )?node \S+, (?:segment|link) (\S+): \S+ is missing")
-_LACKS = re.compile(r"lacks [\d.]+/\d+ of segment (\S+)")  # Heartbeats go over IPv4.
-_INTERFACE = re.compile(
-    r"(?:alarm of hafwd: )?node \S+, (?:segment|link) \S+: (\w[\w.@-]{0,14}) (.*)"
-)
-"""The text may be a peer's and a command is built from it, so the device is one plain word."""
-_OTHER_KEYS = re.compile(r"(?:alarm of (\S+): )?\S+ (\S+) has other keys than the other nodes")
-_DIFFERENT_KEYS = re.compile(r"(?:alarm of (\S+): )?(\S+) and (\S+) have different keys")
-_UNHEARD = re.compile(r"no heartbeat from (\S+) on any link$")
-_DISAGREE = re.compile(r"nodes disagree about the holder: (.*)")
-_ADDRESS = re.compile(r"does not have the address ([0-9a-f.:/]+)")
-_DOWN = re.compile(r"(hafw\S+) is down$")
-_SILENT = re.compile(r"(hafw\S+) is silent")
-_UNANSWERED = re.compile(r"(?:alarm of hafwd: )?(hafw\S+) \(pid \d+\) has not answered")
-_DAMPED = re.compile(r"(.*group \S+: \S+ is damped)( after|, as)")
-_NO_LEADER = re.compile(r"(?:alarm of raftd: )?no Raft leader")
-_STOPPED = "hafwd is down"
-_BARE = "no policy is in force"
-_OF_BARE = re.compile(
-    rf"cannot forward: {_BARE}|(?:alarm of hafwd: )?hafw-leased is (?:down|not started)"
-)
-_UNHEARD = re.compile(r"no heartbeat from (\S+) on any link")
-_LINKS_CUT = re.compile(r"(?:alarm of syncd: )?all sync links to (\S+) are cut")
-_WORST = ("TWO ACTIVE", "no node is ACTIVE")
+_WORST = (comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
 
 
 def causes(problems: list[Row]) -> list[Row]:
-    """In the order given, but what stops everybody first."""
-    problems = _without_what_keys_cause(problems)
-    unfit = [(p["scope"], p["problem"]) for p in problems if "cannot forward: " in p["problem"]]
-    stopped = {p["scope"]: list[str]() for p in problems if p["problem"].startswith(_STOPPED)}
-    silent = {(p["scope"], at[1]) for p in problems if (at := _SILENT.match(p["problem"]))}
-    alone = {p["scope"] for p in problems if p["problem"].endswith("on any link")}
-    deaf = {p["scope"] for p in problems if p["problem"].startswith(HEARS_NOBODY)}
-    bare = {p["scope"] for p in problems if p["problem"].startswith(_BARE)}
-    damped = {at[1] for p in problems if (at := _DAMPED.match(p["problem"])) and at[2] == " after"}
-    dead = {
-        (node, name)
-        for node, text in unfit
-        for name in (*_DEAD.findall(text), *_LACKS.findall(text))
-    }
-    dead |= {(p["scope"], at[1]) for p in problems if (at := _MISSING.match(p["problem"]))}
-    cut: dict[str, list[frozenset[str]]] = {}
-    kept = []
-    for problem in problems:
-        node, text = problem["scope"], problem["problem"]
-        if path := _PATH.match(text):
-            peer, link = path.groups()
-            if not dead & {(node, link), (peer, link)}:
-                if link not in cut:
-                    kept.append({"link": link, **problem})
-                cut.setdefault(link, []).append(frozenset((node, peer)))
-        elif at := _INTERFACE.match(text):
-            device, what = at.groups()
-            if not any(node == scope and device in why.split() for scope, why in unfit):
-                kept.append({**problem, **_interface(node, device, what)})
-        elif node in stopped and (daemon := _DOWN.match(text)):
-            stopped[node].append(daemon[1])
-        elif node in bare and _OF_BARE.match(text):
-            continue  # Without a policy hafwd does not start leased.
-        elif _is_between(text, node, bare, deaf):
+    """Return the problems that follow from no other, each with a list ``consequences``.
+
+    The order is kept, except that an outage or a split brain comes first.
+    """
+    direct = _direct_causes(problems)
+    consequences: dict[int, list[Row]] = {}
+    for index, problem in enumerate(problems):
+        root = index
+        while root in direct:
+            root = direct[root]
+        consequences.setdefault(root, []).extend([problem] if root != index else [])
+    roots = [
+        problems[root] | {"consequences": consequences[root]} for root in sorted(consequences)
+    ]
+    roots = _merge_cut_links(_merge_wrong_keys(roots))
+    return sorted(roots, key=lambda row: row.get("code") not in _WORST)
+
+
+def _direct_causes(problems: list[Row]) -> dict[int, int]:
+    """Map the index of each consequence to the index of its cause. The rules form no cycle."""
+    conditions = [condition_of(row) for row in problems]
+    fields = [
+        {**at.fields, "node": row["scope"]} for at, row in zip(conditions, problems, strict=True)
+    ]
+    by_code: dict[str, list[int]] = {}
+    for index, condition in enumerate(conditions):
+        by_code.setdefault(condition.code, []).append(index)
+    direct: dict[int, int] = {}
+    for index, condition in enumerate(conditions):
+        for rule in condition.kind.follows:
+            for cause in by_code.get(rule.code, ()):
+                if rule.links(fields[cause], fields[index]):
+                    direct.setdefault(index, cause)
+    return direct
+
+
+def _merge_wrong_keys(roots: list[Row]) -> list[Row]:
+    """Make one problem of a node with other keys, whichever nodes and daemons report it."""
+    merged, by_node = [], dict[str, Row]()
+    for row in roots:
+        if row.get("code") != keys.OTHER_KEYS.code:
+            merged.append(row)
             continue
-        elif not _follows(node, text, silent, damped, alone):
-            kept.append(problem)
-    told = []
-    for row in kept:
-        if "link" in row:
-            row = _path(row, cut[row["link"]])
-        elif row["problem"].startswith(_STOPPED) and (others := stopped[row["scope"]]):
-            row = {**row, "problem": f"{_STOPPED}, with {', '.join(others)}"}
-        told.append(row)
-    return sorted(told, key=lambda row: not row["problem"].startswith(_WORST))
+        node = row["fields"]["peer"]
+        if node not in by_node:
+            condition = condition_of(row).replace(daemon="")
+            by_node[node] = problem_row(node, condition) | {"consequences": []}
+            merged.append(by_node[node])
+        by_node[node]["consequences"] += row["consequences"]
+    return merged
 
 
-def _is_between(text: str, node: str, bare: set[str], deaf: set[str]) -> bool:
-    """Silence between two nodes, of which one sends nothing or drops what comes."""
-    if at := _UNHEARD.match(text):
-        return at[1] in bare or node in deaf
-    return bool((at := _LINKS_CUT.match(text)) and deaf & {node, at[1]})
+def _merge_cut_links(roots: list[Row]) -> list[Row]:
+    """Make one problem of a cut link, instead of one for each pair of nodes."""
+    merged, pairs = [], dict[str, list[set[str]]]()
+    for row in roots:
+        if row.get("code") == status.LINK_UNREACHABLE.code:
+            fields = row["fields"]
+            pairs.setdefault(fields["link"], []).append({row["scope"], fields["peer"]})
+    for row in roots:
+        if row.get("code") != status.LINK_UNREACHABLE.code:
+            merged.append(row)
+        elif (link := row["fields"]["link"]) in pairs:
+            merged.append(_cut_link(link, pairs.pop(link)) | {"consequences": []})
+    return merged
 
 
-def _without_what_keys_cause(problems: list[Row]) -> list[Row]:
-    """A node with other keys is named once, whoever says it. If they are those of the lease, it
-    hears nobody and knows of no holder."""
-    wrong = {at[2]: set[str | None]() for p in problems if (at := _OTHER_KEYS.match(p["problem"]))}
-    apart: set[frozenset[str]] = set()
-    kept = []
-    for problem in problems:
-        text = problem["problem"]
-        if at := _OTHER_KEYS.match(text):
-            source, node = at.groups()
-            if not wrong[node]:
-                kept.append({**problem, "scope": node, "problem": text.partition(": ")[2] or text})
-            wrong[node].add(source)
-        elif at := _DIFFERENT_KEYS.match(text):
-            source, *pair = at.groups()
-            if source == "leased":
-                apart.add(frozenset(pair))
-            if not wrong.keys() & set(pair):
-                kept.append(problem)
-        else:
-            kept.append(problem)
-    strangers = {node for node, sources in wrong.items() if "leased" in sources}
-
-    def follows(node: str, text: str) -> bool:
-        if at := _UNHEARD.match(text):
-            return bool({node, at[1]} & strangers) or frozenset((node, at[1])) in apart
-        if at := _DISAGREE.match(text):
-            views = [said.split(" says ") for said in at[1].split(", ")]
-            return len({holder for who, holder in views if who not in strangers}) == 1
-        if _NO_LEADER.match(text):
-            return "raftd" in wrong.get(node, ())
-        return node in strangers and text.startswith("not synced for group")
-
-    return [p for p in kept if not follows(p["scope"], p["problem"])]
-
-
-def _follows(
-    node: str, text: str, silent: set[tuple[str, str]], damped: set[str], alone: set[str]
-) -> bool:
-    """From a daemon that is silent, from what another node has said of one that is damped, or from
-    a node that is not heard."""
-    if at := _UNANSWERED.match(text):
-        return (node, at[1]) in silent
-    if at := _DAMPED.match(text):
-        return at[2] == ", as" and at[1] in damped
-    return node in alone and bool(_NO_LEADER.match(text))
-
-
-def _path(row: Row, pairs: list[frozenset[str]]) -> Row:
-    """Whoever is in all pairs has the bad cable."""
-    nodes = sorted(frozenset[str]().union(*pairs))
-    common = sorted(frozenset.intersection(*pairs))
-    look = "ip -br link; then cable and switch port"
+def _cut_link(link: str, pairs: list[set[str]]) -> Row:
+    """Return the problem of a link between these pairs. A node in all pairs has the bad cable."""
+    nodes, common = sorted(set.union(*pairs)), set.intersection(*pairs)
     if len(common) == 1 and len(nodes) > 2:
-        others = ", ".join(node for node in nodes if node != common[0])
-        text, do = f"not heard by {others} on link {row['link']}", f"on {common[0]}: {look}"
-        return {**row, "scope": common[0], "problem": text, "do": do}
-    text = f"link {row['link']} is cut between {' and '.join(nodes)}"
-    if len(nodes) > 2:
-        text = f"link {row['link']} is cut between several nodes: {', '.join(nodes)}"
-    return {**row, "scope": nodes[0], "problem": text, "do": f"on these nodes: {look}"}
-
-
-def _interface(node: str, device: str, what: str) -> Row:
-    command = f"ip link set {device} up"
-    if address := _ADDRESS.match(what):
-        command = f"ip addr add {address[1]} dev {device}"
-    elif what == "is missing":
-        command = missing_interface_remedy(device)
-    return {"problem": f"{device} {what}", "do": f"on {node}: {command}"}
+        others = [node for node in nodes if node not in common]
+        return problem_row(common.pop(), comparison.NODE_LINK_CUT(link=link, peers=others))
+    cut = comparison.LINK_CUT(link=link, peers=nodes, several=len(nodes) > 2)
+    return problem_row(nodes[0], cut)

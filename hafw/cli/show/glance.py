@@ -6,17 +6,19 @@ itself; so any node shows them all.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from hafw.cli.show.causes import causes
 from hafw.cli.show.layout import columns, paragraph
 from hafw.cli.show.shares import newest_shares, share_lines
+from hafw.conditions import hafwd, status, syncd
+from hafw.conditions.catalogue import UNFIT
+from hafw.conditions.model import FAILURE
 from hafw.human import format_ago_s
-from hafw.node.status.differs import DIFFERS
-from hafw.node.status.document import SLOW_CODEC
-from hafw.node.status.remedies import FAILURE
-from hafw.node.status.verdict import NOBODY, NOT_KNOWN, SAID_ABOVE, newest_reports
+from hafw.node.status.condition_rows import condition_of, headline
+from hafw.node.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
 from hafw.report.words import drill_lines
 
 if TYPE_CHECKING:
@@ -27,21 +29,23 @@ Row = dict[str, Any]
 
 HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")
 NAMES_MAX = 3
+CONSEQUENCES_MAX = 4
+"""The most lines about consequences under one root cause."""
 STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
 
 
 def glance(document: Document, *, width: int, now: datetime) -> str:
     """Lines of at most `width`, as far as the words in them are shorter."""
     lines = paragraph(first_line(document), width)
-    for title, failures in (("PROBLEMS", True), ("TO LOOK AT", False)):
-        found = said_once(_holders_first(document), failures=failures)
+    for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
+        found = root_causes(_holders_first(document), failures=failures)
         if found:
             lines += ["", title, *_problem_lines(found, width)]
     table = [_node_row(document, node, now) for node in _nodes(document)]
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width)]
-    if not any(row["problem"].startswith((NOBODY, NOT_KNOWN)) for row in document["problems"]):
+    if not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
         lines += ["", *paragraph(_survival_words(document), width)]
     lines += [
         f"When {node} may carry groups again: hafwctl node online {node}"
@@ -51,7 +55,7 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)
     for row in document["notes"]:
-        if row["note"].startswith(SLOW_CODEC):
+        if row.get("code") == syncd.SLOW_CODEC.code:
             lines += paragraph(f"{row['node']}: {row['note']}", width)
     if document["notes"]:
         count = len(document["notes"])
@@ -60,18 +64,22 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
 
 
 def first_line(document: Document) -> str:
-    """The verdict, and who is kept from carrying groups."""
-    failures = len(said_once(document["problems"], failures=True))
-    looks = len(said_once(document["problems"], failures=False))
+    """Return the cluster's name and its `summary`."""
+    return f"cluster {document['cluster']}: {summary(document)}"
+
+
+def summary(document: Document) -> str:
+    """Return the verdict in a few words, and which nodes are kept from carrying groups."""
+    failures = len(root_causes(document["problems"], failures=True))
+    warnings = len(root_causes(document["problems"], failures=False))
     words = []
     if failures:
         words.append(f"{failures} problem{'s' if failures > 1 else ''}")
-    if looks:
+    if warnings:
         works = "" if failures else "works, "
-        words.append(f"{works}{looks} thing{'s' if looks > 1 else ''} to look at")
+        words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
     verdict = _outage(document) + (", ".join(words) or "healthy")
-    verdict += "".join(f"; {node} is {STATES[at]}" for node, at in _resting(document))
-    return f"cluster {document['cluster']}: {verdict}"
+    return verdict + "".join(f"; {node} is {STATES[at]}" for node, at in _resting(document))
 
 
 def _outage(document: Document) -> str:
@@ -79,7 +87,9 @@ def _outage(document: Document) -> str:
     node that cannot forward is a problem only: it may forward some."""
     groups = {row["group"] for row in document["groups"]}
     problems = document["problems"]
-    free = sorted({row["scope"] for row in problems if row["problem"].startswith(NOBODY)})
+    free = sorted(
+        {row["scope"] for row in problems if row.get("code") == status.NO_ACTIVE_NODE.code}
+    )
     if free:
         of = "" if groups <= set(free) else f" of {_some(free)}"
         return f"OUTAGE{of}, no node is ACTIVE: "
@@ -103,7 +113,7 @@ def _holders_first(document: Document) -> list[Row]:
     held = _unfit_holders(document)
     return sorted(
         document["problems"],
-        key=lambda row: not (row["scope"] in held and row["problem"].startswith("cannot forward")),
+        key=lambda row: not (row["scope"] in held and row.get("code") in UNFIT),
     )
 
 
@@ -131,37 +141,59 @@ def _resting(document: Document) -> list[tuple[str, str]]:
     return [(node, state) for node, state in sorted(states.items()) if state in STATES]
 
 
-Said = dict[tuple[str, str], list[str]]
-"""By text and what to type: who says it."""
+@dataclass(slots=True)
+class RootCause:
+    """A problem as it is shown: once, however many nodes or daemons report it."""
+
+    text: str
+    do: str
+    names_scope: bool
+    """True if the text names the node that has the problem."""
+    scopes: list[str] = field(default_factory=list)
+    consequences: dict[str, list[str]] = field(default_factory=dict)
+    """The texts of the problems that follow from this one, each with its scopes."""
 
 
-def said_once(problems: list[Row], *, failures: bool) -> Said:
-    """What several nodes say, or several daemons of one, is said once."""
-    scopes: Said = {}
+def root_causes(problems: list[Row], *, failures: bool) -> list[RootCause]:
+    """Return the root causes that are failures, or those that are warnings."""
+    found: dict[tuple[str, str], RootCause] = {}
     for problem in causes(problems):
-        text = problem["problem"]
-        if text.startswith("alarm of "):
-            text = text.partition(": ")[2]
+        condition, scope, do = condition_of(problem), problem["scope"], problem["do"]
+        text = headline(condition)
         if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:
             continue
-        said = scopes.setdefault((text, problem["do"]), [])
-        if problem["scope"] not in said:
-            said.append(problem["scope"])
-    return scopes
+        fields = problem.get("fields", {})
+        names_scope = scope in (fields.get("peer"), *fields.get("peers", ()))
+        root = found.setdefault((text, do), RootCause(text, do, names_scope))
+        _add_once(root.scopes, scope)
+        for row in problem["consequences"]:
+            # hafwd's alarm about a daemon that is down repeats the row of that daemon.
+            if row.get("code") != hafwd.CHILD_EXITED.code:
+                scopes = root.consequences.setdefault(headline(condition_of(row)), [])
+                _add_once(scopes, row["scope"])
+    return list(found.values())
 
 
-def _problem_lines(scopes: Said, width: int) -> list[str]:
+def _add_once(names: list[str], name: str) -> None:
+    if name not in names:
+        names.append(name)
+
+
+def _problem_lines(roots: list[RootCause], width: int) -> list[str]:
+    """Return the lines of each root cause, its remedy and its first consequences."""
     lines = []
-    for (text, do), said in scopes.items():
-        # "gw2: gw2 lacks ..." would say it twice.
-        whom = (
-            ""
-            if len(said) == 1 and said[0] in text.partition(": ")[0].split()
-            else f"{_some(said)}: "
-        )
-        lines += paragraph(whom + text, width, first="  ", rest="    ")
-        if do:
-            lines += paragraph(do, width, first="    -> ", rest="       ")
+    for root in roots:
+        # "gw2: gw2 lacks ..." would name the node twice.
+        whom = "" if len(root.scopes) == 1 and root.names_scope else f"{_some(root.scopes)}: "
+        lines += paragraph(whom + root.text, width, first="  ", rest="    ")
+        if root.do:
+            lines += paragraph(root.do, width, first="    -> ", rest="       ")
+        effects = [f"{_some(scopes)}: {text}" for text, scopes in root.consequences.items()]
+        if len(effects) > CONSEQUENCES_MAX:
+            left = len(effects) - CONSEQUENCES_MAX + 1
+            effects[-left:] = [f"{left} more (hafwctl status --json)"]
+        for effect in effects:
+            lines += paragraph(effect, width, first="    consequence: ", rest="      ")
     return lines
 
 
@@ -273,9 +305,9 @@ def _survival_words(document: Document) -> str:
     for row in rows:
         if not row["survives"]:
             what = f"{row['kind']} {row['losing']}"
-            lost.setdefault(row["why"].removeprefix("dead there: "), {})[what] = None
+            lost.setdefault(row.get("cause", row["why"]), {})[what] = None
     if not lost:
-        differs = {row["why"] for row in rows if DIFFERS in row["why"]}
+        differs = {row["why"] for row in rows if row.get("differs")}
         more = f" ({'; '.join(sorted(differs))})" if differs else ""
         return f"The loss of any one node, link or segment would be survived{more}."
     said = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
+from hafw.conditions import comparison
 from hafw.errors import StateError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.probes.plan import lab_addresses
@@ -30,8 +31,8 @@ POLICY = "policy"
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """`words` for people, the commands that make it on the BACKUP and end it, and what status
-    says of it."""
+    """`words` for people, the commands that make it on the BACKUP and end it, and the code that
+    status gives it."""
 
     words: str
     make: str
@@ -44,21 +45,21 @@ DIFFERENCES = {
         "one more static IPv4 route",
         "ip route add 10.99.0.0/16 via {router}",
         "ip route del 10.99.0.0/16",
-        "has the route 10.99.0.0/16 via {router}",
+        comparison.ROUTES_EXTRA.code,
     ),
     "route6": Difference(
         "one more static IPv6 route",
         "ip -6 route add 2001:db8:99::/48 via {router6}",
         "ip -6 route del 2001:db8:99::/48",
-        "has the route 2001:db8:99::/48 via {router6}",
+        comparison.ROUTES_EXTRA.code,
     ),
     "sysctl": Difference(
         "UDP flows time out sooner",
         "sysctl -w net.netfilter.nf_conntrack_udp_timeout=20",
         "sysctl -w net.netfilter.nf_conntrack_udp_timeout=30",
-        "net.netfilter.nf_conntrack_udp_timeout is 20",
+        comparison.SYSCTLS_DIFFER.code,
     ),
-    POLICY: Difference("another policy loaded", "", "", "different policies loaded"),
+    POLICY: Difference("another policy loaded", "", "", comparison.POLICIES_DIFFER.code),
 }
 
 
@@ -78,11 +79,10 @@ def differs(conductor: Conductor, variant: str) -> None:
         return faults.run(backup, fill(found.make))
 
     conductor.fault(f"{found.words}, on {backup}", make, takeover="never")
-    said = fill(found.said)
     conductor.await_claim(
         f"status of {active} says it",
         SAID_S,
-        lambda: any(said in row["problem"] for row in _status(conductor, active)["problems"]),
+        lambda: any(row["code"] == found.said for row in _status(conductor, active)["problems"]),
     )
     reports = newest_reports(_status(conductor, active))
     told = differences_of(reports, backup, active)  # What `hafwctl group move` says, then it asks.

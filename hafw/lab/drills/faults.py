@@ -166,6 +166,11 @@ class Sight:
         answer = RaftClient(NodePaths(node)).status()
         return not isinstance(answer, Unavailable) and answer.read_only
 
+    def may_vote(self, node: str) -> bool:
+        """Return True if the node's hafw-leased answers and may vote."""
+        answer = self._leased(node)
+        return answer is not None and answer.may_vote
+
     def mute_voters(self) -> list[str]:
         """Nodes whose leased does not answer or may not vote (yet), with the reason."""
         found = []

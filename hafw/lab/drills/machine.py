@@ -54,7 +54,7 @@ def disk(conductor: Conductor, _variant: str) -> None:
     conductor.require(
         f"{active} does not vote while its disk is full, and says why",
         bool(sight.leased_conditions(active, ERA_FILE_UNWRITABLE.code))
-        and any(words.startswith(active) for words in sight.mute_voters()),
+        and not sight.may_vote(active),
     )
     machine.free_disks()
     conductor.returned()

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from hafw.human import format_epoch
-from hafw.lab.judges.overlap import NO_SAMPLE, FrameVerdict, GateVerdict, percentile
+from hafw.lab.judges.overlap import FrameVerdict, GateVerdict, percentile
 from hafw.report.charts import Timeline
 
 PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
@@ -20,8 +20,6 @@ SUMMARY_HEAD = (
     "drill", "runs", "verdict", "moves", "outage ms", "packets", "unanswered", "flows lost",
     "dual (a)", "dual (b)", "seconds",
 )  # fmt: skip
-_NO_VERDICT = "judge (a) could not judge"
-_TOO_LONG = "too long"
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -121,11 +119,7 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
     (a probe that was never established, a node that did not return)."""
     reasons = list(problems)
     reasons += [f"{step.what}: {step.problem}" for step in result.steps if step.problem]
-    reasons += [
-        f"{_TOO_LONG}: {step.what}: {words}"
-        for step in result.steps
-        for words in _too_long(step, result.agent_late_ms)
-    ]
+    reasons += _delays(result)
     reasons += [
         f"flow lost: {probe.name} IPv{probe.family}: {probe.lost}"
         for probe in result.probes
@@ -136,7 +130,7 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
     if result.gate is None:
         reasons.append("judge (a) gave no verdict")
     elif result.gate.problem:
-        reasons.append(f"{_NO_VERDICT}: {result.gate.problem}")
+        reasons.append(f"judge (a) could not judge: {result.gate.problem}")
     if result.gate is not None and result.gate.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.gate.dual_ms)} by the gates' deadlines")
     if result.frames is not None and result.frames.problem:
@@ -152,6 +146,15 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
     if not result.strict:
         reasons.append("nobody looked whether TCP is strict")
     return msgspec.structs.replace(result, passed=not reasons, reasons=reasons)
+
+
+def _delays(result: DrillResult) -> list[str]:
+    """Return a reason for failure for each outage or takeover that took too long."""
+    return [
+        f"too long: {step.what}: {words}"
+        for step in result.steps
+        for words in _too_long(step, result.agent_late_ms)
+    ]
 
 
 def _too_long(step: StepResult, late_ms: float) -> list[str]:
@@ -175,8 +178,8 @@ def unjudged(result: DrillResult) -> bool:
     still, the leases with it. Neither passed nor failed."""
     return (
         result.gate is not None
-        and result.gate.problem.startswith(NO_SAMPLE)
-        and all(reason.startswith((_NO_VERDICT, _TOO_LONG)) for reason in result.reasons)
+        and result.gate.stalled
+        and len(result.reasons) == 1 + len(_delays(result))
     )
 
 

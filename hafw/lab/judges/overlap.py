@@ -93,6 +93,8 @@ class GateVerdict(msgspec.Struct, frozen=True):
     look_gap_max_ms: float
     spans: list[Span]
     problem: str = ""
+    stalled: bool = False
+    """True if the first thing wrong is that no sample was taken for too long."""
 
     @property
     def clean(self) -> bool:
@@ -212,6 +214,7 @@ def judge_gates(
         possible_ns_max = max(possible_ns_max, *(_length([span]) for span in outside), 0)
     merged = _merge(dual)
     gaps = sorted(sample_gaps_ns)
+    gap_ns_max = DARK_GAP_NS_MAX if dark else sample_gap_ns_max(lease_ns)
     return GateVerdict(
         dual_ms=_length(merged) / _MS,
         possible_ms=possible_ns / _MS,
@@ -223,17 +226,17 @@ def judge_gates(
         possible_max_ms=possible_ns_max / _MS,
         look_gap_max_ms=look_gap_ns / _MS,
         spans=merged[:SPANS_SHOWN_MAX],
-        problem=problem or _blindness(gaps, look_gap_ns, possible_ns_max, lease_ns, dark=dark),
+        problem=problem or _blindness(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
+        stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
     )
 
 
 def _blindness(
-    gaps: Sequence[int], look_gap_ns: int, possible_ns: int, lease_ns: int, *, dark: bool
+    gaps: Sequence[int], look_gap_ns: int, possible_ns: int, lease_ns: int, gap_ns_max: int
 ) -> str:
     """Why judge (a) saw too little to judge; empty if it saw enough. `gaps` ascend."""
     if not gaps:
         return NO_SAMPLE
-    gap_ns_max = DARK_GAP_NS_MAX if dark else sample_gap_ns_max(lease_ns)
     bounds = (
         (NO_SAMPLE, gaps[-1], gap_ns_max),
         ("nobody looked at the devices", look_gap_ns, LOOK_GAP_NS_MAX),

@@ -9,7 +9,6 @@ from cluster.raft.state import State, decode_state
 from hafw.config.model import ClusterConfig
 from hafw.node.status.document import Row, Tables
 from hafw.node.status.facts import HeardFacts, NodeFacts
-from hafw.node.status.names import named
 from hafw.node.status.report import BalanceReport, NodeReport, OwnerReport
 from hafw.node.status.verdict import REPORT_MS_MAX
 from hafw.node.status.weights import not_online, weights_in_force
@@ -27,7 +26,7 @@ def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, Balanc
             owners = {}
             for at in status.owners:
                 owner = config.node_name(at.node_id)
-                why_not = facts.unlike.get(owner) or named(config, at.why_not)[:WHY_CHARS]
+                why_not = facts.unlike.get(owner) or at.why_not[:WHY_CHARS]
                 owners[owner] = OwnerReport(
                     round(at.share, 3), at.flows, at.packets, round(at.load, 3), at.links, why_not
                 )

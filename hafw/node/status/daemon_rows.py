@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
+from hafw.conditions import Condition
+from hafw.conditions.catalogue import FROM_LEASED, FROM_SYNCD
+from hafw.conditions.leased import NOT_A_VOTER, PEERS_NOT_VOTERS, VOTER_SET_CHANGING
+from hafw.conditions.model import as_condition, received
+from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
+from hafw.keyring import show_fingerprint, show_keys
 from hafw.messages import (
     LeasedStatus,
     RaftStatus,
@@ -13,10 +20,8 @@ from hafw.messages import (
     SyncdStatus,
     SyncPassStatus,
 )
-from hafw.node.keepers.rotation import rotation_alarms, rotation_notes
-from hafw.node.keepers.voters import voters_notes
-from hafw.node.status.document import SLOW_CODEC
-from hafw.node.status.names import named
+from hafw.node.keepers.rotation import conflicts, peers_of, step_of
+from hafw.node.status.condition_rows import alarm_row, note_row
 from hafw.node.status.raft_rows import member_state
 
 Row = dict[str, Any]
@@ -56,7 +61,7 @@ def add_leased(
         if count
     ]
     tables["notes"] += [
-        {"node": node, "source": "voters", "note": note} for note in voters_notes(config, leased)
+        note_row(node, "voters", note) for note in voter_conditions(config, leased)
     ]
     names = {group.index: name for name, group in config.groups.items()}
     tables["damped"] = [
@@ -88,8 +93,32 @@ def add_leased(
             }
             for link in peer.links
         ]  # fmt: skip
-    alarms = [named(config, alarm) for alarm in leased.alarms]
+    alarms = received(leased.alarms, leased.conditions, FROM_LEASED)
     add_common(tables, node, "leased", leased.counters, alarms)
+
+
+def voter_conditions(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
+    """Return notes on the nodes that do not vote, and on a change of the voter set."""
+    voters, pending, name = leased.voters, leased.voters_next, config.node_name
+    if voters is None:
+        return []
+    notes = []
+    if voters.id and leased.node_id not in voters.members:
+        notes.append(NOT_A_VOTER(voter_set=voters.id, peers=map(name, voters.members)))
+    known = (*voters.members, leased.node_id)
+    if others := [peer for peer, node in config.nodes.items() if node.id not in known]:
+        notes.append(PEERS_NOT_VOTERS(voter_set=voters.id, peers=others))
+    if pending is not None:
+        notes.append(
+            VOTER_SET_CHANGING(
+                voter_set=pending.id,
+                peers=map(name, pending.members),
+                stored_by=map(name, pending.stored_by),
+                settled=pending.settles_ms is not None,
+                left_s=(pending.settles_ms or 0) / 1e3,
+            )
+        )
+    return notes
 
 
 def _round_trip_columns(measured: Spread | None) -> Row:
@@ -126,12 +155,35 @@ def add_syncd(tables: Tables, config: ClusterConfig, node: str, syncd: SyncdStat
         }
         for peer in syncd.peers
     ]  # fmt: skip
-    notes = rotation_notes(syncd)
+    notes = rotation_progress(syncd)
     if syncd.codec.startswith("reference"):
-        notes.append(f"{SLOW_CODEC}: its codec is the {syncd.codec}")
-    tables["notes"] += [{"node": node, "source": "syncd", "note": note} for note in notes]
-    alarms = syncd.alarms + rotation_alarms(node, syncd)
+        notes.append(SLOW_CODEC(text=syncd.codec))
+    tables["notes"] += [note_row(node, "syncd", note) for note in notes]
+    alarms = received(syncd.alarms, syncd.conditions, FROM_SYNCD) + rotation_conflicts(node, syncd)
     add_common(tables, node, "syncd", syncd.counters, alarms)
+
+
+def rotation_progress(syncd: SyncdStatus) -> list[Condition]:
+    """Return a note if a rotation of the sync key is under way."""
+    step = step_of(syncd.opens_keys, syncd.seals_key)
+    if step == "rest":
+        return []
+    keys = show_keys(syncd.opens_keys)
+    return [KEY_ROTATION_UNDER_WAY(state=step, text=keys, key=syncd.seals_key)]
+
+
+def rotation_conflicts(node: str, syncd: SyncdStatus) -> list[Condition]:
+    """Return an alarm for each peer that has started another rotation of the sync key."""
+    return [
+        KEY_ROTATIONS_CONFLICT(
+            peer=peer,
+            key=key_id,
+            other_digest=show_fingerprint(theirs),
+            observer=node,
+            digest=show_fingerprint(syncd.opens_keys[key_id]),
+        )
+        for peer, key_id, theirs in conflicts(syncd.opens_keys, peers_of(syncd))
+    ]
 
 
 def _digest_columns(digest: SyncDigestStatus | None) -> Row:
@@ -154,13 +206,18 @@ def _pass_columns(own: SyncPassStatus | None) -> Row:
 
 
 def add_common(
-    tables: Tables, node: str, daemon: str, counters: dict[str, int], alarms: list[str]
+    tables: Tables,
+    node: str,
+    daemon: str,
+    counters: dict[str, int],
+    alarms: Iterable[Condition | str],
 ) -> None:
+    """Add a daemon's counters and alarms to the tables."""
     tables["counters"] += [
         {"node": node, "daemon": daemon, "counter": name, "value": counters[name]}
         for name in sorted(counters)
     ]
-    tables["alarms"] += [{"node": node, "source": daemon, "alarm": alarm} for alarm in alarms]
+    tables["alarms"] += [alarm_row(node, daemon, as_condition(alarm)) for alarm in alarms]
 
 
 def left_ms(deadline_ns: int, now_ns: int) -> float:

@@ -17,11 +17,11 @@ from typing import Any
 
 import msgspec
 
+from hafw.conditions import Condition, comparison
+from hafw.conditions.model import UNCLASSIFIED
+
 Row = dict[str, Any]
 
-DIFFERS = "which differs from the ACTIVE node in"
-"""Of a successor, before the things: `hafw.node.status.survival` says so, `hafw.cli.show.glance`
-finds it."""
 NAMES_MAX = 3
 """Routes or sysctls that are named; of the others the number is said."""
 ALIKE = 1.1
@@ -40,6 +40,14 @@ class Difference(msgspec.Struct, frozen=True):
     do: str
     loses: bool = False
     """What the others reach by a route `node` does not: its flows would end there."""
+    condition: Condition = UNCLASSIFIED(text="")
+    """The difference as a condition, from which `text` and `do` are rendered."""
+
+
+def _difference(
+    node: str, others: tuple[str, ...], what: str, condition: Condition, *, loses: bool
+) -> Difference:
+    return Difference(node, others, what, condition.text, condition.remedy(node), loses, condition)
 
 
 def find_differences(reports: Iterable[Row]) -> list[Difference]:
@@ -47,14 +55,15 @@ def find_differences(reports: Iterable[Row]) -> list[Difference]:
     rows = sorted(reports, key=lambda row: str(row["of"]))
     gateways = [row for row in rows if row["role"] == "gateway"]
     return [
-        *_odd(rows, _file_key, _same_file, "cluster.yaml", _file_words),
+        *_odd(rows, _file_key, _same_file, "cluster.yaml", _file_condition),
         *_odd([r for r in gateways if r["policy"]], _policy_key, _same_policy, "policy",
-              _policy_words),
+              _policy_condition),
         *_odd([r for r in gateways if r["routes_hash"]], _routes_key, _never, "routes",
-              _routes_words),
+              _routes_condition),
         *_odd([r for r in gateways if r["sizes"]], _sizes_key, _same_sizes, "sizes",
-              _sizes_words),
-        *_odd([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU", _mtus_words),
+              _sizes_condition),
+        *_odd([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
+              _mtus_condition),
         *_same_macs(rows),
     ]  # fmt: skip
 
@@ -69,16 +78,16 @@ def differences_of(reports: Iterable[Row], node: str, other: str) -> list[Differ
     return [found for found in find_differences(rows) if found.node == node]
 
 
-def release_note(reports: Iterable[Row]) -> str:
-    """Which node runs which release, while an upgrade is half done; empty if all run one."""
+def different_releases(reports: Iterable[Row]) -> Condition | None:
+    """Return a note on which node runs which release, if they do not all run the same."""
     nodes: dict[str, list[str]] = {}
     for row in sorted(reports, key=lambda row: str(row["of"])):
         if row["release"]:
             nodes.setdefault(row["release"], []).append(row["of"])
     if len(nodes) < 2:
-        return ""
+        return None
     said = ", ".join(f"{release} on {' and '.join(at)}" for release, at in sorted(nodes.items()))
-    return f"the nodes run different releases of hafw: {said}"
+    return comparison.RELEASES_DIFFER(text=said)
 
 
 def _same_macs(rows: list[Row]) -> Iterator[Difference]:
@@ -88,20 +97,11 @@ def _same_macs(rows: list[Row]) -> Iterator[Difference]:
         for name, mac in sorted(one["macs"].items()):
             if other["macs"].get(name) == mac:
                 row, usual = (one, other) if "ACTIVE" in other["roles"].values() else (other, one)
-                yield Difference(
-                    row["of"],
-                    (usual["of"],),
-                    "MAC address",
-                    f"{row['of']} has the same MAC address on {name} as {usual['of']}, {mac}: "
-                    "packets for one reach the other",
-                    f"on {row['of']}: rm /etc/machine-id /var/lib/dbus/machine-id; "
-                    "systemd-machine-id-setup; reboot",
-                    loses=True,
+                same = comparison.SAME_MAC(
+                    peer=row["of"], other=usual["of"], link=name, address=mac
                 )
+                yield _difference(row["of"], (usual["of"],), "MAC address", same, loses=True)
                 break
-
-
-Words = Callable[[Row, Row], tuple[str, str]]
 
 
 def _odd(
@@ -109,7 +109,7 @@ def _odd(
     key: Callable[[Row], object],
     same: Callable[[Row, Row], bool],
     what: str,
-    words: Words,
+    describe: Callable[[Row, Row], Condition],
 ) -> list[Difference]:
     """The rows that are not as most are."""
     if not rows:
@@ -127,9 +127,8 @@ def _odd(
     found = []
     for row in rows:
         if key(row) != key(usual) and not same(row, usual):
-            text, do = words(row, usual)
             loses = what == "routes" and not set(usual["route_names"]) <= set(row["route_names"])
-            found.append(Difference(row["of"], others, what, text, do, loses))
+            found.append(_difference(row["of"], others, what, describe(row, usual), loses=loses))
     return found
 
 
@@ -157,12 +156,8 @@ def _same_file(one: Row, other: Row) -> bool:
     )  # fmt: skip
 
 
-def _file_words(row: Row, usual: Row) -> tuple[str, str]:
-    node, other = row["of"], usual["of"]
-    return (
-        f"{node} runs with another cluster.yaml than {other}",
-        f"copy the right one to both, and restart hafwd on {node}",
-    )
+def _file_condition(row: Row, usual: Row) -> Condition:
+    return comparison.CLUSTER_FILE_DIFFERS(peer=row["of"], other=usual["of"])
 
 
 def _policy_key(row: Row) -> object:
@@ -174,12 +169,12 @@ def _same_policy(one: Row, other: Row) -> bool:
     return bool(source) and source == other["policy_source"]
 
 
-def _policy_words(row: Row, usual: Row) -> tuple[str, str]:
-    node, other = row["of"], usual["of"]
-    return (
-        f"{node} has another policy in force ({row['policy'][:12]}) than {other} "
-        f"({usual['policy'][:12]})",
-        f"on {other} or {node}, where policy.yaml is right: hafwctl policy apply",
+def _policy_condition(row: Row, usual: Row) -> Condition:
+    return comparison.POLICY_DIFFERS(
+        peer=row["of"],
+        other=usual["of"],
+        digest=row["policy"][:12],
+        other_digest=usual["policy"][:12],
     )
 
 
@@ -190,33 +185,40 @@ def _routes_key(row: Row) -> object:
     return row["routes_hash"]
 
 
-def _routes_words(row: Row, usual: Row) -> tuple[str, str]:
+def _routes_condition(row: Row, usual: Row) -> Condition:
     node, other = row["of"], usual["of"]
     own, wanted = set(row["route_names"]), set(usual["route_names"])
-    remedy = "or name it in cluster.yaml (may_differ)"
     if len(own) != row["routes"] or len(wanted) != usual["routes"]:
-        text = f"{node} has other routes than {other} ({row['routes']} and {usual['routes']})"
-        return text, f"compare `ip route` and `ip -6 route` on both, {remedy}"
+        return comparison.ROUTES_DIFFER(
+            peer=node, other=other, count=row["routes"], other_count=usual["routes"]
+        )
     missing, more = sorted(wanted - own), sorted(own - wanted)
+    first = (missing or more)[0]
+    command, route = _route_command(first), _named("route", [first])
     if missing:
-        text = f"{node} lacks {_named('route', missing)}, which {other} has"
-        if more:
-            text += f", and has {_named('route', more)}"
-        return text, f"on {node}: {_route_command(missing[0])}, {remedy}"
-    text = f"{node} has {_named('route', more)}, which {other} lacks"
-    return text, f"on {other}: {_route_command(more[0])}, {remedy}"
+        return comparison.ROUTES_LACKING(
+            peer=node,
+            other=other,
+            what=_named("route", missing),
+            text=_named("route", more) if more else "",
+            command=command,
+            route=route,
+        )
+    return comparison.ROUTES_EXTRA(
+        peer=node, other=other, what=_named("route", more), command=command, route=route
+    )
 
 
 def _route_command(name: str) -> str:
-    """What to type where it is missing, if that says it all on any node."""
+    """Return the command that adds a route or rule; empty if it would differ from node to node."""
     if name.startswith("rule "):
         if re.search("own address| [io]if ", name):
-            return f"add the {name}"
+            return ""
         family = "ip -6" if "IPv6" in name or ":" in name else "ip"
         return f"{family} rule add {name.removeprefix('rule ').replace('all IPv6', 'all')}"
     to, _, hop = name.partition(" via ")
     if not hop or "," in hop or hop.startswith("fe80:"):
-        return f"add the route {name}"
+        return ""
     return f"{'ip -6' if ':' in hop else 'ip'} route add {to} via {hop}"
 
 
@@ -249,17 +251,16 @@ def _alike(one: float, other: float) -> bool:
     return max(one, other) <= ALIKE * min(one, other)
 
 
-def _sizes_words(row: Row, usual: Row) -> tuple[str, str]:
-    node, other = row["of"], usual["of"]
+def _sizes_condition(row: Row, usual: Row) -> Condition:
     names = _other_sizes(row, usual)
-    said = [f"{name} is {row['sizes'][name]}" for name in names[:NAMES_MAX]]
-    more = f" and {len(names) - NAMES_MAX} more differ" if len(names) > NAMES_MAX else ""
-    text = f"on {node} {', '.join(said)}{more}; on {other} " + ", ".join(
-        str(usual["sizes"][name]) for name in names[:NAMES_MAX]
-    )
-    return (
-        text,
-        f"on {node}: sysctl -w {names[0]}={usual['sizes'][names[0]]}, and in /etc/sysctl.d",
+    return comparison.SYSCTLS_DIFFER(
+        peer=row["of"],
+        other=usual["of"],
+        what=", ".join(f"{name} is {row['sizes'][name]}" for name in names[:NAMES_MAX]),
+        text=", ".join(str(usual["sizes"][name]) for name in names[:NAMES_MAX]),
+        count=len(names[NAMES_MAX:]),
+        sysctl=names[0],
+        size=usual["sizes"][names[0]],
     )
 
 
@@ -279,16 +280,10 @@ def _segments_with_other_mtu(one: Row, other: Row) -> list[str]:
     return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
 
 
-def _mtus_words(row: Row, usual: Row) -> tuple[str, str]:
+def _mtus_condition(row: Row, usual: Row) -> Condition:
     node, other = row["of"], usual["of"]
     names = _segments_with_other_mtu(row, usual)
     pairs = ", ".join(
         f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]
     )
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return (
-        f"{node} has another MTU than {other} on {pairs}{more}: "
-        "connections with large packets may hang after a failover",
-        f"set the same MTU on {node} and {other}, with `ip link set INTERFACE mtu N` "
-        "and in the network configuration",
-    )
+    return comparison.MTUS_DIFFER(peer=node, other=other, what=pairs, count=len(names[NAMES_MAX:]))

@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from hafw.node.status.differs import release_note
+from hafw.conditions import status
+from hafw.node.status.condition_rows import alarm_row, note_row
+from hafw.node.status.differs import different_releases
 from hafw.node.status.verdict import find_problems, newest_reports
-
-SLOW_CODEC = "replication costs several times the CPU"
-"""So begins the note that `hafwctl status` never leaves out."""
 
 Row = dict[str, Any]
 Tables = dict[str, list[Row]]
@@ -22,7 +21,7 @@ Document = dict[str, Any]
 
 COLUMNS: dict[str, tuple[str, ...]] = {
     "nodes": ("node", "id", "role", "state", "active_for", "assembled_by", "up"),
-    "daemons": ("node", "daemon", "state", "pid", "up_s", "restarts", "reason"),
+    "daemons": ("node", "daemon", "state", "pid", "up_s", "restarts", "reason", "stopped"),
     "groups": (
         "node", "group", "vrid", "vips", "role", "holder", "epoch", "epoch_number",
         "assigned", "lease_left_ms", "gate", "announce_left_ms", "accept_left_ms", "dropped_in",
@@ -44,7 +43,7 @@ COLUMNS: dict[str, tuple[str, ...]] = {
         "rtt_p50_ms", "rtt_p99_ms",
     ),
     "damped": ("node", "group", "damped", "losses", "why", "quiet_left_s", "told_by"),
-    "survival": ("node", "group", "kind", "losing", "survives", "why"),
+    "survival": ("node", "group", "kind", "losing", "survives", "why", "cause", "differs"),
     "raft": (
         "node", "role", "leader", "term", "commit", "applied", "quorum", "read_only", "connected",
         "peers", "entries", "recovering", "members", "moves", "digest",
@@ -70,12 +69,12 @@ COLUMNS: dict[str, tuple[str, ...]] = {
         "cluster_generation", "confirm_left_s", "live_entries",
     ),
     "counters": ("node", "daemon", "counter", "value"),
-    "alarms": ("node", "source", "alarm"),
-    "notes": ("node", "source", "note"),
+    "alarms": ("node", "source", "alarm", "code", "fields"),
+    "notes": ("node", "source", "note", "code", "fields"),
     "reports": (
         "node", "of", "age_ms", "role", "release", "up", "roles", "not_synced", "synced",
-        "lag_deltas", "unfit", "policy", "policy_state", "policy_source", "policy_generation",
-        "cluster_hash", "cluster_file", "witness_hash",
+        "lag_deltas", "unfit", "unfit_conditions", "policy", "policy_state", "policy_source",
+        "policy_generation", "cluster_hash", "cluster_file", "witness_hash",
         "default_routes", "routes", "routes_hash", "route_names",
         "sizes", "macs", "mtus", "balanced", "problems", "problem_texts", "drills", "traffic",
     ),
@@ -95,8 +94,7 @@ def unknown_tables(node: str, reason: str) -> Tables:
             "assembled_by": "hafwctl", "up": False,
         }
     )  # fmt: skip
-    alarm = f"nothing is known of it: {reason}"
-    tables["alarms"].append({"node": node, "source": "hafwctl", "alarm": alarm})
+    tables["alarms"].append(alarm_row(node, "hafwctl", status.NODE_UNKNOWN(reason=reason)))
     return tables
 
 
@@ -109,6 +107,6 @@ def merge(cluster: str, parts: Iterable[Tables], *, alone: bool = False) -> Docu
         for name in COLUMNS:
             tables[name] += part.get(name, [])
     problems = find_problems(tables, alone=alone)
-    if different := release_note(newest_reports(tables)):
-        tables["notes"].append({"node": "-", "source": "reports", "note": different})
+    if different := different_releases(newest_reports(tables)):
+        tables["notes"].append(note_row("-", "reports", different))
     return {"cluster": cluster, "healthy": not problems, "problems": problems, **tables}

@@ -23,6 +23,8 @@ class DaemonFacts(msgspec.Struct, frozen=True):
     up_s: float | None = None
     restarts: int | None = None
     reason: str = ""
+    stopped: bool = False
+    """True if SIGSTOP or a debugger has stopped the process."""
 
 
 class GateFacts(msgspec.Struct, frozen=True):

@@ -19,10 +19,12 @@ from typing import get_args
 
 from msgspec.structs import replace
 
+from hafw.conditions import Condition
+from hafw.conditions.catalogue import FROM_PEER, UNFIT
+from hafw.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
 from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig, Comparable
 from hafw.node.machine.endpoints import PeerEndpoint
-from hafw.node.status.remedies import FAILURE, LOOK, is_known_advice
 from hafw.node.status.report import (
     BalanceReport,
     GroupReport,
@@ -86,6 +88,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
         },
         mtus={name: mtu for name, mtu in report.mtus.items() if _NAME.fullmatch(name) and mtu > 0},
         problems=[_problem(report.node, problem) for problem in report.problems],
+        unfit_conditions=received(report.unfit, report.unfit_conditions, UNFIT),
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
         drills=[drill for drill in report.drills if _is_drill(drill)],
@@ -113,14 +116,22 @@ def _routes(routes: RouteReport) -> RouteReport:
 
 
 def _problem(sender: str, problem: ProblemReport) -> ProblemReport:
-    """Replace advice that this release would not give itself: the operator types it as root."""
-    is_known = not problem.do or is_known_advice(problem.do, sender)
-    return replace(
-        problem,
-        scope=problem.scope if _NAME.fullmatch(problem.scope) else sender,
-        severity=problem.severity if problem.severity in ("", LOOK) else FAILURE,
-        do=problem.do if is_known else f"on {sender}: hafwctl status",
-    )
+    """Take severity and remedy from the local catalogue: the operator types the remedy as root.
+
+    A problem without a known code keeps its severity. Where no safe remedy can be built, the
+    operator is sent to `hafwctl status` on the sender.
+    """
+    condition = accept(Condition(problem.code, problem.fields), problem.problem, FROM_PEER)
+    kind, ask_there = condition.kind, f"on {sender}: hafwctl status" if problem.do else ""
+    scope = problem.scope if _NAME.fullmatch(problem.scope) else sender
+    if kind is UNCLASSIFIED:
+        severity = WARNING if problem.severity == WARNING else FAILURE
+        do = ask_there
+    else:
+        scope = sender if kind.subject is Subject.NODE else scope
+        severity = kind.severity
+        do = condition.remedy(sender) if kind.has_safe_remedy else ask_there
+    return ProblemReport(scope, problem.problem, severity.value, do, kind.code, condition.fields)
 
 
 def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:

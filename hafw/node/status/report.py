@@ -8,18 +8,18 @@ the lease rests on it (ADR 0021).
 
 from __future__ import annotations
 
-import re
 import zlib
 
 import msgspec
 
+from hafw.conditions import Condition
+from hafw.conditions.fields import Value
+from hafw.conditions.model import accept, received, without_numbers
 from hafw.node.machine.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
 """Of one report. What is too long loses the names of its routes first, then the owners of
 balanced groups, then problems: the digest and their count stay."""
-
-_NUMBER = re.compile(r"\d+(?:\.\d+)?")
 
 
 class _Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -65,6 +65,8 @@ class ProblemReport(_Part, frozen=True):
     problem: str
     severity: str = ""
     do: str = ""
+    code: str = ""
+    fields: dict[str, Value] = {}
 
 
 class OwnerReport(_Part, frozen=True, array_like=True):
@@ -128,6 +130,8 @@ class NodeReport(_Part, frozen=True):
     """The MTU of its interface on each segment."""
     witness_hash: str = ""
     """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
+    unfit_conditions: list[Condition] = []
+    """`unfit` as conditions, in the same order. Older releases send none."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -172,21 +176,24 @@ def change_number(report: NodeReport) -> int:
         report,
         traffic=None,
         groups=[msgspec.structs.replace(group, lag=None, reason="") for group in report.groups],
-        unfit=[_NUMBER.sub("#", text) for text in report.unfit],
-        problems=[
-            msgspec.structs.replace(problem, problem=_NUMBER.sub("#", problem.problem))
-            for problem in report.problems
-        ],
+        unfit=[],
+        unfit_conditions=[],
+        problems=[],
         balance={name: _some_or_none(group) for name, group in report.balance.items()},
     )
-    return zlib.crc32(_encoder.encode(steady))
+    unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]
+    problems = [
+        (at.scope, accept(Condition(at.code, at.fields), at.problem).identity)
+        for at in report.problems
+    ]
+    return zlib.crc32(_encoder.encode((steady, unfit, problems)))
 
 
 def _some_or_none(group: BalanceReport) -> BalanceReport:
     """A drain waits for none."""
     owners = {
         name: OwnerReport(
-            at.share > 0, at.flows > 0, links=at.links, why_not=_NUMBER.sub("#", at.why_not)
+            at.share > 0, at.flows > 0, links=at.links, why_not=without_numbers(at.why_not)
         )
         for name, at in group.owners.items()
     }

@@ -7,9 +7,10 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
+from hafw.node.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.node.status.facts import HostFacts, NodeFacts
-from hafw.node.status.names import named
 from hafw.node.status.report import (
     GroupReport,
     NodeReport,
@@ -29,16 +30,17 @@ PROBLEMS_MAX = 12
 def own_report(
     config: ClusterConfig, facts: NodeFacts, tables: Tables, problems: list[Row]
 ) -> NodeReport:
-    """Of the node whose tables and problems these are."""
+    """Return the report of the node whose tables and problems these are."""
     node = tables["nodes"][0]
-    unfit = [] if facts.leased is None else facts.leased.unfit
+    unfit = [] if facts.leased is None else unfit_of_leased(facts.leased)[:UNFIT_MAX]
     return NodeReport(
         node=node["node"],
-        role=node["role"],
+        role=config.nodes[facts.node].role,
         release=facts.host.release,
         up=node["up"],
         groups=[_group(tables, row) for row in tables["groups"] if row["role"] != "-"],
-        unfit=[named(config, text)[:TEXT_CHARS] for text in unfit[:UNFIT_MAX]],
+        unfit=[str(reason)[:TEXT_CHARS] for reason in unfit],
+        unfit_conditions=[_shortened(reason) for reason in unfit],
         policy=_policy(facts),
         cluster_hash=facts.host.cluster_hash,
         cluster_file=facts.host.cluster_file,
@@ -49,21 +51,25 @@ def own_report(
         macs=facts.host.macs,
         mtus=facts.host.mtus,
         drills=facts.drills,
-        problems=[
-            ProblemReport(
-                row["scope"],
-                _short(row["problem"]),
-                row["severity"],
-                # Half a command is worse than none.
-                row["do"]
-                if len(row["do"]) <= TEXT_CHARS
-                else f"on {node['node']}: hafwctl status",
-            )
-            for row in problems[:PROBLEMS_MAX]
-        ],
+        problems=[_problem(facts.node, row) for row in problems[:PROBLEMS_MAX]],
         traffic=facts.traffic,
         problem_count=len(problems),
     )
+
+
+def _problem(node: str, row: Row) -> ProblemReport:
+    """Return a row of the table ``problems`` as it is sent to the peers."""
+    condition = _shortened(condition_of(row))
+    # Half a command is worse than none.
+    do = row["do"] if len(row["do"]) <= TEXT_CHARS else f"on {node}: hafwctl status"
+    text = _short(row["problem"])
+    return ProblemReport(row["scope"], text, row["severity"], do, condition.code, condition.fields)
+
+
+def _shortened(condition: Condition) -> Condition:
+    """Return the condition with each text in it cut to `TEXT_CHARS`."""
+    texts = {name: value for name, value in condition.fields.items() if isinstance(value, str)}
+    return condition.replace(**{name: _short(text) for name, text in texts.items()})
 
 
 def _short(text: str) -> str:
@@ -117,6 +123,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
         "synced": _all_known([group.synced for group in report.groups]),
         "lag_deltas": max(lags, default=None),
         "unfit": report.unfit,
+        "unfit_conditions": [condition_columns(at) for at in report.unfit_conditions],
         "policy": None if policy is None else policy.hash or None,
         "policy_state": None if policy is None else policy.state,
         "policy_source": None if policy is None else policy.source,
@@ -133,10 +140,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
         "mtus": report.mtus,
         "balanced": list(report.balance),
         "problems": report.problem_count,
-        "problem_texts": [
-            {"scope": p.scope, "problem": p.problem, "severity": p.severity, "do": p.do}
-            for p in report.problems
-        ],
+        "problem_texts": [asdict(problem) for problem in report.problems],
         "drills": report.drills,
         "traffic": report.traffic and asdict(report.traffic),
     }

@@ -9,10 +9,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from hafw.conditions import Severity
+from hafw.conditions.catalogue import FROM_RAFTD
+from hafw.conditions.leased import TWO_NODE_QUORUM
+from hafw.conditions.model import as_condition, received
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import GroupLeaseStatus
 from hafw.node.status.balance_rows import balance_reports, balance_rows
+from hafw.node.status.condition_rows import note_row
 from hafw.node.status.daemon_rows import add_common, add_leased, add_syncd, left_ms, rounded
 from hafw.node.status.differs import differences_of
 from hafw.node.status.document import Row, Tables, empty_tables
@@ -23,16 +27,11 @@ from hafw.node.status.report_rows import own_report, report_row
 from hafw.node.status.survival import survival_rows
 from hafw.node.status.verdict import find_problems, newest_reports
 
-TWO_NODE = (
-    "two nodes without a witness (quorum: two-node): if all links and segments between them are "
-    "cut, both forward"
-)
-
 
 def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
     """All tables of one node."""
     tables = _node_tables(config, facts)
-    own = _add_own_report(config, facts, tables)
+    own, _ = _add_own_report(config, facts, tables)
     heard = sorted(facts.heard, key=lambda at: at.report.node)
     tables["reports"] = [
         report_row(facts.node, own, 0.0),
@@ -40,7 +39,9 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
     ]
     tables["balance"] = balance_rows(config, facts, own, tables)
     if facts.leased is not None:
-        unfit = {heard.report.node: heard.report.unfit for heard in facts.heard}
+        unfit = {
+            at.report.node: received(at.report.unfit, at.report.unfit_conditions) for at in heard
+        }
         reports = newest_reports(tables)
         tables["survival"] = survival_rows(
             config,
@@ -54,15 +55,23 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
 
 def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:
     """What the node says of itself to the others."""
+    return assess_node(config, facts)[0]
+
+
+def assess_node(config: ClusterConfig, facts: NodeFacts) -> tuple[NodeReport, list[Row]]:
+    """Return the node's report, and all of its problems, for which the report may have no room."""
     return _add_own_report(config, facts, _node_tables(config, facts))
 
 
-def _add_own_report(config: ClusterConfig, facts: NodeFacts, tables: Tables) -> NodeReport:
+def _add_own_report(
+    config: ClusterConfig, facts: NodeFacts, tables: Tables
+) -> tuple[NodeReport, list[Row]]:
     """Made twice, for why it cannot forward is in it, and counts among the problems in it."""
     bare = own_report(config, facts, tables, [])
     tables["reports"] = [report_row(facts.node, bare, 0.0)]
-    report = own_report(config, facts, tables, find_problems(tables, alone=True))
-    return replace(report, balance=balance_reports(config, facts))
+    problems = find_problems(tables, alone=True)
+    report = own_report(config, facts, tables, problems)
+    return replace(report, balance=balance_reports(config, facts)), problems
 
 
 def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
@@ -73,7 +82,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
         {
             "node": facts.node, "daemon": daemon.daemon, "state": daemon.state,
             "pid": daemon.pid, "up_s": rounded(daemon.up_s), "restarts": daemon.restarts,
-            "reason": daemon.reason,
+            "reason": daemon.reason, "stopped": daemon.stopped,
         }
         for daemon in facts.daemons
     ]  # fmt: skip
@@ -96,15 +105,15 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
         }
         for device in facts.devices
     ]  # fmt: skip
-    alarms = [str(at) for at in facts.conditions if at.severity is not Severity.NOTE]
-    notes = [str(at) for at in facts.conditions if at.severity is Severity.NOTE]
-    add_common(tables, facts.node, "hafwd", facts.counters, facts.alarms + alarms)
+    alarms = [at for at in facts.conditions if at.severity is not Severity.NOTE]
+    notes = [at for at in facts.conditions if at.severity is Severity.NOTE]
+    add_common(tables, facts.node, "hafwd", facts.counters, [*facts.alarms, *alarms])
     tables["notes"] = [
-        {"node": facts.node, "source": "hafwd", "note": note} for note in facts.notes + notes
+        note_row(facts.node, "hafwd", note) for note in (*map(as_condition, facts.notes), *notes)
     ]
     acts_alone = config.quorum == "two-node" if facts.leased is None else facts.leased.two_node
     if acts_alone:
-        tables["notes"].append({"node": facts.node, "source": "quorum", "note": TWO_NODE})
+        tables["notes"].append(note_row(facts.node, "quorum", TWO_NODE_QUORUM()))
     if facts.policy is not None:
         policy = facts.policy
         tables["policy"].append(
@@ -123,7 +132,8 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
     if facts.raft is not None:
         tables["raft"].append(raft_row(config, facts.node, facts.raft))
         tables["moves"] = last_move_rows(config, facts.node, facts.raft)
-        add_common(tables, facts.node, "raftd", facts.raft.counters, facts.raft.alarms)
+        alarms = received(facts.raft.alarms, facts.raft.conditions, FROM_RAFTD)
+        add_common(tables, facts.node, "raftd", facts.raft.counters, alarms)
     return tables
 
 

@@ -10,26 +10,46 @@ not asked.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
+from hafw.conditions import Condition
+from hafw.conditions.model import as_condition
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.messages import GroupLeaseStatus, LeasedStatus, PeerStatus
-from hafw.node.status.differs import DIFFERS, Difference
-from hafw.node.status.remedies import unfit_remedy
+from hafw.node.status.condition_rows import unfit_of_leased
+from hafw.node.status.differs import Difference
 
 Row = dict[str, object]
-Verdict = tuple[bool, str]
+
+
+class Verdict(NamedTuple):
+    """Whether a loss would be survived, and why.
+
+    `differs` is True if the successor differs from the holder. `dead` is True if the holder would
+    keep the group on a segment without carrier.
+    """
+
+    survives: bool
+    cause: str
+    differs: bool = False
+    dead: bool = False
+
+    @property
+    def why(self) -> str:
+        """The cause, with what would become of the segment."""
+        return ("dead there: " if self.dead else "") + self.cause
 
 
 def survival_rows(
     config: ClusterConfig,
     node: str,
     leased: LeasedStatus,
-    unfit: Mapping[str, Sequence[str]] | None = None,
+    unfit: Mapping[str, Sequence[Condition | str]] | None = None,
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
 ) -> list[Row]:
     """Rows ``node, group, kind, losing, survives, why``. `unfit`: why other nodes cannot forward,
     as they report; `differ`: how a successor differs from the holder."""
-    view = _View(config, node, leased, {**(unfit or {}), node: leased.unfit}, differ)
+    view = _View(config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ)
     rows: list[Row] = []
     for status in leased.groups:
         names = [name for name, group in config.groups.items() if group.index == status.group]
@@ -37,7 +57,8 @@ def survival_rows(
             rows += [
                 {
                     "node": node, "group": name, "kind": kind, "losing": losing,
-                    "survives": verdict[0], "why": verdict[1],
+                    "survives": verdict.survives, "why": verdict.why, "cause": verdict.cause,
+                    "differs": verdict.differs,
                 }
                 for kind, losing, verdict in view.losses(config.groups[name], status)
             ]  # fmt: skip
@@ -52,12 +73,12 @@ class _View:
         config: ClusterConfig,
         node: str,
         leased: LeasedStatus,
-        unfit: Mapping[str, Sequence[str]],
+        unfit: Mapping[str, Sequence[Condition | str]],
         differ: Callable[[str, str], Sequence[Difference]],
     ) -> None:
         self._differ = differ
         self._unfit = {
-            name: unfit_remedy(name, reasons[0])[0] for name, reasons in unfit.items() if reasons
+            name: as_condition(reasons[0]).text for name, reasons in unfit.items() if reasons
         }
         self._config = config
         self._node = node
@@ -89,9 +110,9 @@ class _View:
         left = [name for name in self._members if name not in lost and self._voting(name)]
         if len(left) < self._majority:
             there = ", ".join(left) or "nobody"
-            return False, f"no quorum: {there} of {len(self._members)} voters would vote"
+            return Verdict(False, f"no quorum: {there} of {len(self._members)} voters would vote")
         if holder and holder not in lost:
-            return True, f"{holder} stays ACTIVE"
+            return Verdict(True, f"{holder} stays ACTIVE")
         return self._successor(group, index, holder, lambda name: name not in lost)
 
     def _successor(
@@ -103,18 +124,21 @@ class _View:
             if self._synced(name, index) and name not in self._unfit:
                 found = self._differ(name, holder)
                 if lost := [one.text for one in found if one.loses]:
-                    return False, lost[0]
+                    return Verdict(False, lost[0])
                 what = " and ".join(one.what for one in found)
-                return True, f"{name} takes over" + (f", {DIFFERS} {what}" if what else "")
+                but = f", which differs from the ACTIVE node in {what}" if what else ""
+                return Verdict(True, f"{name} takes over{but}", differs=bool(what))
         for name in candidates:
             if self._there(name) and name in self._unfit:
-                return False, f"no fit successor: {name} cannot forward ({self._unfit[name]})"
+                return Verdict(
+                    False, f"no fit successor: {name} cannot forward ({self._unfit[name]})"
+                )
         for name in candidates:
             if self._there(name):
-                return False, f"no synced successor: {name} is {self._why(name, index)}"
+                return Verdict(False, f"no synced successor: {name} is {self._why(name, index)}")
         if not candidates:
-            return False, "no successor: the group has no other candidate"
-        return (
+            return Verdict(False, "no successor: the group has no other candidate")
+        return Verdict(
             False,
             f"no successor: {', '.join(candidates)} not heard, or not able to carry groups",
         )
@@ -129,10 +153,14 @@ class _View:
             if peer.alive and not any(at.alive and at.name != path for at in peer.links)
         }
         if cut and self._two_node:
-            return False, f"the only path to {', '.join(sorted(cut))}: both nodes would forward"
+            return Verdict(
+                False, f"the only path to {', '.join(sorted(cut))}: both nodes would forward"
+            )
         if cut:
             worst = self._without_nodes(cut, group, index, holder)
-            return worst[0], f"the only path to {', '.join(sorted(cut))}: {worst[1]}"
+            return worst._replace(
+                cause=f"the only path to {', '.join(sorted(cut))}: {worst.cause}"
+            )
         if not any(peer.alive for peer in self._peers.values()):
             return self._without_nodes(set(), group, index, holder)
         spare = min(
@@ -140,17 +168,17 @@ class _View:
             for peer in self._peers.values()
             if peer.alive
         )
-        return True, f"every peer is heard over {spare} or more other paths"
+        return Verdict(True, f"every peer is heard over {spare} or more other paths")
 
     def _without_segment(
         self, segment: str, group: GroupConfig, index: int, holder: str
     ) -> Verdict:
         """The carrier of this node's device there."""
         heard = self._without_path(segment, group, index, holder)
-        if not heard[0] or segment not in group.segments or holder != self._node:
+        if not heard.survives or segment not in group.segments or holder != self._node:
             return heard
         moved = self._successor(group, index, holder, lambda name: name != self._node)
-        return (True, moved[1]) if moved[0] else (False, f"dead there: {moved[1]}")
+        return moved._replace(dead=not moved.survives)
 
     # ---- facts --------------------------------------------------------------------------------
 

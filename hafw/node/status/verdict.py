@@ -1,117 +1,138 @@
-"""The verdict over status rows: everything a person with a pager should look at. Pure.
+"""Find the problems in the status rows of one node or of several. Pure.
 
-It looks only at the rows of `hafw.node.status.rows`, of one node or of several together, so that
-`hafwctl` needs no configuration to judge what the nodes' daemons say, and it judges by the
-kernel's deadlines before what a daemon believes. Of nodes that were not asked it repeats what they
-say of themselves (table ``reports``).
+Only the rows of `hafw.node.status.rows` are used, so `hafwctl` needs no configuration to judge
+what the daemons report. The kernel's deadlines count before what a daemon believes. For nodes that
+were not asked, the problems are those that they report themselves (table ``reports``).
 """
 
 from __future__ import annotations
 
-import re
-from typing import Any
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Any, NamedTuple
 
-from hafw.messages import HEARS_NOBODY
+from hafw.conditions import Condition, comparison, fitness, hafwd, leased, status
+from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.conditions.model import UNCLASSIFIED
+from hafw.node.status.condition_rows import (
+    CANNOT_FORWARD,
+    condition_columns,
+    condition_of,
+    problem_row,
+    unfit_of_report,
+)
 from hafw.node.status.differs import find_differences
-from hafw.node.status.remedies import FAILURE, LOOK, remedy_of, unfit_remedy
 
 CAUSE_CHARS_LONG = 60
 SAID_ABOVE = "as said above"
 REPORT_MS_MAX = 15_000.0
 """Three times as long as a node waits between two reports (`cluster.raft.reports.REPEAT_S`)."""
-
-NOBODY, NOT_KNOWN = "no node is ACTIVE", "not known who is ACTIVE"
 RETURNS_MIN = 3
-"""So often a link comes and goes in five minutes before it is said: a cable that is moved by hand
-does it once or twice."""
+"""How often a link must come back within five minutes to count as flapping. A cable that is moved
+by hand does so once or twice."""
 
-_ABSENT = re.compile(r"node \S+, segment (\S+): \S+ is missing")
+HOLDER_MISSING = frozenset(
+    kind.code
+    for kind in (
+        status.NO_ACTIVE_NODE,
+        status.NO_MAJORITY,
+        status.HOLDER_UNKNOWN,
+        status.GATES_UNKNOWN,
+    )
+)
+"""The codes for a group that has no ACTIVE node, or none that is known."""
 
 Row = dict[str, Any]
 Tables = dict[str, list[Row]]
-Problem = dict[str, str]
+Problem = dict[str, Any]
+
+
+class _Found(NamedTuple):
+    """A condition, the node or group that has it, and the daemon that raised it as an alarm."""
+
+    scope: str
+    condition: Condition
+    source: str = ""
+
+
+class _Minority(NamedTuple):
+    """A node that cannot reach a majority of the voters."""
+
+    node: str
+    voters: int
+    unreachable: list[str]
 
 
 def find_problems(tables: Tables, *, alone: bool = False) -> list[Problem]:
-    """Rows of ``scope`` (a node or a group), ``problem``, ``severity``
-    (`hafw.node.status.remedies`) and ``do``; empty means healthy. `alone`: of the nodes that were
-    asked, not of others."""
-    problems = _daemon_problems(tables)
-    for name in dict.fromkeys(row["group"] for row in tables["groups"]):
-        problems += _group_problems(name, tables)
-    problems += _fitness_problems(tables)
-    problems += _device_problems(tables)
-    problems += _peer_problems(tables)
-    problems += _sync_problems(tables)
-    problems += _policy_problems(tables)
-    unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
-    problems += [
-        _alarm_problem(row["node"], f"alarm of {row['source']}: ", row["alarm"])
-        for row in tables["alarms"]
-        if (row["node"], row["alarm"]) not in unfit  # Said already, as what it comes to.
+    """Return the rows of the table ``problems``; there are none if all is healthy.
+
+    With `alone`, only the problems of the nodes that were asked count.
+    """
+    found = [
+        _Found(row["node"], _daemon_condition(row))
+        for row in tables["daemons"]
+        if row["state"] != "up"
     ]
-    problems = _said_once(problems)
-    problems += _difference_problems(tables)
-    return problems if alone else problems + _others_problems(tables, problems)
+    for name in dict.fromkeys(row["group"] for row in tables["groups"]):
+        found += [_Found(name, condition) for condition in _group_conditions(name, tables)]
+    found += _fitness_problems(tables)
+    found += _device_problems(tables)
+    found += _peer_problems(tables)
+    found += _vote_problems(tables)
+    found += _sync_problems(tables)
+    found += _policy_problems(tables)
+    unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
+    found += [
+        _Found(row["node"], condition_of(row, "alarm"), row["source"])
+        for row in tables["alarms"]
+        if (row["node"], row["alarm"]) not in unfit  # Those are among the fitness problems.
+    ]
+    found = [*_without_repeated_errors(found), *_difference_problems(tables)]
+    problems = [problem_row(*each) for each in found]
+    return problems if alone else problems + _reported_problems(tables, problems)
 
 
-def _said_once(problems: list[Problem]) -> list[Problem]:
-    """A long cause that several problems of one scope have (``what: cause``) stands in the first
-    of them. The tables of daemons and alarms have it everywhere."""
-    said: dict[str, list[str]] = {}
-    shorter = []
-    for problem in problems:
-        scope, text = problem["scope"], problem["problem"]
-        before = said.setdefault(scope, [])
-        parts = text.split(": ")
-        for count in range(1, len(parts)):
-            cause = ": ".join(parts[count:])
-            if len(cause) >= CAUSE_CHARS_LONG and any(cause in each for each in before):
-                text = ": ".join([*parts[:count], SAID_ABOVE])
-                break
-        before.append(problem["problem"])
-        shorter.append({**problem, "problem": text})
-    return shorter
+def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:
+    """Replace a long error by `SAID_ABOVE` if an earlier problem of the same scope quotes it.
+
+    The tables of daemons and alarms keep the full text.
+    """
+    quoted: dict[str, list[str]] = {}
+    for scope, condition, source in found:
+        earlier = quoted.setdefault(scope, [])
+        for name, value in condition.fields.items():
+            if FIELD_TYPES[name] is FieldType.TEXT and len(text := str(value)) >= CAUSE_CHARS_LONG:
+                repeated = text if any(text in each for each in earlier) else ""
+                repeated = repeated or next((each for each in earlier if each in text), "")
+                earlier.append(text)
+                if repeated and name != "file":
+                    condition = condition.replace(**{name: text.replace(repeated, SAID_ABOVE)})
+        yield _Found(scope, condition, source)
 
 
-def _problem(scope: str, text: str, do: str = "", severity: str = FAILURE) -> Problem:
-    return {"scope": scope, "problem": text, "severity": severity, "do": do}
+def _daemon_condition(row: Row) -> Condition:
+    """Return the condition of a daemon that is not up."""
+    daemon, state, reason = row["daemon"], row["state"], row["reason"]
+    program = daemon if daemon == "hafwd" else f"hafw-{daemon}"
+    if row.get("stopped"):
+        return status.DAEMON_STOPPED(daemon=daemon, program=program, pid=row["pid"])
+    if state not in ("down", "silent"):
+        return status.DAEMON_NOT_READY(daemon=daemon, program=program, state=state, reason=reason)
+    if daemon == "hafwd":
+        return (status.HAFWD_DOWN if state == "down" else status.HAFWD_SILENT)(reason=reason)
+    kind = status.DAEMON_DOWN if state == "down" else status.DAEMON_SILENT
+    return kind(daemon=daemon, reason=reason)
 
 
-def _alarm_problem(node: str, source: str, alarm: str) -> Problem:
-    if _is_deaf(alarm):
-        text, _, do = alarm.rpartition(": ")
-        return _problem(node, text, f"on {node}: {do}")
-    severity, do = remedy_of(alarm)
-    return _problem(node, source + alarm, do, severity)
+# ---- groups ------------------------------------------------------------------------------------
 
 
-def _daemon_problems(tables: Tables) -> list[Problem]:
-    problems = []
-    for row in tables["daemons"]:
-        if row["state"] == "up":
-            continue
-        text = f"{_title(row['daemon'])} is {row['state']}"
-        do = ""
-        if "SIGSTOP" in row["reason"]:
-            do = f"on {row['node']}: kill -CONT {row['pid']}"
-        elif row["daemon"] == "hafwd" and row["state"] in ("down", "silent"):
-            do = f"on {row['node']}: systemctl restart hafwd; what it says: journalctl -u hafwd"
-        problems.append(
-            _problem(row["node"], text + (f": {row['reason']}" if row["reason"] else ""), do)
-        )
-    return problems
-
-
-def _title(daemon: str) -> str:
-    return daemon if daemon == "hafwd" else f"hafw-{daemon}"
-
-
-def _group_problems(name: str, tables: Tables) -> list[Problem]:
-    problems = []
+def _group_conditions(name: str, tables: Tables) -> Iterator[Condition]:
+    """Yield what is wrong with who holds the group: nobody, two nodes, or a disagreement."""
     rows = [row for row in tables["groups"] if row["group"] == name]
     asked = {row["node"] for row in rows}
-    # The kernel's word decides who is ACTIVE; leased's only where the gate cannot be read.
+    # The kernel decides who is ACTIVE; hafw-leased counts only where the gate cannot be read.
     active = [
         row["node"]
         for row in rows
@@ -119,61 +140,57 @@ def _group_problems(name: str, tables: Tables) -> list[Problem]:
     ]
     views = {row["node"]: row["holder"] for row in rows if row["holder"] is not None}
     elsewhere = {holder for holder in views.values() if holder != "-" and holder not in asked}
-    if not views:  # No leased was asked: the others' reports are all there is.
+    if not views:  # No hafw-leased was asked, so the peers' reports are all there is.
         elsewhere = {
             row["of"]
             for row in newest_reports(tables)
             if row["of"] not in asked and row["roles"].get(name) == "ACTIVE"
         }
     if len(active) > 1:
-        text = f"TWO ACTIVE NODES: {' and '.join(active)} have their gates open"
-        problems.append(_problem(name, text, f"on {active[-1]}: systemctl stop hafwd"))
+        yield comparison.SPLIT_BRAIN(peers=active, peer=active[-1])
     elif not (active or elsewhere or views) and len(asked) == 1 and rows[0]["gate"] is not None:
-        text = f"{NOT_KNOWN}: leased of {rows[0]['node']} cannot be asked"
-        problems.append(_problem(name, text, "on another node: hafwctl status"))
+        yield status.HOLDER_UNKNOWN(peer=rows[0]["node"])
+    elif not (active or elsewhere or views) and all(row["gate"] is None for row in rows):
+        yield status.GATES_UNKNOWN()
     elif not active and not elsewhere:
-        text = f"{NOBODY}: nobody's gate is open"
-        if lonely := _lonely(tables):
-            text = f"{NOT_KNOWN}: {lonely} hears no majority of the voters"
-        elif not views and all(row["gate"] is None for row in rows):
-            text = f"{NOT_KNOWN}: neither gates nor leased can be read"
-        problems.append(_problem(name, text, _no_majority(tables)))
-    problems += [
-        _problem(
-            name, f"leased of {row['node']} believes it is ACTIVE, but its gate is {row['gate']}"
+        yield _no_holder(tables)
+    for row in rows:
+        if row["role"] == "ACTIVE" and row["gate"] not in ("open", None):
+            yield status.ACTIVE_GATE_CLOSED(peer=row["node"], text=row["gate"])
+    for row in rows:
+        if row["gate"] == "open" and row["role"] != "ACTIVE":
+            yield status.BACKUP_GATE_OPEN(peer=row["node"], answers=row["role"] is not None)
+    if not _agree(views, without=_filtering_nodes(tables)):
+        yield comparison.HOLDER_DISPUTED(
+            text=", ".join(
+                f"{node} says {'nobody' if holder == '-' else holder}"
+                for node, holder in views.items()
+            ),
+            peers=[node for node in views if _agree(views, without={node})],
         )
-        for row in rows
-        if row["role"] == "ACTIVE" and row["gate"] not in ("open", None)
-    ]
-    problems += [
-        _problem(
-            name,
-            f"gate of {row['node']} is open, but its leased "
-            + ("cannot be asked" if row["role"] is None else "does not believe it is ACTIVE"),
-        )
-        for row in rows
-        if row["gate"] == "open" and row["role"] != "ACTIVE"
-    ]
-    deaf = {row["node"] for row in tables["alarms"] if _is_deaf(row["alarm"])}
-    if len({holder for node, holder in views.items() if node not in deaf}) > 1:
-        said = ", ".join(
-            f"{node} says {'nobody' if holder == '-' else holder}"
-            for node, holder in views.items()
-        )
-        problems.append(_problem(name, f"nodes disagree about the holder: {said}"))
-    return problems
 
 
-def _lonely(tables: Tables) -> str:
-    """The node that was asked, if others, which it does not hear, may have a majority."""
-    found = _unheard(tables)
+def _agree(views: dict[str, str], *, without: set[str]) -> bool:
+    """Return True if all nodes, except some, name the same holder."""
+    return len({holder for node, holder in views.items() if node not in without}) <= 1
+
+
+def _no_holder(tables: Tables) -> Condition:
+    """Return the condition of a group for which no node that was asked knows a holder."""
+    minorities, filtering = _minorities(tables), _filtering_nodes(tables)
+    # If a node's own packet filter drops the heartbeats, the other voters need no attention.
+    advised = next((at for at in minorities if at.node not in filtering), _Minority("", 0, []))
+    observer, voters, peers = advised
     asked = {row["node"] for row in tables["nodes"]}
-    return found[0][1] if found and not asked.issuperset(found[0][3]) else ""
+    if minorities and not asked.issuperset(minorities[0].unreachable):
+        # The voters that were not asked may have a majority and a holder.
+        peer = minorities[0].node
+        return status.NO_MAJORITY(peer=peer, observer=observer, voters=voters, peers=peers)
+    return status.NO_ACTIVE_NODE(observer=observer, voters=voters, peers=peers)
 
 
-def _unheard(tables: Tables) -> list[tuple[int, str, int, list[str]]]:
-    """Of each node that was asked: how many voters it does not hear, its name, how many there are,
-    and whom not. Empty if one hears a majority."""
+def _minorities(tables: Tables) -> list[_Minority]:
+    """Return the asked nodes, best connected first, if none reaches a majority of the voters."""
     found = []
     for row in tables["lease"]:
         voters = row["voters"] or []
@@ -181,148 +198,133 @@ def _unheard(tables: Tables) -> list[tuple[int, str, int, list[str]]]:
         missing = [name for name in voters if name != row["node"] and name not in peers]
         if len(voters) <= 2 or 2 * len(missing) < len(voters):
             return []
-        found.append((len(missing), row["node"], len(voters), missing))
-    return sorted(found)
+        found.append(_Minority(row["node"], len(voters), missing))
+    return sorted(found, key=lambda at: (len(at.unreachable), at.node))
 
 
-def _no_majority(tables: Tables) -> str:
-    """Whom to start, if no node that was asked hears enough voters; else empty."""
-    deaf = {row["node"] for row in tables["alarms"] if _is_deaf(row["alarm"])}
-    # With a deaf one nothing is wrong with the others, nor with the links.
-    found = [each for each in _unheard(tables) if each[1] not in deaf]
-    if not found:
-        return ""
-    _, node, count, missing = found[0]
-    return (
-        f"a majority of the {count} voters is needed, and {node} does not hear "
-        f"{' and '.join(missing)}: start them, or mend the links to them"
-    )
+def _filtering_nodes(tables: Tables) -> set[str]:
+    """Return the nodes whose own packet filter drops the heartbeats of their peers."""
+    codes = hafwd.CHAIN_DROPS_HEARTBEATS.code, hafwd.IPTABLES_DROPS_HEARTBEATS.code
+    return {row["node"] for row in tables["alarms"] if row.get("code") in codes}
 
 
-def _is_deaf(alarm: str) -> bool:
-    return alarm.startswith(HEARS_NOBODY)
+# ---- nodes -------------------------------------------------------------------------------------
 
 
-def _fitness_problems(tables: Tables) -> list[Problem]:
-    """Of the nodes that were asked."""
-    said = [
-        (row["of"], *unfit_remedy(row["of"], reason))
-        for row in tables["reports"]
-        if row["of"] == row["node"]
-        for reason in row["unfit"]
-    ]
-    return [
-        _problem(node, f"cannot forward: {text}", _with_router(do, tables))
-        for node, text, do in said
-    ]
+def _fitness_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the reasons why the nodes that were asked cannot forward."""
+    for row in tables["reports"]:
+        for reason in unfit_of_report(row) if row["of"] == row["node"] else ():
+            if reason.kind is UNCLASSIFIED:
+                yield _Found(row["of"], UNCLASSIFIED(text=CANNOT_FORWARD + reason.text))
+            elif reason.kind is fitness.DEFAULT_ROUTE_MISSING:
+                router = _default_router(tables, 6 if reason.fields["ipv6"] else 4)
+                yield _Found(row["of"], reason.replace(router=router))
+            else:
+                yield _Found(row["of"], reason)
 
 
-def _with_router(do: str, tables: Tables) -> str:
-    """leased does not know which router the other gateways have; their reports say it."""
-    if not do.endswith("via ROUTER"):
-        return do
-    six = "ip -6" in do
+def _default_router(tables: Tables, family: int) -> str:
+    """Return the default router that some gateway reports, or an empty string."""
     for row in newest_reports(tables):
-        for name in row["route_names"]:
-            hop = name.removeprefix("default via ")
-            # A link-local one needs a device, which has another name on each gateway.
-            if hop != name and (":" in hop) is six and not re.search("[, ]|^fe80:", hop):
-                return do.replace("ROUTER", hop)
-    family = "ip -6 route" if six else "ip route"
-    return f"{do} (ROUTER: see `{family}` on another gateway)"
+        for route in row["route_names"]:
+            with suppress(ValueError):  # Any other route, or one with several next hops.
+                router = ip_address(route.removeprefix("default via "))
+                # A link-local IPv6 router needs an interface, whose name differs by gateway.
+                if router.version == family and not (family == 6 and router.is_link_local):
+                    return str(router)
+    return ""
 
 
-def _device_problems(tables: Tables) -> list[Problem]:
-    problems = []
-    absent = {
-        (row["node"], at[1]) for row in tables["alarms"] if (at := _ABSENT.fullmatch(row["alarm"]))
+def _device_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the virtual MAC interfaces that are missing, down or without the gate."""
+    without_parent = {
+        (row["node"], row["fields"]["segment"])
+        for row in tables["alarms"]
+        if row.get("code") == hafwd.INTERFACE_MISSING.code
     }
     for row in tables["devices"]:
         if row["present"] is False:
-            if (row["node"], row["segment"]) in absent:
-                continue  # The missing interface is the problem.
-            text = f"virtual MAC device {row['device']} is missing"
+            if (row["node"], row["segment"]) in without_parent:
+                continue
+            kind = status.DEVICE_MISSING
         elif row["up"] and row["gated"] is False:
-            text = f"virtual MAC device {row['device']} is up WITHOUT the gate: it counts as open"
+            kind = status.DEVICE_UP_UNGATED
         elif row["present"] and row["gated"] is False:
-            text = f"virtual MAC device {row['device']} has no gate"
+            kind = status.DEVICE_UNGATED
         elif row["up"] is False:
-            text = f"virtual MAC device {row['device']} is down"
+            kind = status.DEVICE_DOWN
         else:
             continue
-        problems.append(_problem(row["node"], text))
-    return problems
+        yield _Found(row["node"], kind(interface=row["device"]))
 
 
-def _peer_problems(tables: Tables) -> list[Problem]:
-    problems = [
-        _problem(
-            row["node"],
-            f"no heartbeat from {row['peer']} on any link",
-            f"if {row['peer']} is up, there: journalctl -u hafwd",
-        )
-        for row in tables["peers"]
-        if not row["alive"]
-    ]
-    dead = {(row["node"], row["peer"]) for row in tables["peers"] if not row["alive"]}
-    problems += [
-        _problem(row["node"], f"no heartbeat from {row['peer']} on link {row['link']}")
-        for row in tables["links"]
-        if not row["alive"] and (row["node"], row["peer"]) not in dead
-    ]
-    problems += _flapping(tables["links"])
-    out = {
-        row["node"]: row["note"]
-        for row in tables["notes"]
-        if row["source"] == "voters" and "does not vote" in row["note"]
-    }
-    problems += [
-        _problem(row["node"], "may not vote yet", severity=LOOK)
-        if row["votes_in_ms"]
-        else _problem(row["node"], out.get(row["node"], "cannot vote"), "hafwctl cluster voters")
-        for row in tables["lease"]
-        if not row["may_vote"]
-    ]
-    return problems
-
-
-def _flapping(links: list[Row]) -> list[Problem]:
-    """Of each node that sees links come and go; whatever peers are behind them."""
+def _peer_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the peers and the links from which no heartbeats arrive, and links that flap."""
+    dead = [(row["node"], row["peer"]) for row in tables["peers"] if not row["alive"]]
+    for node, peer in dead:
+        yield _Found(node, status.PEER_UNREACHABLE(peer=peer))
     returns: dict[str, dict[str, int]] = {}
-    for row in links:
+    for row in tables["links"]:
+        if not row["alive"] and (row["node"], row["peer"]) not in dead:
+            yield _Found(row["node"], status.LINK_UNREACHABLE(peer=row["peer"], link=row["link"]))
         if row.get("returns", 0) >= RETURNS_MIN:
             counts = returns.setdefault(row["node"], {})
             counts[row["link"]] = max(counts.get(row["link"], 0), row["returns"])
-    return [
-        _problem(
-            node,
-            f"link{'s' if len(counts) > 1 else ''} {' and '.join(counts)} came and went "
-            f"{max(counts.values())} times in the last 5 minutes",
-            "look at cable, switch port and driver, at both ends: ip -s link; dmesg",
-            LOOK,
-        )
-        for node, counts in returns.items()
-    ]
+    for node, counts in returns.items():
+        most, several = max(counts.values()), len(counts) > 1
+        yield _Found(node, status.LINK_FLAPPING(links=counts, count=most, several=several))
 
 
-def _sync_problems(tables: Tables) -> list[Problem]:
-    problems = [
-        _problem(row["node"], f"not synced for group {row['group']}: {row['reason'] or 'unsaid'}")
-        for row in tables["sync"]
-        if not row["synced"]
-    ]
-    problems += [
-        _problem(
-            row["node"], f"{row['stale']} stale entries in group {row['group']}", severity=LOOK
-        )
-        for row in tables["sync"]
-        if row["synced"] and row["stale"]
-    ]
-    return problems
+def _vote_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the nodes that do not vote, with the voter set if they are not in it."""
+    outside = {
+        row["node"]: row["fields"]
+        for row in tables["notes"]
+        if row.get("code") == leased.NOT_A_VOTER.code
+    }
+    for row in tables["lease"]:
+        if not row["may_vote"] and row["votes_in_ms"]:
+            yield _Found(row["node"], status.VOTE_PENDING())
+        elif not row["may_vote"]:
+            fields = outside.get(row["node"], {"voter_set": 0, "peers": []})
+            yield _Found(row["node"], status.CANNOT_VOTE(**fields))
+
+
+def _sync_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the groups for which a node is not synced, or has stale entries."""
+    for row in tables["sync"]:
+        if not row["synced"]:
+            yield _Found(row["node"], status.NOT_SYNCED(group=row["group"], reason=row["reason"]))
+    for row in tables["sync"]:
+        if row["synced"] and row["stale"]:
+            yield _Found(row["node"], status.STALE_ENTRIES(group=row["group"], count=row["stale"]))
+
+
+def _policy_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield the nodes on which the newest policy is not in force."""
+    for row in tables["policy"]:
+        error, file = row["error"], row["file"] or ""
+        match row["state"]:
+            case "in force" | "recorded":
+                continue
+            case "kept":
+                generation = row.get("cluster_generation") or 0
+                condition = status.POLICY_KEPT(generation=generation, file=file, error=error)
+            case "gone":
+                condition = status.POLICY_GONE(error=error)
+            case "loading":
+                condition = status.POLICY_LOADING(error=error)
+            case _:
+                condition = status.POLICY_MISSING(file=file, error=error)
+        yield _Found(row["node"], condition)
+
+
+# ---- reports -----------------------------------------------------------------------------------
 
 
 def newest_reports(tables: Tables) -> list[Row]:
-    """Of each node what was heard last, by whoever was asked; what is old says nothing of now."""
+    """Return the newest report of each node, unless it is too old to describe the present."""
     newest: dict[str, Row] = {}
     for row in sorted(tables["reports"], key=lambda row: float(row["age_ms"])):
         if row["age_ms"] <= REPORT_MS_MAX:
@@ -330,87 +332,61 @@ def newest_reports(tables: Tables) -> list[Row]:
     return list(newest.values())
 
 
-def _difference_problems(tables: Tables) -> list[Problem]:
-    """What differs is a look: nothing moves for it, and people change one node after the other."""
+def _difference_problems(tables: Tables) -> Iterator[_Found]:
+    """Yield what differs between the nodes. Different policies are one problem of the cluster."""
     reports = newest_reports(tables)
-    problems = []
-    hashes = {row["of"]: row["policy"] for row in reports if row["policy"]}
     found = find_differences(reports)
-    if any(difference.what == "policy" for difference in found):
-        said = ", ".join(f"{node} {digest[:12]}" for node, digest in sorted(hashes.items()))
-        text = f"the nodes have different policies loaded: {said}"
-        do = next(difference.do for difference in found if difference.what == "policy")
-        problems.append(_problem("policy", text, do, LOOK))
-    problems += [
-        _problem(difference.node, difference.text, difference.do, LOOK)
-        for difference in found
-        if difference.what != "policy"
-    ]
-    return problems
+    if odd := next((at.condition.fields for at in found if at.what == "policy"), None):
+        hashes = sorted((row["of"], row["policy"][:12]) for row in reports if row["policy"])
+        text = ", ".join(f"{node} {digest}" for node, digest in hashes)
+        yield _Found(
+            "policy", comparison.POLICIES_DIFFER(text=text, peer=odd["peer"], other=odd["other"])
+        )
+    yield from (_Found(at.node, at.condition) for at in found if at.what != "policy")
 
 
-def _others_problems(tables: Tables, known: list[Problem]) -> list[Problem]:
-    """What nodes that were not asked say of themselves."""
+def _reported_problems(tables: Tables, known: list[Problem]) -> list[Problem]:
+    """Return the problems that the nodes which were not asked report, unless they are known."""
     asked = {row["node"] for row in tables["nodes"]}
-    said = {(problem["scope"], problem["problem"]) for problem in known}
+    seen = {(problem["scope"], problem["problem"]) for problem in known}
     judged = {row["group"] for row in tables["groups"] if row["holder"] is not None}
     problems = []
-    for row in newest_reports(tables):
-        if row["of"] in asked:
+    for report in newest_reports(tables):
+        if report["of"] in asked:
             continue
-        texts = [
-            _problem(p["scope"], p["problem"], p["do"], p["severity"])
-            for p in row["problem_texts"]
-            # Who is ACTIVE is known here as well as there, or better.
-            if not (p["scope"] in judged and p["problem"].startswith((NOBODY, NOT_KNOWN)))
+        # Who is ACTIVE is known here as well as there, or better.
+        rows = [
+            row | condition_columns(condition_of(row))
+            for row in report["problem_texts"]
+            if not (row["scope"] in judged and _lacks_holder(report, row))
         ]
-        problems += [p for p in texts if (p["scope"], p["problem"]) not in said]
-        left = row["problems"] - len(row["problem_texts"])
-        if left > 0:
-            text = f"{left} more problem{'s' if left > 1 else ''}"
-            problems.append(_problem(row["of"], text, f"on {row['of']}: hafwctl status"))
-        said |= {(problem["scope"], problem["problem"]) for problem in texts}
-    return problems + _fallen_silent(tables, asked)
+        problems += [row for row in rows if (row["scope"], row["problem"]) not in seen]
+        seen |= {(row["scope"], row["problem"]) for row in rows}
+        if (left := report["problems"] - len(report["problem_texts"])) > 0:
+            more = comparison.MORE_PROBLEMS(count=left, several=left > 1)
+            problems.append(problem_row(report["of"], more))
+    return problems + _missing_reports(tables, asked)
 
 
-def _fallen_silent(tables: Tables, asked: set[str]) -> list[Problem]:
-    """Nodes whose hafwd reported once, and whose leased is still heard."""
+def _lacks_holder(report: Row, problem: Row) -> bool:
+    """Return True if a peer's problem with a group is that it knows of no holder.
+
+    An older release sends no code. Unless it is ACTIVE itself, that is what it means.
+    """
+    kind = condition_of(problem).kind
+    if kind is UNCLASSIFIED:
+        return bool(report["roles"].get(problem["scope"]) != "ACTIVE")
+    return kind.code in HOLDER_MISSING
+
+
+def _missing_reports(tables: Tables, asked: set[str]) -> list[Problem]:
+    """Return the nodes whose hafwd has stopped reporting, although their heartbeats arrive."""
     ages: dict[str, float] = {}
     for row in tables["reports"]:
         ages[row["of"]] = min(ages.get(row["of"], row["age_ms"]), row["age_ms"])
     alive = {row["peer"] for row in tables["peers"] if row["alive"]}
     return [
-        _problem(
-            node,
-            f"its hafwd has not reported for {age_ms / 1e3:.0f} s",
-            f"on {node}: systemctl restart hafwd; what it says: journalctl -u hafwd",
-        )
+        problem_row(node, comparison.REPORTS_MISSING(age_s=age_ms / 1e3))
         for node, age_ms in sorted(ages.items())
         if age_ms > REPORT_MS_MAX and node in alive - asked
     ]
-
-
-def _policy_problems(tables: Tables) -> list[Problem]:
-    problems = []
-    for row in tables["policy"]:
-        severity, do = FAILURE, ""
-        match row["state"]:
-            case "in force" | "recorded":
-                continue
-            case "kept":
-                number = row.get("cluster_generation")
-                loaded = f"what was loaded from {row['file']}"
-                loaded = loaded if number is None else f"generation {number}"
-                text = f"the new policy failed, {loaded} is kept"
-                do = f"mend the file, then: hafwctl policy apply {row['file']}"
-            case "gone":
-                text = "the policy's tables are gone from the kernel"
-            case "loading":
-                text, severity = "the policy is being loaded", LOOK
-            case _:
-                text = "no policy is in force"
-                if row["file"]:
-                    do = f"mend the file, then: hafwctl policy apply {row['file']}"
-        text += f": {row['error']}" if row["error"] else ""
-        problems.append(_problem(row["node"], text, do, severity))
-    return problems

@@ -22,7 +22,7 @@ from hafw.conditions.model import UNCLASSIFIED
 from hafw.messages import Blocked, MoveRequest, Position, PositionReply
 from tests.unit.cluster.lease_bench import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
 
-OFF = fitness.FORWARDING_OFF(family=4, sysctl="net.ipv4.ip_forward")
+OFF = fitness.FORWARDING_OFF(ipv6=False)
 WHY = OFF.text
 UNFIT = OwnFaults(unfit=((1, OFF),))
 BARE = OwnFaults(unfiltered=True)

@@ -138,7 +138,7 @@ def test_stop_during_a_move_answers_it():
     ("target", "words"),
     [
         (1, "already the holder"),
-        (9, "node 9 is no candidate for group 1; candidates are nodes 1, 2"),
+        (9, "node 9 is no candidate for group 1; candidates are node 1, node 2"),
         (44, "node 44 is no candidate"),
     ],
 )

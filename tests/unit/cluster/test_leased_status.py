@@ -93,9 +93,7 @@ def test_absurd_era_of_a_peer_is_an_alarm():
     bench.beat(9, era=3)
     bench.beat(2, era=1004)
     [alarm] = status(bench).alarms
-    assert alarm.startswith(
-        "node 2 names era 1004, ours is 3: one of the two era files is damaged"
-    )
+    assert alarm.startswith("node 2 reports era 1004, but this node has era 3")
 
 
 def test_another_machine_with_this_id_is_an_alarm_for_a_second():

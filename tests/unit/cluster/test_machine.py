@@ -155,7 +155,7 @@ def test_a_machine_with_all_that_it_needs_is_fit():
         ),
         (
             netconf(2, VIRTUAL, on=False),
-            "hv7-lan forwards no IPv4: sysctl -w net.ipv4.conf.hv7-lan.forwarding=1",
+            "IPv4 forwarding is disabled on hv7-lan: sysctl -w net.ipv4.conf.hv7-lan.forwarding=1",
         ),
         (
             address(LAN, "192.0.2.1/24", kind=21),
@@ -171,7 +171,7 @@ def test_a_machine_with_all_that_it_needs_is_fit():
             address(LAN, "fe80::1/64", kind=21),
             "lan0 lacks a link-local address: ip addr add fe80::ff:fe00:1/64 dev lan0",
         ),
-        (link(VIRTUAL, "hv7-lan", UP, mac=LAN_MAC), "hv7-lan has another MAC: "),
+        (link(VIRTUAL, "hv7-lan", UP, mac=LAN_MAC), "hv7-lan has the wrong MAC address: "),
         (link(VIRTUAL, "hv7-lan", DOWN), "hv7-lan is down: "),
         (link(VIRTUAL, "hv7-lan", DOWN, kind=17), "hv7-lan is missing: "),
         (link(VIRTUAL, "other", UP), "hv7-lan is missing: "),
@@ -259,5 +259,5 @@ def test_a_segment_with_a_routers_next_hop_and_no_vip_is_needed_as_well():
     assert found.unfit() == ()
     found.take([ForwardingMessage(4, 4, False)])
     assert [str(why) for _, why in found.unfit()] == [
-        "dmz0 forwards no IPv4: sysctl -w net.ipv4.conf.dmz0.forwarding=1"
+        "IPv4 forwarding is disabled on dmz0: sysctl -w net.ipv4.conf.dmz0.forwarding=1"
     ]

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from hafw.conditions import fitness, hafwd, keys, leased, raftd, services, status, syncd
+from hafw.conditions.model import sentences
 from hafw.messages import PolicyFacts
 from hafw.node.status.facts import DaemonFacts, DeviceFacts, HostFacts
 from tests.unit.hafw.node_facts import OPEN, SHUT, healthy
@@ -25,14 +26,12 @@ class Cluster:
 
     def alarm(self, node, daemon, *conditions):
         if daemon == "hafwd":
-            return self.set(
-                node, alarms=[*self.nodes[node].alarms, *(old(node, c) for c in conditions)]
-            )
-        before = getattr(self.nodes[node], daemon)
-        return self.answer(node, daemon, alarms=before.alarms + [old(node, c) for c in conditions])
+            return self.set(node, conditions=[*self.nodes[node].conditions, *conditions])
+        every = [*getattr(self.nodes[node], daemon).conditions, *conditions]
+        return self.answer(node, daemon, alarms=sentences(every), conditions=every)
 
     def unfit(self, node, *reasons):
-        self.answer(node, "leased", unfit=[old(node, c) for c in reasons])
+        self.answer(node, "leased", unfit=sentences(reasons))
         return self.alarm(node, "leased", *reasons)
 
     def daemon(self, node, facts):
@@ -78,12 +77,6 @@ class Cluster:
         return self.set("gw1", host=HostFacts(**gw1)).set("gw2", host=HostFacts(**gw2))
 
 
-def old(node, c):
-    if c.code.startswith("interface_") and "segment" in c.fields:
-        return f"node {node}, {c}"
-    return str(c).replace(" (ROUTER: as on another gateway)", "")
-
-
 def _other_keys():
     cluster = Cluster().isolate("gw2").group("gw2", holder_id=0)
     for node in cluster.nodes:
@@ -127,7 +120,6 @@ def _flapping():
 _ROUTES = ("default via 198.51.100.254", "10.0.0.0/8 via 192.0.2.9")
 _LAN = {"segment": "lan", "interface": "lan0"}
 _DROPS_HEARTBEATS = hafwd.CHAIN_DROPS_HEARTBEATS(chain="inet my in", ports=[7410], isolated=True)
-_STOPPED = "the process is stopped (SIGSTOP or a debugger)"
 
 FAULTS = {
     "healthy": Cluster,
@@ -157,7 +149,7 @@ FAULTS = {
     "link cut": lambda: Cluster().cut("gw1", "gw2", "sync0"),
     "link flaps": _flapping,
     "forwarding off on the holder": lambda: Cluster().unfit(
-        "gw1", fitness.FORWARDING_OFF(family=4, sysctl="net.ipv4.ip_forward")
+        "gw1", fitness.FORWARDING_OFF(ipv6=False)
     ),
     "no default route": lambda: (
         Cluster()
@@ -202,7 +194,7 @@ FAULTS = {
     "leased frozen": lambda: (
         Cluster()
         .isolate("wit")
-        .daemon("wit", DaemonFacts("leased", "silent", 7, reason=_STOPPED))
+        .daemon("wit", DaemonFacts("leased", "silent", 7, stopped=True))
         .alarm("wit", "hafwd", hafwd.CHILD_NOT_ANSWERING(daemon="leased", pid=7, age_s=12.0))
     ),
     "node stopped": _stopped_node,

@@ -364,7 +364,7 @@ def test_one_node_that_cannot_be_asked_does_not_hide_the_others(monkeypatch):
         ("gw7", None),
     ]
     (alarm,) = [row for row in document["alarms"] if row["node"] == "gw7"]
-    assert alarm["alarm"].startswith("nothing is known of it: no node is named gw7")
+    assert alarm["alarm"].startswith("nothing is known about this node: no node is named gw7")
     assert any(row["scope"] == "gw7" for row in document["problems"])
     assert any(row["node"] == "gw2" for row in document["groups"]), "gathered directly"
     with pytest.raises(StateError, match="no node is named gw7"):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from hafw.cli.show.glance import glance
 from hafw.cli.show.layout import columns, fits, paragraph, records
+from hafw.conditions.hafwd import CHILD_EXITED
 from hafw.human import format_ago_s
 from hafw.node.status.document import merge, unknown_tables
 from hafw.node.status.facts import DaemonFacts, HeardFacts
@@ -100,7 +101,7 @@ def test_what_two_daemons_say_of_one_thing_is_one_problem():
     nodes = healthy()
     down = DaemonFacts("raftd", "down", reason=cause)
     nodes["gw1"] = replace(
-        nodes["gw1"], alarms=[f"hafw-raftd is down: {cause}"],
+        nodes["gw1"], conditions=[CHILD_EXITED(daemon="raftd", reason=cause)],
         daemons=[*nodes["gw1"].daemons[:3], down],
     )  # fmt: skip
     text = shown(document(nodes))

@@ -51,13 +51,12 @@ def test_the_manual_has_every_name_and_alert():
 
 def test_figures_are_those_of_the_status_and_the_unknown_has_none():
     node = facts("gw1", active=True)
-    said = replace(
-        node.leased, unfit=["no route for 3 s: add one"], counters={"bad_tag": 2, "x": 5}
-    )
+    said = replace(node.leased, unfit=["no route for 3 s"], counters={"bad_tag": 2, "x": 5})
     assert figures(replace(node, leased=said)).items() >= {
         "lease_left_seconds{group=main}": "0.08", "group_active{group=main}": "1", "fit{}": "0",
-        "unfit{reason=no route for some s}": "1", "sync_lag_datagrams{peer=gw2}": "2",
+        "unfit{reason=no route for # s}": "1", "sync_lag_datagrams{peer=gw2}": "2",
         "datagrams_refused_total{daemon=leased}": "2", "problems{severity=failure}": "1",
+        "conditions{code=unclassified,severity=failure}": "1",
     }.items()  # fmt: skip
     assert "group_held{group=main}" not in figures(replace(node, leased=None))
     assert not {"fit{}", "group_active{group=main}"} & figures(facts("wit")).keys()

@@ -1,24 +1,22 @@
-"""Alarms and refusals of leased name groups and nodes as cluster.yaml does."""
+"""hafw-leased names groups and nodes as cluster.yaml does."""
 
-import pytest
-
-from hafw.node.status.names import named
+from cluster.lease.events import LeaseParams
+from cluster.lease.handover import no_candidate
+from cluster.leased.status import in_words
+from hafw.human import make_epoch
 from tests.unit.hafw.node_facts import CONFIG
 
 
-@pytest.mark.parametrize(
-    ("said", "told"),
-    [
-        (
-            "group 1: held alone, node 2 does not answer",
-            "group main: held alone, gw2 does not answer",
-        ),
-        ("silent: nodes 1, 9", "silent: gw1, wit"),
-        ("node 7 is not heard", "node 7 is not heard"),
-        ("group 4: fetch", "group 4: fetch"),
-        ("hafwctl node undamp node 2", "hafwctl node undamp gw2"),
-        ("era 2 of set 1", "era 2 of set 1"),
-    ],
-)
-def test_numbers_become_names(said, told):
-    assert named(CONFIG, said) == told
+def test_alarms_and_refusals_have_the_names():
+    params = LeaseParams.from_config(CONFIG, "gw1")
+    assert [params.label(node) for node in (2, 7)] == ["gw2", "node 7"]
+    refusal = no_candidate(9, params.groups[0], params.label)
+    assert refusal == "wit is no candidate for group main; candidates are gw1, gw2"
+
+
+def test_the_log_of_leased_has_them_too():
+    facts = {"group": 1, "epoch": make_epoch(1, 1, 1), "target_id": 2, "why": "no carrier"}
+    assert in_words(CONFIG, facts) == {
+        "group": "main", "epoch": "1.1.1", "target": "gw2", "why": "no carrier"
+    }  # fmt: skip
+    assert in_words(CONFIG, {"group": 7, "to": 9}) == {"group": 7, "to": "wit"}

@@ -7,15 +7,18 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from hafw.cli.show.glance import first_line, glance
+from hafw.conditions import fitness
+from hafw.conditions.model import sentences
+from hafw.conditions.status import GATES_UNKNOWN, NO_ACTIVE_NODE
 from hafw.node.status import report_rows
+from hafw.node.status.condition_rows import problem_row
 from hafw.node.status.document import merge
 from hafw.node.status.facts import HeardFacts, HostFacts
 from hafw.node.status.report import GroupReport, NodeReport, ProblemReport
 from hafw.node.status.rows import build_tables
 from tests.unit.hafw.node_facts import CONFIG, document, facts, healthy, leased
 
-DROPS = "chain inet mine forward drops all new flows: nft 'add chain inet mine forward {}'"
-ROUTELESS = "no IPv{} default route, a peer has one: {} default via ROUTER"
+DROPS = fitness.CHAIN_DROPS_FLOWS(chain="inet mine forward")
 
 
 def shown(result):
@@ -23,14 +26,15 @@ def shown(result):
 
 
 def unfit(node, *reasons, **more):
-    status = structs.replace(leased(node, **more), unfit=[*reasons], alarms=[*reasons])
+    texts = sentences(reasons)
+    status = replace(leased(node, **more), unfit=texts, alarms=texts, conditions=[*reasons])
     return replace(facts(node, active=more.get("active", False)), leased=status)
 
 
 def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
     nodes = healthy()
     nodes["gw1"] = unfit("gw1", DROPS)
-    nodes["gw2"] = unfit("gw2", "hv1-lan is down: hafwd mends it", active=True, holder="gw2")
+    nodes["gw2"] = unfit("gw2", fitness.VMAC_DOWN(interface="hv1-lan"), active=True, holder="gw2")
     nodes["gw1"] = replace(
         nodes["gw1"],
         leased=structs.replace(nodes["gw1"].leased, groups=leased("gw1", holder="gw2").groups),
@@ -52,8 +56,8 @@ def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
 def test_of_several_groups_those_without_a_node_are_named(free, said):
     result = document(healthy())
     result["groups"] += [{**row, "group": "dmz"} for row in result["groups"]]
-    nobody = {"problem": "no node is ACTIVE: nobody's gate is open", "severity": "failure"}
-    result["problems"] = [{"scope": group, "do": "", **nobody} for group in free]
+    nobody = NO_ACTIVE_NODE(voters=0, observer="", peers=[])
+    result["problems"] = [problem_row(group, nobody) for group in free]
     assert first_line(result) == f"cluster lab: {said}"
 
 
@@ -67,13 +71,12 @@ def test_a_default_route_is_named_with_the_router_of_the_others():
     nodes = healthy()
     routes = ("default via 203.0.113.1", "default via fe80::1")
     nodes["gw1"] = replace(nodes["gw1"], host=HostFacts(routes=routes))
-    lacks = [ROUTELESS.format(4, "ip route add"), ROUTELESS.format(6, "ip -6 route add")]
+    lacks = [fitness.DEFAULT_ROUTE_MISSING(ipv6=ipv6, router="") for ipv6 in (False, True)]
     nodes["gw2"] = unfit("gw2", *lacks)
-    told = [row["do"] for row in document(nodes)["problems"] if "cannot forw" in row["problem"]]
+    told = [row["do"] for row in document(nodes)["problems"] if row["code"] == lacks[0].code]
     assert told == [
         "on gw2: ip route add default via 203.0.113.1",
-        "on gw2: ip -6 route add default via ROUTER "
-        "(ROUTER: see `ip -6 route` on another gateway)",
+        "on gw2: ip -6 route add default via ROUTER (ROUTER: as on another gateway)",
     ]
 
 
@@ -94,16 +97,12 @@ def test_a_node_that_is_cut_off_does_not_say_that_nobody_is_active():
 
 def test_what_a_cut_off_node_said_last_is_not_said_of_now():
     """It lost the group when it was cut off, and its last report is older."""
-    views = [
-        ProblemReport("main", "not known who is ACTIVE: neither gates nor leased can be read")
-    ]
+    views = [ProblemReport("main", GATES_UNKNOWN().text, code=GATES_UNKNOWN.code)]
     groups = [GroupReport("main", "ACTIVE", True)]
     last = NodeReport("gw2", "gateway", groups=groups, problems=views, problem_count=1)
     nobody = replace(facts("gw1"), leased=leased("gw1", holder="-"), heard=[HeardFacts(last, 9e3)])
     result = merge("lab", [build_tables(CONFIG, nobody)])
-    assert [row["problem"] for row in result["problems"]] == [
-        "no node is ACTIVE: nobody's gate is open"
-    ]
+    assert [row["code"] for row in result["problems"]] == ["no_active_node"]
     assert "gw2 was ACTIVE yes" in shown(result)
 
 

@@ -20,10 +20,13 @@ from hafw.cli.live.screen import Seen, View, screen
 from hafw.cli.show.causes import causes
 from hafw.cli.show.glance import glance
 from hafw.cli.status import _shown
+from hafw.conditions import comparison, fitness, keys
+from hafw.conditions import status as kinds
+from hafw.conditions.hafwd import CHAIN_DROPS_HEARTBEATS
 from hafw.config.load import load_cluster
 from hafw.doctor.told import told
 from hafw.kernel.nft_dead_ends import DeadEnd
-from hafw.messages import HEARS_NOBODY, MoveReply, decode_leased, encode_raft
+from hafw.messages import MoveReply, decode_leased, encode_raft
 from hafw.messages import encode as encode_message
 from hafw.metrics.catalogue import exposition, more_tables, samples_of
 from hafw.node.keepers.mover import Mover, Wish
@@ -32,11 +35,11 @@ from hafw.node.keepers.voters import VoterKeeper
 from hafw.node.local.client import _Question
 from hafw.node.local.raft_answers import accept_answer
 from hafw.node.machine.endpoints import PeerEndpoint, from_holder
+from hafw.node.status.condition_rows import problem_row
 from hafw.node.status.document import merge
 from hafw.node.status.facts import HeardFacts, HostFacts
 from hafw.node.status.peer_report import accept_report
 from hafw.node.status.raft_rows import group_rows, history_rows, member_rows
-from hafw.node.status.remedies import unfit_remedy
 from hafw.node.status.report import (
     BalanceReport,
     GroupReport,
@@ -69,15 +72,29 @@ DRILL = {
     "why": "",
     "report": "",
 }
+
+
+def reported(condition, scope="gw2"):
+    return ProblemReport(**problem_row(scope, condition))
+
+
+NO_CARRIER = fitness.NO_CARRIER(segment="lan", interface="lan0")
+PROBLEMS = [
+    NO_CARRIER,
+    kinds.DAEMON_STOPPED(program="hafw-syncd", daemon="syncd", pid=7),
+    kinds.LINK_UNREACHABLE(peer="gw1", link="sync0"),
+    keys.OTHER_KEYS(peer="wit", witness=True, daemon="leased"),
+    CHAIN_DROPS_HEARTBEATS(chain="ip a b", ports=[7410], isolated=True),
+]
 REPORT = NodeReport(
     "gw2", "gateway", "0.1.0",
     groups=[GroupReport("main", "BACKUP", False, "behind", 2)],
-    unfit=["lan0 is down"],
+    unfit=[str(NO_CARRIER)], unfit_conditions=[NO_CARRIER],
     policy=PolicyReport("in force", "ab", "cd", 3),
     routes=RouteReport("ab", len(ROUTES), ROUTES),
     defaults={4: True}, sizes={SIZE: 65536}, macs={"lan": "02:00:00:00:00:02"},
-    problems=[ProblemReport("gw2", "hafw-syncd is silent", "failure", "on gw2: kill -CONT 7")],
-    problem_count=1,
+    problems=[*map(reported, PROBLEMS)],
+    problem_count=len(PROBLEMS),
     endpoints=[PEER, PeerEndpoint("vpn", KEY, "[fe80::1%wan0]:1")],
     drills=[DRILL],
     balance={"main": BalanceReport(1, {"gw1": OwnerReport(0.5, 3, 4, 0.1, ["sync0"], "no")})},
@@ -93,7 +110,7 @@ TEXTS = [
     "2030-01-01T00:00", f"echo {MARK}", f"on gw2: echo {MARK}", f"on gw2: hafwctl status; {MARK}",
     f"on gw2: nft 'add chain inet hafw_policy {MARK} {{ policy accept; }}'",
     f"10.0.0.0/8 via $({MARK})", f"rule from all; {MARK}", f"default via {MARK}",
-    f"node gw2, link sync0: $({MARK}) is down", f"{HEARS_NOBODY}: {MARK}",
+    f"node gw2, link sync0: $({MARK}) is down", f"hears no other node: {MARK}",
     f"node gw2, link sync0: sync0 does not have the address 1; {MARK}",
     f"no heartbeat from `{MARK}` on link sync0",
     f"gateway `{MARK}` has other keys than the other nodes",
@@ -154,20 +171,36 @@ def test_endpoints_come_from_the_holder_alone(config, holder, taken):
 @pytest.mark.parametrize(
     "reason",
     [
-        "segment lan: no carrier on lan0.7",
-        "segment guest: there is no interface lan0.9",
-        "lan0 lacks 2001:db8::2/64: ip addr add 2001:db8::2/64 dev lan0",
-        "IPv6 forwarding is off: sysctl -w net.ipv6.conf.all.forwarding=1",
-        "no default route: ip route add default via 192.0.2.9",
-        DeadEnd("ip", "filter", "FORWARD", (4,)).why,
-        DeadEnd("inet", "mine", "forward", (4, 6)).why,
+        fitness.NO_CARRIER(segment="lan", interface="lan0.7"),
+        fitness.ADDRESS_MISSING(
+            segment="lan", interface="lan0", address="2001:db8::2/64", family=6
+        ),
+        fitness.DEFAULT_ROUTE_MISSING(ipv6=False, router="192.0.2.9"),
+        DeadEnd("ip", "filter", "FORWARD", (4,)).condition,
+        DeadEnd("inet", "mine", "forward", (4, 6)).condition,
     ],
 )
-def test_advice_that_this_release_gives_itself_is_passed_on(config, reason):
-    problem = ProblemReport("gw2", "cannot forward", "failure", unfit_remedy("gw2", reason)[1])
-    assert accepted(config, replace(REPORT, problems=[problem])).problems == [problem]
-    elsewhere = replace(problem, do=problem.do.replace("on gw2", "on gw1"))
-    [shown] = accepted(config, replace(REPORT, problems=[elsewhere])).problems
+def test_severity_and_remedy_of_a_peers_problem_come_from_the_local_catalogue(config, reason):
+    sent = replace(reported(reason), scope="gw1", severity="look", do="on gw1: reboot")
+    assert accepted(config, replace(REPORT, problems=[sent])).problems == [reported(reason)]
+
+
+@pytest.mark.parametrize(
+    ("sent", "code", "severity"),
+    [
+        (ProblemReport("gw2", "of an older release", "look", "reboot"), "unclassified", "look"),
+        (
+            ProblemReport("gw2", "of a later one", "odd", "reboot", "new"),
+            "unclassified",
+            "failure",
+        ),
+        (reported(comparison.SPLIT_BRAIN(peers=["gw1"], peer="gw1")), "unclassified", "failure"),
+        (reported(kinds.POLICY_MISSING(file="/a", error="")), "policy_missing", "failure"),
+    ],
+)
+def test_without_a_safe_remedy_the_operator_is_sent_to_the_peer(config, sent, code, severity):
+    [shown] = accepted(config, replace(REPORT, problems=[sent])).problems
+    assert (shown.problem, shown.code, shown.severity) == (sent.problem, code, severity)
     assert shown.do == "on gw2: hafwctl status"
 
 
@@ -244,6 +277,12 @@ def test_no_report_breaks_what_shows_it(config, seed):
 @pytest.mark.parametrize("text", TEXTS, ids=range(len(TEXTS)))
 def test_no_text_becomes_a_command(config, text):
     problems = [ProblemReport("gw2", text, "failure", text), ProblemReport(text, "a")]
+    problems += [
+        replace(reported(condition), fields=condition.fields | {name: text})
+        for condition in (*PROBLEMS, kinds.POLICY_MISSING(file="a", error="b"))
+        for name in condition.fields
+        if len(text) < 100
+    ]
     report = replace(REPORT, problems=problems, routes=RouteReport("b", 1, [text]))
     status = accept_answer(encode_raft(replace(raft("gw1"), alarms=[text])))
     heard = [HeardFacts(accepted(config, report), 1.0)]

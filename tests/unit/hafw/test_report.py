@@ -155,7 +155,9 @@ def test_repeated_rows_are_one_line_each_with_all_their_packets():
 
 
 def test_a_run_without_a_verdict_is_told_from_one_that_failed():
-    stood = changed(GATE, problem="no sample of the gates was taken for 80.0 ms, which is more")
+    stood = changed(
+        GATE, problem="no sample of the gates was taken for 80.0 ms, which is more", stalled=True
+    )
     run = judge_drill(changed(GOOD, gate=stood))
     assert unjudged(run)
     assert not run.passed
@@ -173,7 +175,7 @@ def test_a_run_without_a_verdict_is_told_from_one_that_failed():
 
 
 def test_a_run_without_a_verdict_is_made_again_once(monkeypatch):
-    stood = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms")
+    stood = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms", stalled=True)
     blind, good = judge_drill(changed(GOOD, gate=stood)), judge_drill(GOOD)
     bad = judge_drill(changed(GOOD, strict=[]))
     for made, wanted in (
@@ -209,7 +211,7 @@ def test_the_json_keys_are_a_contract():
     }  # fmt: skip
     assert set(drill["gate"]) == {
         "dual_ms", "possible_ms", "allowed_ms", "unguarded_ms", "samples", "sample_gap_p99_ms",
-        "sample_gap_max_ms", "possible_max_ms", "look_gap_max_ms", "spans", "problem",
+        "sample_gap_max_ms", "possible_max_ms", "look_gap_max_ms", "spans", "problem", "stalled",
     }  # fmt: skip
     assert set(drill["frames"]) == {
         "dual_ms", "allowed_ms", "apart", "injected", "forwarded", "problem"

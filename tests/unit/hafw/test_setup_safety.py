@@ -19,10 +19,12 @@ from hafw.cli.setup.fitting import closed_ssh_ports, for_witness, let_in, read_c
 from hafw.cli.setup.placing import own_files, place
 from hafw.cli.setup.token import encode_token
 from hafw.cli.setup.writing import rules_head
+from hafw.conditions import status
 from hafw.config.on_role_file import read_access_note, without_commands, write_access_problem
 from hafw.errors import RefusedError
 from hafw.kernel import sshd
 from hafw.kernel.logins import TcpSocket
+from hafw.node.status.condition_rows import problem_row
 from hafw.node.status.differs import find_differences
 from hafw.node.status.host import HostReader
 from hafw.node.status.report import NodeReport
@@ -223,14 +225,10 @@ def test_idle_connections_are_counted_before_tls_and_leave_room_for_a_node():
 
 @pytest.mark.parametrize("node", ["gw1", "gw2"])
 def test_a_policy_that_does_not_load_ends_the_waiting_with_its_error(monkeypatch, node):
-    def row(scope, text, severity="failure"):
-        return {"scope": scope, "problem": text, "severity": severity, "do": ""}
-
     document = {
-        "policy": [{"node": "gw1", "state": "loading", "error": "no tcp" * (node == "gw1")}],
         "problems": [
-            row("main", "no node is ACTIVE: nobody's gate is open"),
-            row(node, "the policy is being loaded: no tcp", "look"),
+            problem_row("main", status.GATES_UNKNOWN()),
+            problem_row(node, status.POLICY_LOADING(error="no tcp")),
         ],
     }
     monkeypatch.setattr(starting, "running_pid", lambda *_: 1)

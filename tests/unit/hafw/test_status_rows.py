@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from cluster.raft.state import encode
 from hafw.cli.status import _loop, _pretty, _replication, _survival
+from hafw.conditions import fitness, hafwd, status
+from hafw.conditions.model import UNCLASSIFIED
 from hafw.messages import (
     DampedStatus,
     LeasedStatus,
@@ -19,6 +21,7 @@ from hafw.messages import (
 from hafw.node.status.document import COLUMNS, merge
 from hafw.node.status.facts import DaemonFacts, DeviceFacts, GateFacts
 from hafw.node.status.rows import build_report, build_tables
+from tests.unit.hafw.faults import Cluster
 from tests.unit.hafw.node_facts import (
     ASSIGNMENT,
     CONFIG,
@@ -54,7 +57,7 @@ def test_a_rotation_is_a_note_and_two_are_an_alarm():
     nodes["gw1"] = replace(nodes["gw1"], syncd=both)
     (note,) = document(nodes)["notes"]
     assert note["source"] == "syncd"
-    assert "under way, accepted here: opens with keys 0 (00000007) and 1" in note["note"]
+    assert "under way, accepted here: decrypts with keys 0 (00000007) and 1" in note["note"]
     assert problems(nodes) == []
     other = structs.replace(both, opens_keys={0: 7, 1: 8})
     nodes["gw1"] = replace(nodes["gw1"], syncd=other)
@@ -75,7 +78,9 @@ def test_the_weaker_promise_of_two_nodes_is_a_note():
     assert not [n for n in build_tables(config, told)["notes"] if n["source"] == "quorum"]
     silent = build_tables(config, replace(told, leased=None))["notes"]
     assert [n["note"] for n in silent if n["source"] == "quorum"] == [note["note"]]
-    assert note["note"].endswith("if all links and segments between them are cut, both forward")
+    assert note["note"].endswith(
+        "if all links and segments between them are cut, both forward (split brain)"
+    )
 
 
 def test_a_node_asked_alone_says_that_its_peer_is_drained():
@@ -119,16 +124,15 @@ def test_a_long_cause_of_several_problems_is_said_once_for_each_node():
     for name in ("gw1", "gw2"):
         nodes[name] = replace(
             nodes[name],
-            alarms=[
-                f"the node's devices cannot be set up: {cause}",
-                f"the gate cannot be read: {cause}",
-                "the disk is full",
-                "the disk is full",
+            conditions=[
+                hafwd.METRICS_FAILED(error=cause),
+                status.GATE_UNREADABLE(error=cause),
+                *[UNCLASSIFIED(text="the disk is full")] * 2,
             ],
         )
     for name in ("gw1", "gw2"):
         assert [text for text in problems(nodes) if text.startswith(name)] == [
-            f"{name}: alarm of hafwd: the node's devices cannot be set up: {cause}",
+            f"{name}: alarm of hafwd: metrics: {cause}",
             f"{name}: alarm of hafwd: the gate cannot be read: as said above",
             f"{name}: alarm of hafwd: the disk is full",
             f"{name}: alarm of hafwd: the disk is full",
@@ -198,7 +202,7 @@ def test_nothing_of_a_silent_leased_is_shown_but_the_gate_is():
     assert row["gate"] == "open"
     assert problems(nodes) == [
         "gw1: hafw-leased is silent: the process is stopped",
-        "main: gate of gw1 is open, but its leased cannot be asked",
+        "main: the gate of gw1 is open, but its hafw-leased does not answer",
     ]
 
 
@@ -209,7 +213,7 @@ def test_accept_alone_is_not_active():
     nodes["gw2"] = replace(nodes["gw2"], leased=leased("gw2", holder="-"))
     nodes["wit"] = replace(nodes["wit"], leased=leased("wit", holder="-"))
     assert document(nodes)["groups"][0]["gate"] == "accept only"
-    assert problems(nodes) == ["main: no node is ACTIVE: nobody's gate is open"]
+    assert problems(nodes) == ["main: no node is ACTIVE: no gate is open"]
 
 
 def test_two_open_gates_are_the_first_thing_to_say():
@@ -218,7 +222,7 @@ def test_two_open_gates_are_the_first_thing_to_say():
         nodes["gw2"], gates={1: OPEN}, leased=leased("gw2", active=True, holder="gw2")
     )
     found = problems(nodes)
-    assert found[0] == "main: TWO ACTIVE NODES: gw1 and gw2 have their gates open"
+    assert found[0] == "main: SPLIT BRAIN: gw1 and gw2 are ACTIVE, with open gates"
     assert "main: nodes disagree about the holder: gw1 says gw1, gw2 says gw2, wit says gw1" in (
         found
     )
@@ -228,8 +232,8 @@ def test_a_belief_that_the_kernel_does_not_share_is_a_problem():
     nodes = healthy()
     nodes["gw1"] = replace(nodes["gw1"], gates={1: SHUT})
     assert problems(nodes) == [
-        "main: no node is ACTIVE: nobody's gate is open",
-        "main: leased of gw1 believes it is ACTIVE, but its gate is shut",
+        "main: no node is ACTIVE: no gate is open",
+        "main: hafw-leased on gw1 reports ACTIVE, but its gate is shut",
     ]
 
 
@@ -239,24 +243,27 @@ def test_one_node_alone_may_name_a_holder_elsewhere():
 
 def test_one_node_alone_that_knows_no_holder_is_not_healthy():
     nodes = {"gw2": replace(facts("gw2"), leased=leased("gw2", holder="-"))}
-    assert problems(nodes) == ["main: no node is ACTIVE: nobody's gate is open"]
+    assert problems(nodes) == ["main: no node is ACTIVE: no gate is open"]
 
 
 def test_an_unreadable_gate_is_not_taken_for_a_shut_one():
     nodes = {"gw1": replace(facts("gw1"), gates=None, leased=None)}
     assert document(nodes)["groups"][0]["gate"] is None
     assert problems(nodes) == [
-        "main: not known who is ACTIVE: neither gates nor leased can be read"
+        "main: not known who is ACTIVE: the gates cannot be read, and hafw-leased does not answer"
     ]
 
 
 @pytest.mark.parametrize(
     ("device", "text"),
     [
-        ((False, False, False), "virtual MAC device hv1-lan is missing"),
-        ((True, True, False), "virtual MAC device hv1-lan is up WITHOUT the gate: it counts as"),
-        ((True, False, False), "virtual MAC device hv1-lan has no gate"),
-        ((True, False, True), "virtual MAC device hv1-lan is down"),
+        ((False, False, False), "virtual MAC interface hv1-lan is missing"),
+        (
+            (True, True, False),
+            "virtual MAC interface hv1-lan is up WITHOUT the gate: it counts as",
+        ),
+        ((True, False, False), "virtual MAC interface hv1-lan has no gate"),
+        ((True, False, True), "virtual MAC interface hv1-lan is down"),
     ],
 )
 def test_devices(device, text):
@@ -310,10 +317,8 @@ def test_a_link_that_comes_and_goes_is_said_once_for_all_peers_behind_it():
 
 
 def test_what_keeps_a_node_from_forwarding_is_said_once():
-    why = "lan0 has lost 192.0.2.2/24: ip address add 192.0.2.2/24 dev lan0"
-    nodes = healthy()
-    told = structs.replace(leased("gw2"), unfit=[why], alarms=[why])
-    nodes["gw2"] = replace(nodes["gw2"], leased=told)
+    reason = fitness.ROUTE_MISSING(network="192.0.2.0/24", interface="lan0")
+    nodes, why = Cluster().unfit("gw2", reason).nodes, str(reason)
     text, command = why.split(": ")
     assert problems(nodes) == [f"gw2: cannot forward: {text}"]
     assert document(nodes)["problems"][0]["do"] == f"on gw2: {command}"
@@ -391,7 +396,15 @@ def test_a_note_is_shown_and_no_problem():
     nodes = healthy()
     nodes["gw1"] = replace(nodes["gw1"], notes=["a chain of others"])
     result = document(nodes)
-    assert result["notes"] == [{"node": "gw1", "source": "hafwd", "note": "a chain of others"}]
+    assert result["notes"] == [
+        {
+            "node": "gw1",
+            "source": "hafwd",
+            "note": "a chain of others",
+            "code": "unclassified",
+            "fields": {"text": "a chain of others"},
+        }
+    ]
     assert set(result["notes"][0]) == set(COLUMNS["notes"])
     assert result["healthy"]
 

@@ -3,7 +3,7 @@
 from msgspec import structs
 
 from hafw.messages import LinkStatus
-from hafw.node.status.differs import DIFFERS, Difference
+from hafw.node.status.differs import Difference
 from hafw.node.status.survival import survival_rows
 from tests.unit.hafw.node_facts import CONFIG, leased
 
@@ -86,7 +86,7 @@ def test_an_unsynced_successor_would_lose_flows():
 
 
 def test_a_successor_that_cannot_forward_is_none():
-    why = "net.ipv4.ip_forward is 0: sysctl -w net.ipv4.ip_forward=1"
+    why = "net.ipv4.ip_forward is 0"
     rows = survival_rows(CONFIG, "gw1", view("gw1"), {"gw2": [why], "wit": []})
     lost = {str(row["losing"]): row["why"] for row in rows if not row["survives"]}
     assert lost.keys() == {"gw1", "lan", "wan"}
@@ -104,7 +104,10 @@ def test_a_successor_that_differs_is_counted_by_what_it_costs():
     more = Difference("gw2", ("gw1",), "routes", "gw2 has the route X, which gw1 lacks", "")
     lacks = Difference("gw2", ("gw1",), "routes", "gw2 lacks the route X", "", loses=True)
     told = ask_with(policy, more)
-    assert told["gw1"] == (True, f"gw2 takes over, {DIFFERS} policy and routes")
+    assert told["gw1"] == (
+        True,
+        "gw2 takes over, which differs from the ACTIVE node in policy and routes",
+    )
     told = ask_with(policy, lacks)
     assert told["gw1"] == (False, "gw2 lacks the route X")
     assert told["gw2"] == (True, "gw1 stays ACTIVE")

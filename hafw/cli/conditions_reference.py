@@ -1,0 +1,95 @@
+"""Generate docs/reference/conditions.md from the catalogue of conditions.
+
+``python -m hafw.cli.conditions_reference`` writes the page, and a test checks that it is current.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from string import Formatter
+
+import click
+
+from hafw.conditions import catalogue, model
+from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.conditions.model import KINDS, Kind, Subject
+
+HEAD = """\
+# Conditions
+
+Generated from the catalogue (`python -m hafw.cli.conditions_reference`); do not edit.
+
+Every problem, alarm and note of [`hafwctl status`](status.md) is one of these conditions. Its
+`code` and the names in its `fields` are stable. Its text is for people and may change with any
+release, so programs should compare the code:
+
+```sh
+hafwctl status --json | jq '.problems[] | select(.code == "segment_no_carrier") | .fields'
+```
+
+The same codes appear in `hafwctl watch --json`, in the metric `hafw_conditions`, and in hafwd's
+log as the events `condition_raised` and `condition_cleared`.
+
+- A **failure** means that something is broken now, either forwarding or what should take over.
+- A **warning** means that everything works, but somebody should check. JSON and the metrics call
+  it `look`.
+- A **note** does not make the cluster unhealthy. `hafwctl status -v` lists the notes.
+
+A condition is about a node unless its row names a group or the cluster. `status` folds a condition
+under its root cause if one of those in the last column explains it. In the texts, capitals stand
+for fields, `[A]` is optional, and `[A or B]` is a choice.
+"""
+_COLUMNS = "| code | severity | text | what to do | fields | follows from |"
+
+
+def page() -> str:
+    """Return the whole page as Markdown."""
+    lines = [HEAD]
+    for module, title in catalogue.MODULES.items():
+        lines += _section(title, [KINDS[code] for code in catalogue.codes_of(module)])
+    lines += _section("From other releases", [model.UNCLASSIFIED])
+    lines += [
+        "During an upgrade, a peer or a daemon of another release may send a sentence without a",
+        "code that this release knows. It is a failure, unless a peer marks it as a warning.",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _section(title: str, kinds: list[Kind]) -> list[str]:
+    """Return the lines of a heading and its table."""
+    return [f"## {title}", "", _COLUMNS, "|" + " --- |" * 6, *map(_row, kinds), ""]
+
+
+def _row(kind: Kind) -> str:
+    """Return the table row of one kind of condition."""
+    subject = "" if kind.subject is Subject.NODE else f" ({kind.subject})"
+    causes = dict.fromkeys(rule.code for rule in kind.follows)
+    cells = (
+        f"`{kind.code}`",
+        kind.severity.name.lower() + subject,
+        _readable(kind.text),
+        _readable(kind.remedy),
+        ", ".join(kind.fields),
+        ", ".join(f"`{code}`" for code in causes),
+    )
+    return f"| {' | '.join(cells)} |"
+
+
+def _readable(template: str) -> str:
+    """Return a template with each placeholder in capitals."""
+    words = [
+        literal + (name.upper() if name and FIELD_TYPES[name] is not FieldType.FLAG else "")
+        for literal, name, _, _ in Formatter().parse(template)
+    ]
+    return "".join(words).replace("|", " or ")
+
+
+@click.command()
+@click.argument("file", type=Path, default=Path("docs/reference/conditions.md"))
+def main(file: Path) -> None:
+    """Write the page of all conditions to FILE."""
+    file.write_text(page())
+
+
+if __name__ == "__main__":
+    main()
