@@ -33,6 +33,29 @@ CHILD_NOT_STARTED = Kind(
     follows=[_WITHOUT_POLICY],
 )
 
+ACCTD_CRASHED = Kind(
+    "acctd_crashed", FAILURE, "accounting: hafw-acctd was down, records are missing: {reason}"
+)
+ACCTD_HANGS = Kind(
+    "acctd_hangs",
+    FAILURE,
+    "accounting: hafw-acctd hangs",
+    "on {node}: unless it waits for its disk, `kill -9 {pid}`",
+    inline=True,
+)
+CLASSD_CRASHED = Kind(
+    "classd_crashed", FAILURE, "hafw-classd was down, and fail modes applied: {reason}"
+)
+CLASSD_NOT_CONFIGURED = Kind(
+    "classd_not_configured", FAILURE, "hafw-classd does not know the policy's classifiers: {error}"
+)
+ROLE_ROUTE_REFUSED = Kind("role_route_refused", FAILURE, "{text}")
+"""hafw-roled cannot add or remove an address or a route of a group."""
+ROLE_COMMAND_FAILED = Kind("role_command_failed", FAILURE, "{text}")
+"""An `on_role` command or a systemd target has failed."""
+ROLE_COMMAND_FAILED_EARLIER = Kind("role_command_failed_earlier", NOTE, "{text}")
+"""An `on_role` command failed more than ten minutes ago, and has not succeeded since."""
+
 # ---- interfaces --------------------------------------------------------------------------------
 
 _UNFIT_INTERFACE = [
@@ -63,6 +86,42 @@ INTERFACE_ADDRESS_MISSING = Kind(
     "on {node}: `ip addr add {address} dev {interface}`",
     follows=_UNFIT_INTERFACE,
 )
+INTERFACE_RENAMED = Kind(
+    "interface_renamed",
+    FAILURE,
+    "{text} has the address of the missing interface {interface}; rename it "
+    "(ip link set {text} name {interface}) or correct cluster.yaml",
+)
+DEVICE_SETUP_FAILED = Kind(
+    "device_setup_failed", FAILURE, "the node's devices cannot be set up: {error}"
+)
+UNSAFE_GATE_REQUESTED = Kind(
+    "unsafe_gate_requested",
+    FAILURE,
+    "UNSAFE: started with HAFW_UNSAFE_GATE_ALWAYS_PASS: no exclusivity",
+)
+OWN_PACKETS_NOT_GATED = Kind(
+    "own_packets_not_gated",
+    FAILURE,
+    "a daemon bound to a VIP may speak beside the ACTIVE node: {reason}",
+)
+GROUP_DEVICE_UNUSABLE = Kind(
+    "group_device_unusable",
+    FAILURE,
+    "device {device}: {reason}, so its flows end here, or would at a takeover: bring it up",
+)
+GROUP_DEVICES_CLOSED = Kind("group_devices_closed", FAILURE, "devices of groups are shut: {error}")
+FORWARDING_NOT_SET = Kind("forwarding_not_set", FAILURE, "forwarding cannot be set: {error}")
+
+# ---- uplinks -----------------------------------------------------------------------------------
+
+_UPLINK = "uplink {uplink} by {interface} (ip route show table {table})"
+
+UPLINK_UP = Kind("uplink_up", NOTE, _UPLINK + " is up")
+UPLINK_DOWN = Kind("uplink_down", NOTE, _UPLINK + " takes no new flows: {reason}")
+UPLINK_ROUTE_REFUSED = Kind("uplink_route_refused", FAILURE, "{error}")
+"""The kernel has refused the default route of an uplink."""
+UPLINKS_NOT_SET_UP = Kind("uplinks_not_set_up", FAILURE, "uplinks cannot be set up: {error}")
 
 # ---- nftables ----------------------------------------------------------------------------------
 
@@ -88,6 +147,7 @@ FOREIGN_CHAINS_MAY_DROP = Kind(
     "other nftables chains may drop what the policy accepts: {text}",
     "`nft list ruleset`; accept there what hafw's policy does",
 )
+FOREIGN_CHAIN = Kind("foreign_chain", NOTE, "nftables chain of others: {text}")
 
 # ---- policy ------------------------------------------------------------------------------------
 
@@ -96,6 +156,57 @@ POLICY_ON_TRIAL = Kind(
     WARNING,
     "generation {generation} of the policy is on trial: undone in {left_s:.0f} s",
     "`hafwctl policy confirm`, or `hafwctl policy rollback`",
+)
+POLICY_DRIFTED = Kind("policy_drifted", FAILURE, "policy: {text}")
+"""The tables in the kernel differ from the policy that was loaded."""
+POLICY_CHANNEL_FAILED = Kind("policy_channel_failed", FAILURE, "{error}")
+"""hafwd cannot listen for the other gateways' policies and live lists."""
+LIVE_LISTS_REFUSED = Kind("live_lists_refused", FAILURE, "{error}")
+"""The kernel has refused the entries of a live list."""
+POLICY_GENERATION_LOST = Kind(
+    "policy_generation_lost",
+    FAILURE,
+    "Raft knows of a newer policy than any gateway that answers",
+    "start the one that has it, or: `hafwctl policy apply FILE`",
+    inline=True,
+)
+POLICY_RELOAD_REFUSED = Kind(
+    "policy_reload_refused",
+    FAILURE,
+    "the reload did not load {file}, because it lacks changes of the generation in force",
+    "`hafwctl policy diff`",
+    inline=True,
+)
+POLICY_NOT_STORED = Kind(
+    "policy_not_stored", FAILURE, "policy and live lists are not kept for a boot: {error}"
+)
+POLICY_STORE_DAMAGED = Kind(
+    "policy_store_damaged",
+    FAILURE,
+    "{file} is damaged, and no other gateway has told what it held",
+)
+POLICY_UNDONE = Kind("policy_undone", NOTE, "generation {generation} was undone: {reason}")
+POLICY_LOCAL = Kind(
+    "policy_local", NOTE, "its policy was loaded here alone; for all: `hafwctl policy apply FILE`"
+)
+POLICY_FILE_DIFFERS = Kind(
+    "policy_file_differs",
+    NOTE,
+    "{file} is not the policy in force[ ({error})]",
+    "`hafwctl policy diff`",
+    inline=True,
+)
+TRIAL_FLOWS_REMAIN = Kind(
+    "trial_flows_remain",
+    NOTE,
+    "flows that generation {generation} let in could not be ended",
+    "`hafwctl conntrack delete`",
+    inline=True,
+)
+ADDRESSES_BLOCKED = Kind(
+    "addresses_blocked",
+    NOTE,
+    "blocked addresses and networks: {count:,}; `hafwctl set list blocked`",
 )
 
 # ---- membership --------------------------------------------------------------------------------
@@ -108,6 +219,9 @@ GROUP_CANNOT_LEAVE = Kind(
 )
 VOTER_CHANGE_WAITING = Kind(
     "voter_change_waiting", WARNING, "the voters: {text}", "`hafwctl cluster voters`"
+)
+PLACEMENT_NOT_SAVED = Kind(
+    "placement_not_saved", FAILURE, "what Raft agreed on is not kept for the next start: {error}"
 )
 
 # ---- everything else ---------------------------------------------------------------------------
@@ -122,3 +236,5 @@ WG_MISSING = Kind(
     "`apt-get install wireguard-tools`",
 )
 METRICS_FAILED = Kind("metrics_failed", WARNING, "metrics: {error}")
+DEFAULT_METRICS_FAILED = Kind("default_metrics_failed", NOTE, METRICS_FAILED.text)
+"""The metrics endpoint has failed, but cluster.yaml does not ask for metrics."""

@@ -15,7 +15,7 @@ from hafw.kernel.nft_chains import foreign_base_chains
 from hafw.kernel.nft_tables import OWN_TABLES
 from hafw.keyring import read_key, read_key_file
 from hafw.node.keepers.keys import KEY_NAMES
-from hafw.node.keepers.programs import find_dead_ends
+from hafw.node.machine.blocked import find_dead_ends
 from hafw.node.status.remedies import FAILURE
 from hafw.paths import NodePaths
 from sync.peers.link_state import HEADERS_BYTES, SIZES

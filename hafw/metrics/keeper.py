@@ -15,6 +15,7 @@ from contextlib import ExitStack
 
 import structlog
 
+from hafw.conditions import Condition, hafwd
 from hafw.config.metrics import LOOPBACK, GraphiteConfig, MetricsConfig
 from hafw.config.model import ClusterConfig, listen_addresses
 from hafw.kernel.figures import conntrack_failures, conntrack_size, device_counts
@@ -23,6 +24,9 @@ from hafw.metrics.catalogue import Samples, exposition, more_tables, samples_of
 from hafw.metrics.endpoint import Endpoint, listening
 from hafw.metrics.graphite import plaintext, push
 from hafw.metrics.rules import RuleCounters
+from hafw.node.runtime.component import (
+    Component,
+)
 from hafw.node.status.document import Tables
 from hafw.node.status.facts import NodeFacts
 from hafw.node.status.rows import build_tables
@@ -31,7 +35,9 @@ FRESH_S = 0.9
 LISTEN_AGAIN_S = 5.0
 
 
-class MetricsKeeper:
+class MetricsKeeper(Component):
+    """The component that serves the Prometheus endpoint and pushes metrics to Graphite."""
+
     def __init__(
         self,
         config: ClusterConfig,
@@ -43,10 +49,10 @@ class MetricsKeeper:
         self._configured = config.metrics != MetricsConfig()
         self._endpoint = Endpoint(self.page)
         self._errors: dict[str, str] = {}
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._samples: Samples = []
         self._page, self._fresh_until = b"", 0.0
-        self._kept: socket.socket | None = None
+        self._netlink: socket.socket | None = None
         self._rules: RuleCounters | None = None
 
     async def run(self) -> None:
@@ -55,10 +61,10 @@ class MetricsKeeper:
         with ExitStack() as stack:
             async with asyncio.TaskGroup() as tasks:
                 if self._config.nodes[self._node].role == "gateway":
-                    self._kept = stack.enter_context(asking_socket())
+                    self._netlink = stack.enter_context(asking_socket())
                     if metrics.rules_max:
-                        kept = stack.enter_context(asking_socket())
-                        self._rules = RuleCounters(kept, metrics.rules_max)
+                        netlink = stack.enter_context(asking_socket())
+                        self._rules = RuleCounters(netlink, metrics.rules_max)
                         tasks.create_task(self._rules.run())
                 for address in listen_addresses(self._config, self._node):
                     tasks.create_task(self._listen(address, metrics.port))
@@ -66,15 +72,13 @@ class MetricsKeeper:
                     tasks.create_task(self._push(metrics.graphite))
                 await asyncio.Future()
 
-    def alarms(self) -> list[str]:
-        return list(self._errors.values()) if self._configured else []
-
-    def notes(self) -> list[str]:
-        """Who has not asked for metrics is not alarmed about them."""
-        return [] if self._configured else list(self._errors.values())
+    def conditions(self) -> list[Condition]:
+        """Return the errors as warnings, or as notes if cluster.yaml does not mention metrics."""
+        kind = hafwd.METRICS_FAILED if self._configured else hafwd.DEFAULT_METRICS_FAILED
+        return [kind(error=error) for error in self._errors.values()]
 
     async def page(self) -> bytes:
-        async with self._turn:
+        async with self._lock:
             if time.monotonic() >= self._fresh_until:
                 self._samples = samples_of(await self._tables())
                 self._page = exposition(self._config.name, self._node, self._samples).encode()
@@ -89,9 +93,9 @@ class MetricsKeeper:
             for name, port in self._config.nodes[self._node].segments.items()
             if port.device in counts
         ]
-        if self._kept:
+        if self._netlink:
             sizes = {which: conntrack_size(which) for which in ("count", "max")}
-            tables["conntrack"] = [sizes | conntrack_failures(self._kept)]
+            tables["conntrack"] = [sizes | conntrack_failures(self._netlink)]
         if self._rules and (policy := facts.policy):
             tables |= await self._rules.tables((policy.hash, policy.generation, policy.state))
         return tables
@@ -99,17 +103,21 @@ class MetricsKeeper:
     async def _listen(self, address: str, port: int) -> None:
         while True:
             try:
-                door = listening(address, port)
+                listener = listening(address, port)
                 break
             except OSError as error:
                 if error.errno == errno.EAFNOSUPPORT and address in LOOPBACK:
                     return
-                do = f"see who has it (ss -ltnp sport = {port}), or change metrics in cluster.yaml"
-                self._failed(address, f"cannot listen at {address} port {port}", error, do)
+                remedy = (
+                    f"see who has it (ss -ltnp sport = {port}), or change metrics in cluster.yaml"
+                )
+                self._record_failure(
+                    address, f"cannot listen at {address} port {port}", error, remedy
+                )
             await asyncio.sleep(LISTEN_AGAIN_S)
         self._errors.pop(address, None)
-        with door:
-            await self._endpoint.serve(door)
+        with listener:
+            await self._endpoint.serve(listener)
 
     async def _push(self, to: GraphiteConfig) -> None:
         prefix = f"{to.prefix}.{self._config.name}.{self._node}"
@@ -121,11 +129,13 @@ class MetricsKeeper:
                 self._errors.pop("graphite", None)
             except OSError as error:
                 what = f"Graphite at {to.host} port {to.port} is not reached"
-                self._failed("graphite", what, error, "start it, or mend metrics.graphite")
+                self._record_failure(
+                    "graphite", what, error, "start it, or correct metrics.graphite"
+                )
 
-    def _failed(self, key: str, what: str, error: OSError, do: str) -> None:
+    def _record_failure(self, key: str, what: str, error: OSError, remedy: str) -> None:
         why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-        text = f"metrics: {what} ({why or 'no answer'}): {do}"
+        text = f"{what} ({why or 'no answer'}): {remedy}"
         if text != self._errors.get(key):
-            self._log.warning("metrics_failed", error=text)
+            self._log.warning("metrics_failed", error=f"metrics: {text}")
         self._errors[key] = text

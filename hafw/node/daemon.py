@@ -4,7 +4,7 @@ Before all that, and before the larger part of hafw is imported, `hafw.node.forw
 it that nothing is forwarded without a policy.
 
 Errors an operator can act on are lines on stderr and exit code 1. Start-up refuses, in this
-order: a wrong configuration, an unknown node name, not being root, packages of different folders,
+order: a wrong configuration, an unknown node name, not being root, packages of different directories,
 a kernel that lacks something, a second instance.
 """
 
@@ -112,7 +112,7 @@ def _serve(
     from hafw.instance import claim_instance
     from hafw.logs import configure_logs
     from hafw.node.node import Node
-    from hafw.node.notify import Notifier, keep_notified
+    from hafw.node.notify import Notifier
     from hafw.node.run_folder import write_hafwd_record
 
     notifier = Notifier(os.environ)
@@ -129,8 +129,9 @@ def _serve(
 
         async def run() -> bool:
             node = Node(
-                config, config_file, name, paths, parts, cpus, log, unsafe_gate=unsafe, own=own
-            )
+                config, config_file, name, paths, parts, cpus, log,
+                unsafe_gate=unsafe, own=own, notifier=notifier,
+            )  # fmt: skip
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, node.stop, stop_children)
@@ -141,9 +142,7 @@ def _serve(
                 node.reload_policy(then=notifier.ready)
 
             loop.add_signal_handler(signal.SIGHUP, reload)
-            async with asyncio.TaskGroup() as group:
-                group.create_task(keep_notified(node, notifier))
-                await node.run()
+            await node.run()
             return node.stop_children
 
         log.info("hafwd_stopped", children_stopped=asyncio.run(run()))
@@ -152,15 +151,17 @@ def _serve(
 def check_one_folder() -> None:
     """hafw, cluster and sync have generic names: they must come from one installation.
     Raises StateError."""
-    folders: dict[str, Path] = {}
+    directories: dict[str, Path] = {}
     for package in ("hafw", "cluster", "sync"):
         spec = find_spec(package)
         if spec is None or spec.origin is None:
             raise StateError(f"the package {package} is not installed beside hafw")
-        folders[package] = Path(spec.origin).resolve().parent.parent
-    if len(set(folders.values())) > 1:
-        where = ", ".join(f"{package} in {folder}" for package, folder in folders.items())
+        directories[package] = Path(spec.origin).resolve().parent.parent
+    if len(set(directories.values())) > 1:
+        where = ", ".join(
+            f"{package} in {directory}" for package, directory in directories.items()
+        )
         raise StateError(
-            f"hafw's packages come from different folders ({where}); install hafw into an "
+            f"hafw's packages come from different directories ({where}); install hafw into an "
             "environment of its own and start it by its console scripts"
         )

@@ -1,7 +1,7 @@
 """Tell the other nodes of this one, and keep what they say. Shell; hafwd's.
 
 The report (`hafw.node.rounds`) is handed to hafw-raftd, which says when it is due
-(`cluster.raft.reports`); the same question brings what the others said. Without raftd, or beside
+(`cluster.raft.reports`); the same question brings what the others received. Without raftd, or beside
 one of a release that knows no reports, what is known grows old, and nothing else happens.
 """
 
@@ -16,6 +16,9 @@ from hafw.kernel.figures import conntrack_size
 from hafw.messages import ReportsReply, ReportsRequest
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
+from hafw.node.runtime.component import (
+    Component,
+)
 from hafw.node.status.facts import HeardFacts, HostFacts
 from hafw.node.status.host import HostReader
 from hafw.node.status.peer_report import accept_report
@@ -28,7 +31,7 @@ HOST_SHARE = 200
 On a busy machine it takes far longer by the clock, and what is mended would stay a problem."""
 
 
-class Reporter:
+class Reporter(Component):
     """Of one node."""
 
     def __init__(
@@ -42,47 +45,56 @@ class Reporter:
         self.refused = 0
         """The number of reports that were malformed, or not of their sender."""
         self._numbers: dict[int, int] = {}
-        self._heard: dict[int, tuple[NodeReport, float]] = {}
+        self._peer_reports: dict[int, tuple[NodeReport, float]] = {}
         """The last report of each node, and when it was made."""
 
-    async def look(self) -> None:
+    def counters(self) -> dict[str, int]:
+        """Return the peak of conntrack entries, and the number of invalid reports."""
+        return {"conntrack_peak": self.conntrack_peak, "reports_refused": self.refused}
+
+    async def read_host_if_due(self) -> None:
         """At the machine, if it is time."""
         if time.monotonic() >= self._host_due:
-            self.host, cpu_s = await asyncio.to_thread(self._read)
+            self.host, cpu_s = await asyncio.to_thread(self._read_host)
             self._host_due = time.monotonic() + max(HOST_S, HOST_SHARE * cpu_s)
 
-    def _read(self) -> tuple[HostFacts, float]:
+    def _read_host(self) -> tuple[HostFacts, float]:
         begun = time.thread_time()
         self.conntrack_peak = max(self.conntrack_peak, conntrack_size("count") or 0)
         return self._reader.read(), time.thread_time() - begun
 
-    async def tell(self, report: NodeReport) -> None:
-        await self._ask(
+    async def send(self, report: NodeReport) -> None:
+        await self._exchange(
             ReportsRequest(encode_report(report), change_number(report), self._numbers)
         )
 
-    async def hear(self) -> None:
+    async def receive(self) -> None:
         """What the others have said since."""
-        await self._ask(ReportsRequest(have=self._numbers))
+        await self._exchange(ReportsRequest(have=self._numbers))
 
-    async def _ask(self, request: ReportsRequest) -> None:
+    async def _exchange(self, request: ReportsRequest) -> None:
         answer = await self._raft.reports_async(request)
         if not isinstance(answer, Unavailable):
-            self._take(answer, time.monotonic())
+            self._store_reports(answer, time.monotonic())
 
-    def heard(self) -> list[HeardFacts]:
+    def peer_reports(self) -> list[HeardFacts]:
         now = time.monotonic()
-        return [HeardFacts(report, (now - at) * 1e3) for report, at in self._heard.values()]
+        return [HeardFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()]
 
-    def _take(self, answer: ReportsReply, now: float) -> None:
+    def _store_reports(self, answer: ReportsReply, now: float) -> None:
         peers = {node.id for name, node in self._config.nodes.items() if name != self._node}
-        for said in answer.reports:
-            if said.node_id not in peers or said.number == self._numbers.get(said.node_id):
+        for received in answer.reports:
+            if received.node_id not in peers or received.number == self._numbers.get(
+                received.node_id
+            ):
                 continue
-            self._numbers[said.node_id] = said.number
-            report = accept_report(self._config, said.node_id, said.report)
+            self._numbers[received.node_id] = received.number
+            report = accept_report(self._config, received.node_id, received.report)
             if report is None:  # Restarted, maybe as another release: what it said is void.
-                self._heard.pop(said.node_id, None)
-                self.refused += bool(said.report)
+                self._peer_reports.pop(received.node_id, None)
+                self.refused += bool(received.report)
             else:
-                self._heard[said.node_id] = report, now - max(said.age_ms, 0.0) / 1e3
+                self._peer_reports[received.node_id] = (
+                    report,
+                    now - max(received.age_ms, 0.0) / 1e3,
+                )

@@ -1,47 +1,45 @@
-"""Once a second hafwd asks the other daemons: who hangs, and what should Raft and the other nodes
-know of this one? Shell.
+"""Poll the main daemons on every tick, and send this node's report to the other nodes. Shell.
 
-To judge the node for its report costs more than all the questions. So that is done when something
-that the verdict rests on has changed (`said_by`), and else seldom; between, the last report is
-repeated with new figures of traffic.
+Building the report costs more than the polls. So it is rebuilt only when something that it depends
+on has changed, and otherwise every `REBUILD_S`. In between, the last report is sent again with new
+traffic figures.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
-from hafw.node.local.beat import beat
+from hafw.node.children import Children
+from hafw.node.generations.keeper import GenerationKeeper
+from hafw.node.keepers.raft_relay import RaftRelay
 from hafw.node.local.client import Unavailable
-from hafw.node.machine.endpoints import from_holder
+from hafw.node.machine.endpoints import EndpointMemory, from_holder
+from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
+from hafw.node.reporter import Reporter
+from hafw.node.runtime.component import ON_TICK, LeasedPolled, NextPass, Publish, Reconciler
 from hafw.node.status.gather import read_traffic
 from hafw.node.status.report import NodeReport
 from hafw.node.status.rows import build_report
-from hafw.node.supervisor import SetWanted
+from hafw.node.status.weights import WeightKeeper
+from hafw.report.keeper import DrillKeeper
 
-if TYPE_CHECKING:
-    from hafw.node.node import Node
-
-RECENT_S = 2.5
 REPORT_S = 3.5
-"""With the rest of a round, less than `cluster.raft.reports.SILENT_S`."""
-JUDGE_S = 20.0
+"""The time between two reports. Plus one tick, it is below `cluster.raft.reports.SILENT_S`."""
+REBUILD_S = 20.0
 WEIGHTS_PAUSE_S = 0.01
-"""Between two groups: a Unix socket may queue fewer datagrams than there are groups."""
-RAFT_WAIT_S = 5.0
-"""How long raftd leaves the CPU to what makes the node forward, at the start of hafwd."""
-
-Said = tuple[
-    LeasedStatus | Unavailable, SyncdStatus | Unavailable | None, RaftStatus | Unavailable
-]
+"""The pause after each group's weights: a Unix socket may queue fewer datagrams than that."""
 
 
 def said_by(answer: LeasedStatus | SyncdStatus | RaftStatus | Unavailable | None) -> object:
-    """What the other nodes should learn at once: nothing that changes at rest. Pure."""
+    """Return a comparable value of those parts of a daemon's status that peers must learn at once.
+
+    The value stays equal while the cluster is at rest. Pure.
+    """
     match answer:
         case LeasedStatus():
             return (
@@ -59,90 +57,108 @@ def said_by(answer: LeasedStatus | SyncdStatus | RaftStatus | Unavailable | None
             return answer.pid, answer.alarms, answer.digest
         case None:
             return None
-    return object()  # Like nothing else: why it does not answer is looked at each time.
+    return object()  # Equal to nothing: why a daemon does not answer is examined every time.
 
 
-class Rounds:
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._last: tuple[float, Said] | None = None
-        self._reported: object = None
-        self._judged = NodeReport(node.name)
-        self._report_at = self._judge_at = 0.0
-        self._raftd_at: float | None = time.monotonic() + RAFT_WAIT_S
+class DaemonPoller(Reconciler):
+    """The component that polls the main daemons, passes their answers on and sends the report."""
 
-    def recent(self) -> Said | None:
-        """The last answers, unless a round is held up."""
-        return self._last[1] if self._last and time.monotonic() < self._last[0] else None
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        status: StatusCollector,
+        daemons: DaemonClients,
+        children: Children,
+        generations: GenerationKeeper,
+        relay: RaftRelay,
+        reporter: Reporter,
+        drills: DrillKeeper,
+        weights: WeightKeeper,
+        endpoints: EndpointMemory,
+        publish: Publish,
+    ) -> None:
+        super().__init__()
+        self._config, self._node, self._status = config, node, status
+        self._daemons, self._children, self._generations = daemons, children, generations
+        self._relay, self._reporter, self._drills = relay, reporter, drills
+        self._weights, self._endpoints, self._publish = weights, endpoints, publish
+        self._is_gateway = config.nodes[node].role == "gateway"
+        # Shares of flows and the peers of tunnels must be current in every report.
+        self._always_rebuild = bool(weights.groups) or any(
+            device.group for device in config.devices.values()
+        )
+        self._report = NodeReport(node)
+        self._built_from: object = None
+        self._send_at = self._rebuild_at = 0.0
 
-    async def run(self) -> None:
-        """Until cancelled."""
-        node = self._node
-        # Shares of flows and the peers of tunnels are wanted as they are now.
-        eager = node.weights.groups or any(at.group for at in node.config.devices.values())
-        while True:
-            begun = time.monotonic()
-            said = await self._ask()
-            self._last = begun + RECENT_S, said
-            node.classifiers.policy_changed()
-            await node.reporter.look()
-            signs = (*map(said_by, said), self._own_signs())
-            if eager or signs != self._reported or begun >= self._judge_at:
-                self._judged = build_report(node.config, node.answers.facts_of(*said))
-                # The end of a problem is to be known at once, whatever it came of.
-                self._reported = None if self._judged.problem_count else signs
-                self._judge_at = begun + JUDGE_S
-                await self._report(self._judged, said[2])
-            elif begun >= self._report_at:
-                traffic = read_traffic(node.config, node.name)
-                await self._report(replace(self._judged, traffic=traffic), said[2])
-            await beat()
+    async def reconcile(self) -> NextPass:
+        """Poll the daemons, and send the node's report if it has changed or is due."""
+        begun = time.monotonic()
+        answers = await self._poll()
+        self._daemons.remember(answers, asked_at=begun)
+        await self._reporter.read_host_if_due()
+        inputs = (*map(said_by, answers), self._own_fingerprint())
+        if self._always_rebuild or inputs != self._built_from or begun >= self._rebuild_at:
+            self._report = build_report(self._config, self._status.facts_of(*answers))
+            # Rebuild on every tick while there is a problem, so that its end is known at once.
+            self._built_from = None if self._report.problem_count else inputs
+            self._rebuild_at = begun + REBUILD_S
+            await self._send(self._report, answers.raft)
+        elif begun >= self._send_at:
+            traffic = read_traffic(self._config, self._node)
+            await self._send(replace(self._report, traffic=traffic), answers.raft)
+        return ON_TICK
 
-    def _own_signs(self) -> object:
-        node, policy = self._node, self._node.policy
+    def _own_fingerprint(self) -> object:
+        """Return a comparable value of those parts of hafwd's state that the report shows."""
+        policy = self._generations.policy
         return (
-            node.alarms(), node.reporter.host, [*node.drills.told], node.generations.gateway.error,
+            self._status.alarms(), self._reporter.host, [*self._drills.summary],
+            self._generations.gateway.error,
             policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
         )  # fmt: skip
 
-    async def _ask(self) -> Said:
-        node = self._node
-        leased = await node.client.ask_leased_async()
-        node.leased = None if isinstance(leased, Unavailable) else leased
-        if self._raftd_at is not None and (node.leased or time.monotonic() >= self._raftd_at):
-            self._raftd_at = None
-            node.tell(SetWanted("raftd", wanted=True))
-        raft = await node.raft.status_async()
-        if node.is_gateway:
-            await node.generations.look(node.leased, raft)
+    async def _poll(self) -> DaemonAnswers:
+        """Ask each main daemon for its status, and pass the answers to the components."""
+        daemons, children = self._daemons, self._children
+        leased = await daemons.client.ask_leased_async()
+        daemons.leased = None if isinstance(leased, Unavailable) else leased
+        self._publish(LeasedPolled(daemons.leased))
+        raft = await daemons.raft.status_async()
+        if self._is_gateway:
+            await self._generations.on_daemons_polled(daemons.leased, raft)
         if not isinstance(leased, Unavailable):
-            node.answered("leased")
-            node.keep_punctual(leased)
+            children.record_answer("leased")
         if not isinstance(raft, Unavailable):
-            node.answered("raftd")
+            children.record_answer("raftd")
             if not isinstance(leased, Unavailable):
-                await node.relay.look(leased, raft)
-        syncd = await node.client.ask_syncd_async() if node.wants_syncd else None
+                await self._relay.on_daemons_polled(leased, raft)
+        syncd = await daemons.ask_syncd()
         if isinstance(syncd, SyncdStatus):
-            node.answered("syncd")
-        return leased, syncd, raft
+            children.record_answer("syncd")
+        return DaemonAnswers(leased, syncd, raft)
 
-    async def _report(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
-        node, self._report_at = self._node, time.monotonic() + REPORT_S
+    async def _send(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
+        """Send the report, and update tunnel endpoints and weights from the peers' reports."""
+        self._send_at = time.monotonic() + REPORT_S
         if not isinstance(raft, Unavailable):
-            await node.reporter.tell(replace(report, endpoints=node.tunnels.memory.told()))
-            groups = node.leased.groups if node.leased else []
+            await self._reporter.send(replace(report, endpoints=self._endpoints.told()))
+            groups = self._daemons.leased.groups if self._daemons.leased else []
             holders = {group.group: group.holder_id for group in groups}
-            for heard in node.reporter.heard():
-                sender, endpoints = heard.report.node, heard.report.endpoints
-                node.tunnels.memory.heard(from_holder(node.config, holders, sender, endpoints))
-        if node.weights.groups:
-            if not isinstance(raft, Unavailable):
-                await asyncio.to_thread(node.weights.learn, raft)
-            if node.wants_syncd:
-                node.weights.compare(report, node.reporter.heard(), now=time.monotonic())
-                for weights in node.weights.messages(
-                    node.policy.least_packets, node.policy.flows_stay
-                ):
-                    node.client.tell_weights(weights)
-                    await asyncio.sleep(WEIGHTS_PAUSE_S)
+            for peer in self._reporter.peer_reports():
+                sender, endpoints = peer.report.node, peer.report.endpoints
+                self._endpoints.heard(from_holder(self._config, holders, sender, endpoints))
+        if self._weights.groups:
+            await self._update_weights(report, raft)
+
+    async def _update_weights(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
+        """Compute each gateway's share of the balanced groups, and tell hafw-syncd."""
+        weights, policy = self._weights, self._generations.policy
+        if not isinstance(raft, Unavailable):
+            await asyncio.to_thread(weights.learn, raft)
+        if self._daemons.has_syncd:
+            weights.compare(report, self._reporter.peer_reports(), now=time.monotonic())
+            for message in weights.messages(policy.least_packets, policy.flows_stay):
+                self._daemons.client.tell_weights(message)
+                await asyncio.sleep(WEIGHTS_PAUSE_S)

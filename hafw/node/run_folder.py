@@ -8,24 +8,30 @@ started again. Shell.
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+import structlog
 
+from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.instance import Instance, running_pid, write_atomically
-from hafw.node.local.beat import beat
-from hafw.node.supervisor import ChildReport, ChildState, SetWanted
+from hafw.node.children import Children
+from hafw.node.keepers.policy_care import PolicyCare
+from hafw.node.local.server import ApiServer
+from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    ON_TICK,
+    NextPass,
+    Reconciler,
+)
+from hafw.node.supervisor import ChildReport, ChildState
 from hafw.paths import NodePaths
 
-if TYPE_CHECKING:
-    from hafw.node.node import Node
-
-
-CALM_BEATS = 4
-"""So many looks are left out while the folder stays as it is."""
+SKIPPED_TICKS = 4
+"""How many checks in a row are skipped while the directory's mtime stays the same."""
 
 
 def write_hafwd_record(paths: NodePaths, config_file: Path, cluster: str) -> None:
@@ -64,37 +70,65 @@ class ChildFiles:
         return None
 
 
-async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:
-    """Until cancelled."""
-    files = ChildFiles(node.paths)
-    while True:
-        before = _stamps(node)
-        with suppress(StateError):  # E.g. a full /run: tried again soon.
-            if not own.in_place():
-                own.renew()
-                write_hafwd_record(node.paths, config_file, node.config.name)
-                node.said_removed("the files of hafwd")
-                node.policy_care.load_again()  # Its records are gone as well.
-            if not node.paths.hafwd_socket.exists():
-                await node.api.bind_again()
-        reports = list(node.reports().values())
-        # One after the other: leased hands over, for which syncd must still run.
-        if not any(report.state is ChildState.STOPPING for report in reports):
-            for report in reports:
-                if files.lost(report):
-                    node.said_removed(f"the files of hafw-{report.name}")
-                    node.tell(SetWanted(report.name, False, "its files were removed"))
-                    node.tell(SetWanted(report.name, True))
-                    break
-        await beat()
-        for _ in range(CALM_BEATS):
-            if before is None or before != _stamps(node):
-                break
-            await beat()
+class RunDirectory(Reconciler):
+    """The component that restores the daemons' files in the run directory if they are deleted."""
 
+    def __init__(
+        self,
+        config: ClusterConfig,
+        config_file: Path,
+        paths: NodePaths,
+        own: Instance,
+        children: Children,
+        api: ApiServer,
+        policy: PolicyCare,
+        repairs: Mended,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._cluster, self._config_file, self._paths = config.name, config_file, paths
+        self._own, self._children, self._api, self._policy = own, children, api, policy
+        self._repairs, self._log = repairs, log
+        self._child_files = ChildFiles(paths)
+        self._mtime_ns: int | None = None
+        self._skips_left = 0
 
-def _stamps(node: Node) -> object:
-    """Another value if a file was made or removed in the folder."""
-    with suppress(OSError):
-        return os.stat(node.paths.run).st_mtime_ns
-    return None
+    async def reconcile(self) -> NextPass:
+        """Recreate hafwd's own files, and restart a child daemon whose files are gone."""
+        mtime_ns = None
+        with suppress(OSError):
+            mtime_ns = os.stat(self._paths.run).st_mtime_ns
+        if mtime_ns is not None and mtime_ns == self._mtime_ns and self._skips_left:
+            self._skips_left -= 1
+            return ON_TICK
+        self._mtime_ns, self._skips_left = mtime_ns, SKIPPED_TICKS
+        with suppress(StateError):  # For example a full /run; the next pass tries again.
+            await self._restore_own_files()
+        self._restart_one_child()
+        return ON_TICK
+
+    async def _restore_own_files(self) -> None:
+        """Recreate hafwd's lock, records and socket if they are missing. Raises StateError."""
+        if not self._own.in_place():
+            self._own.renew()
+            write_hafwd_record(self._paths, self._config_file, self._cluster)
+            self._record_repair("the files of hafwd")
+            self._policy.load_again()  # The records of the loaded policy are gone as well.
+        if not self._paths.hafwd_socket.exists():
+            await self._api.bind_again()
+
+    def _restart_one_child(self) -> None:
+        """Restart the first main daemon that has lost its files, unless one is stopping."""
+        reports = self._children.main_reports()
+        # One at a time: hafw-leased hands its groups over, for which hafw-syncd must still run.
+        if any(report.state is ChildState.STOPPING for report in reports):
+            return
+        if lost := next(filter(self._child_files.lost, reports), None):
+            self._record_repair(f"the files of hafw-{lost.name}")
+            self._children.restart(lost.name)
+
+    def _record_repair(self, what: str) -> None:
+        """Raise a warning, and log, that somebody has removed these files."""
+        text = f"somebody removed {what} in {self._paths.run}: recreated; is it in tmpfiles.d?"
+        if times := self._repairs.add(what, text, now=time.monotonic()):
+            self._log.error("mended", what=what, text=text, times=times)

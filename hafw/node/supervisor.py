@@ -1,21 +1,25 @@
-"""Which child to start, stop or give up waiting for, and when. Pure core.
+"""Decide which child daemon to start, stop or give up waiting for, and when. Pure core.
 
-Theory of operation. Each child is in one of three states::
+Each child is in one of three states::
 
             start, adopt            exit
-    DOWN ───────────────▶ UP ───────────────▶ DOWN (wait `backoff`, then start again)
-                           │ no longer wanted, or the supervisor stops
+    DOWN ───────────────▶ UP ───────────────▶ DOWN (wait for the back-off, then start again)
+                           │ no longer wanted, a restart, or the supervisor stops
                            ▼
                         STOPPING ── exit ──▶ DOWN
 
-Restart: the first at once, then after 0.1 s doubling to 5 s; a child that was up for 10 s counts
-as well again. A child that hangs is not killed: its lease ends in the kernel, and a process that
-someone stopped in a debugger must still be there afterwards. It raises an alarm once it has not
-answered for 5 s.
+The first restart is immediate; then the back-off doubles from 0.1 s to 5 s. It is reset once a
+child has been up for 10 s. A main child (leased, syncd, raftd) that hangs is not killed: its lease
+ends in the kernel, and a process that someone stopped in a debugger must still be there
+afterwards. It raises an alarm once it has not answered for 5 s.
 
-Stopping asks one child after the other in the given order (leased first: it hands its leases
-over, for which syncd must still run) and kills what is left after `STOP_S`. Invariant: at most
-one process of a name is believed running, and `StartChild` is only emitted for a child in DOWN.
+Stopping signals the main children one after the other, in the given order, and kills those that
+are left after `STOP_S`. hafw-leased is first: it hands its leases over, for which hafw-syncd must
+still run. Then the auxiliary children (acctd, classd, roled) are signalled together, each with its
+own `AuxiliaryTimers`.
+
+Invariant: at most one process of a name is believed to run, and `StartChild` is only emitted for a
+child in DOWN.
 """
 
 from __future__ import annotations
@@ -24,6 +28,9 @@ from enum import Enum
 from typing import assert_never
 
 import msgspec
+
+from hafw.conditions import Condition, hafwd
+from hafw.conditions.model import sentences
 
 BACKOFF_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
@@ -73,13 +80,23 @@ class SetWanted(msgspec.Struct, frozen=True):
     name: str
     wanted: bool
     reason: str = ""
+    once: bool = False
+    """If True, the child stops being wanted when it exits."""
+
+
+class RestartChild(msgspec.Struct, frozen=True):
+    """The request to stop a running child, which then starts again if it is wanted."""
+
+    name: str
 
 
 class StopAll(msgspec.Struct, frozen=True):
     """Stop all children in order. Final."""
 
 
-Event = ChildStarted | StartFailed | ChildExited | ChildAnswered | SetWanted | StopAll
+Event = (
+    ChildStarted | StartFailed | ChildExited | ChildAnswered | SetWanted | RestartChild | StopAll
+)
 
 
 class StartChild(msgspec.Struct, frozen=True):
@@ -111,14 +128,31 @@ class ChildReport(msgspec.Struct, frozen=True):
     up_s: float | None
     silent_s: float | None
     last_exit: str
+    crashes: int = 0
+    """How often the child has exited, or failed to start, while it should have been running."""
+    last_crash: str = ""
+    since_crash_s: float | None = None
+
+
+class AuxiliaryTimers(msgspec.Struct, frozen=True):
+    """The restart and stop timers of a child that forwarding does not depend on."""
+
+    backoff_s_max: float
+    kill_after_s: float | None
+    """The time from SIGTERM to SIGKILL; None if the child is never killed."""
+    give_up_after_s: float
+    """The time from SIGTERM until a hafwd that shuts down stops waiting for the child."""
 
 
 class _Child(msgspec.Struct):
     name: str
+    auxiliary: AuxiliaryTimers | None = None
+    """None for a main child."""
     state: ChildState = ChildState.DOWN
     pid: int | None = None
     adopted: bool = False
     wanted: bool = False
+    once: bool = False
     unwanted_reason: str = "not started yet"
     starting: bool = False
     """StartChild was emitted and neither ChildStarted nor StartFailed has come back."""
@@ -128,25 +162,36 @@ class _Child(msgspec.Struct):
     start_at: float = 0.0
     answered_at: float = 0.0
     kill_at: float | None = None
+    give_up_at: float | None = None
+    """When a shutdown stops waiting for the child; None once that time has passed."""
     last_exit: str = ""
+    crashes: int = 0
+    last_crash: str = ""
+    crashed_at: float | None = None
 
 
 class Supervisor:
-    """The core. `names` in the order in which they are stopped."""
+    """The state machine for all children. `names` are the main ones, in the order they stop."""
 
     def __init__(self, names: tuple[str, ...]) -> None:
-        self._children = {name: _Child(name) for name in names}
+        self._main = [_Child(name) for name in names]
+        self._children = {child.name: child for child in self._main}
         self._stopping_since: float | None = None
+
+    def add_auxiliary(self, name: str, timers: AuxiliaryTimers) -> None:
+        """Add a child that is stopped after the main ones and raises no alarms here."""
+        assert name not in self._children, name
+        self._children[name] = _Child(name, timers)
 
     @property
     def finished(self) -> bool:
-        """Stopping was asked for and no child is left."""
-        return self._stopping_since is not None and all(
-            child.state is ChildState.DOWN and not child.starting
-            for child in self._children.values()
+        """True once `StopAll` was handled and no child is left to wait for."""
+        return self._stopping_since is not None and not any(
+            map(_is_awaited, self._children.values())
         )
 
     def handle(self, event: Event, *, now: float) -> list[Effect]:
+        """Apply one event and return the effects, in the order they must be carried out."""
         match event:
             case ChildStarted(name, pid, adopted):
                 child = self._children[name]
@@ -156,24 +201,26 @@ class Supervisor:
                 child.up_since = child.answered_at = now
                 child.starts += 1
             case StartFailed(name, reason):
-                child = self._children[name]
-                child.starting = False
-                self._fail(child, reason, now)
+                self._record_exit(self._children[name], reason, now)
             case ChildExited(name, how):
                 child = self._children[name]
                 if child.state is ChildState.DOWN:
                     return []
                 if now - child.up_since >= WELL_S:
                     child.failures = 0
-                child.state, child.pid, child.kill_at = ChildState.DOWN, None, None
-                self._fail(child, how, now)
+                self._record_exit(child, how, now)
             case ChildAnswered(name):
                 self.answered(name, now=now)
-            case SetWanted(name, wanted, reason):
+            case SetWanted(name, wanted, reason, once):
                 child = self._children[name]
                 if wanted and not child.wanted:
                     child.failures, child.start_at = 0, now
-                child.wanted, child.unwanted_reason = wanted, reason
+                child.wanted, child.unwanted_reason, child.once = wanted, reason, once
+            case RestartChild(name):
+                child = self._children[name]
+                if child.state is ChildState.UP and self._stopping_since is None:
+                    child.failures = 0
+                    return [self._terminate(child, now), *self.tick(now=now)]
             case StopAll():
                 if self._stopping_since is None:
                     self._stopping_since = now
@@ -182,26 +229,20 @@ class Supervisor:
         return self.tick(now=now)
 
     def answered(self, name: str, *, now: float) -> None:
-        """Nothing ever follows from it, so the shell need not wake for it."""
+        """Note that a child has answered a status request. This never leads to an effect."""
         self._children[name].answered_at = now
 
     def tick(self, *, now: float) -> list[Effect]:
-        """What is due by now."""
+        """Return the starts and signals that are due by `now`."""
         effects: list[Effect] = []
         for child in self._children.values():
+            if child.give_up_at is not None and now >= child.give_up_at:
+                child.give_up_at = None
             if child.state is ChildState.UP and self._should_stop(child, now):
+                effects.append(self._terminate(child, now))
+            elif child.kill_at is not None and now >= child.kill_at:
                 assert child.pid is not None
-                child.state = ChildState.STOPPING
-                since = now if self._stopping_since is None else self._stopping_since
-                child.kill_at = since + STOP_S
-                effects.append(SignalChild(child.name, child.pid, kill=False))
-            elif (
-                child.state is ChildState.STOPPING
-                and child.kill_at is not None
-                and now >= child.kill_at
-            ):
-                assert child.pid is not None
-                child.kill_at = None  # Once is enough: SIGKILL is not refused.
+                child.kill_at = None  # Once is enough: SIGKILL cannot be ignored.
                 effects.append(SignalChild(child.name, child.pid, kill=True))
             elif self._should_start(child) and now >= child.start_at:
                 child.starting = True
@@ -209,54 +250,82 @@ class Supervisor:
         return effects
 
     def deadline(self) -> float | None:
-        """When `tick` has something to do at the latest; None: only after an event."""
-        times = [child.start_at for child in self._children.values() if self._should_start(child)]
-        times += [child.kill_at for child in self._children.values() if child.kill_at is not None]
-        if self._stopping_since is not None and any(
-            child.state is ChildState.UP for child in self._children.values()
-        ):
+        """Return when `tick` must be called next, or None if only an event can change anything."""
+        children = self._children.values()
+        times = [child.start_at for child in children if self._should_start(child)]
+        times += [at for c in children for at in (c.kill_at, c.give_up_at) if at is not None]
+        if self._stopping_since is not None and any(c.state is ChildState.UP for c in self._main):
             times.append(self._stopping_since + NEXT_STOP_S)
         return min(times, default=None)
 
-    def alarms(self, *, now: float) -> list[str]:
-        """What a person must look at, in words."""
-        alarms = []
-        for child in self._children.values():
-            title = f"hafw-{child.name}"
-            if child.state is ChildState.UP and now - child.answered_at >= SILENT_ALARM_S:
-                alarms.append(
-                    f"{title} (pid {child.pid}) has not answered for "
-                    f"{now - child.answered_at:.0f} s; it is not killed: find out why it hangs"
-                )
+    def conditions(self, *, now: float) -> list[Condition]:
+        """Return a failure for each main child that is down, held back or not answering."""
+        found = []
+        for child in self._main:
+            daemon, silent_s = child.name, now - child.answered_at
+            if child.state is ChildState.UP and silent_s >= SILENT_ALARM_S:
+                pid = child.pid or 0
+                found.append(hafwd.CHILD_NOT_ANSWERING(daemon=daemon, pid=pid, age_s=silent_s))
             if child.state is ChildState.DOWN and self._stopping_since is None:
-                if child.wanted and child.last_exit:
-                    alarms.append(f"{title} is down: {child.last_exit}")
-                elif not child.wanted:
-                    alarms.append(f"{title} is not started: {child.unwanted_reason}")
-        return alarms
+                if not child.wanted:
+                    reason = child.unwanted_reason
+                    found.append(hafwd.CHILD_NOT_STARTED(daemon=daemon, reason=reason))
+                elif child.last_exit:
+                    found.append(hafwd.CHILD_EXITED(daemon=daemon, reason=child.last_exit))
+        return found
+
+    def alarms(self, *, now: float) -> list[str]:
+        """Return the result of `conditions` as sentences."""
+        return sentences(self.conditions(now=now))
 
     def reports(self, *, now: float) -> list[ChildReport]:
-        return [
-            ChildReport(
-                name=child.name,
-                state=child.state,
-                pid=child.pid,
-                adopted=child.adopted,
-                wanted=child.wanted,
-                restarts=max(0, child.starts - 1),
-                up_s=None if child.pid is None else now - child.up_since,
-                silent_s=None if child.pid is None else now - child.answered_at,
-                last_exit=child.last_exit or ("" if child.wanted else child.unwanted_reason),
-            )
-            for child in self._children.values()
-        ]
+        """Return the state of every child, the main ones first."""
+        return [self.report(name, now=now) for name in self._children]
 
-    def _fail(self, child: _Child, how: str, now: float) -> None:
-        child.last_exit = how
-        child.start_at = now + _backoff_s(child.failures)
+    def report(self, name: str, *, now: float) -> ChildReport:
+        """Return the state of one child."""
+        child = self._children[name]
+        return ChildReport(
+            name=child.name,
+            state=child.state,
+            pid=child.pid,
+            adopted=child.adopted,
+            wanted=child.wanted,
+            restarts=max(0, child.starts - 1),
+            up_s=None if child.pid is None else now - child.up_since,
+            silent_s=None if child.pid is None else now - child.answered_at,
+            last_exit=child.last_exit or ("" if child.wanted else child.unwanted_reason),
+            crashes=child.crashes,
+            last_crash=child.last_crash,
+            since_crash_s=None if child.crashed_at is None else now - child.crashed_at,
+        )
+
+    def _terminate(self, child: _Child, now: float) -> SignalChild:
+        """Move a running child to STOPPING, set its timers, and return its SIGTERM."""
+        assert child.pid is not None
+        child.state = ChildState.STOPPING
+        if timers := child.auxiliary:
+            child.kill_at = None if timers.kill_after_s is None else now + timers.kill_after_s
+            child.give_up_at = now + timers.give_up_after_s
+        else:
+            since = now if self._stopping_since is None else self._stopping_since
+            child.kill_at = since + STOP_S
+        return SignalChild(child.name, child.pid, kill=False)
+
+    def _record_exit(self, child: _Child, how: str, now: float) -> None:
+        """Move a child that has exited or failed to start to DOWN, and set its back-off."""
+        if child.once:
+            child.wanted = False
+        elif child.state is not ChildState.STOPPING:
+            child.crashes, child.last_crash, child.crashed_at = child.crashes + 1, how, now
+        child.state, child.starting, child.last_exit = ChildState.DOWN, False, how
+        child.pid = child.kill_at = child.give_up_at = None
+        longest_s = child.auxiliary.backoff_s_max if child.auxiliary else BACKOFF_S_MAX
+        child.start_at = now + min(_backoff_s(child.failures), longest_s)
         child.failures += 1
 
     def _should_start(self, child: _Child) -> bool:
+        """Return True if a child is to be started once its back-off is over."""
         return (
             child.state is ChildState.DOWN
             and child.wanted
@@ -265,22 +334,26 @@ class Supervisor:
         )
 
     def _should_stop(self, child: _Child, now: float) -> bool:
+        """Return True if a running child is unwanted, or its turn in a shutdown has come."""
         if self._stopping_since is None:
             return not child.wanted
-        if now >= self._stopping_since + NEXT_STOP_S:
-            return True
-        # In order: everything before this one in the table is gone.
-        for other in self._children.values():
-            if other is child:
-                return True
-            if other.state is not ChildState.DOWN:
-                return False
-        raise AssertionError(child.name)
+        if child.auxiliary:
+            return not any(map(_is_awaited, self._main))
+        earlier = self._main[: self._main.index(child)]
+        overdue = now >= self._stopping_since + NEXT_STOP_S
+        return overdue or all(other.state is ChildState.DOWN for other in earlier)
+
+
+def _is_awaited(child: _Child) -> bool:
+    """Return True if a shutdown must still wait for the child."""
+    if child.auxiliary and child.state is ChildState.STOPPING:
+        return child.give_up_at is not None
+    return child.starting or child.state is not ChildState.DOWN
 
 
 def _backoff_s(failures: int) -> float:
-    """0, then 0.1 s doubling to 5 s."""
+    """Return the delay before a restart: 0 after the first failure, then 0.1 s, doubling."""
     if failures == 0:
         return 0.0
-    # 2**6 * 0.1 s is past the maximum already: the shift stays small for ever.
-    return min(BACKOFF_S_MIN * (1 << min(failures - 1, 6)), BACKOFF_S_MAX)
+    # 2**6 * 0.1 s is above every maximum, so the shift can stay small.
+    return BACKOFF_S_MIN * (1 << min(failures - 1, 6))

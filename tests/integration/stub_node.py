@@ -19,6 +19,7 @@ from pathlib import Path
 
 from cluster.raft.state import State
 from cluster.raft.state import encode as encode_assignment
+from hafw.conditions.hafwd import INTERFACE_DOWN
 from hafw.errors import HafwError
 from hafw.instance import claim_instance
 from hafw.messages import (
@@ -77,7 +78,9 @@ def hafwd(arguments):
         missing_features=lambda *_: [],
         check_node=lambda *_: (
             [] if (STUBS / "devices").exists() else ["hv1-lan is missing"],
-            ["lan0 is down"] if (STUBS / "down").exists() else [],
+            [INTERFACE_DOWN(segment="lan", link="", interface="lan0")]
+            if (STUBS / "down").exists()
+            else [],
         ),
         policy_in_kernel=(STUBS / "tables").exists,
         set_forwarding=set_forwarding,

@@ -113,7 +113,7 @@ def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_dif
         assert max(sizes) < 50_000 < sum(sizes) / 10
         sizes.clear()
         nft(f"add element inet hafw_policy {name} {{ 192.0.2.7 }}")
-        await started().look()
+        await started().refresh()
         assert 0 < sum(sizes) < 200
 
     with empty_namespace() as space, entered(space):

@@ -3,6 +3,7 @@
 import ast
 import re
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ hafw.node.machine hafw.policy sync
 hafw.policy.door hafw.report sync.handoff
 cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules hafw.policy.stored sync.groups
 cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
-hafw.accounting
+hafw.accounting hafw.node.runtime
 cluster.gate hafw.classifier
 cluster.lease hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
 hafw.kernel
@@ -78,6 +79,13 @@ def test_packages_import_from_lower_floors_alone():
             if not any(other.startswith(f"{imported}.") for other in imports_of(path)):
                 here, there = package(name), package(imported)
                 assert here == there or floors[there] < floors[here], f"{name} imports {imported}"
+
+
+def test_no_module_is_part_of_an_import_cycle():
+    """Imports inside functions and under TYPE_CHECKING count as well."""
+    paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}
+    graph = {name: imports_of(path) & paths.keys() - {name} for name, path in paths.items()}
+    TopologicalSorter(graph).prepare()  # Raises CycleError, which names the modules.
 
 
 @pytest.mark.parametrize("top", ["cluster", "sync"])

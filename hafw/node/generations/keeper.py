@@ -19,6 +19,7 @@ import msgspec
 import structlog
 
 from cluster.raft.state import SetPolicy, decode_state
+from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
@@ -27,9 +28,18 @@ from hafw.node.generations.gateway import Gateway
 from hafw.node.generations.live_lists import LiveLists
 from hafw.node.generations.policy_files import PolicyFiles
 from hafw.node.keepers.policy import PolicyKeeper, hash_of_files
-from hafw.node.local.beat import until_beat_s
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
+from hafw.node.runtime.component import (
+    ON_TICK,
+    TICK_S,
+    WHEN_WOKEN,
+    Component,
+    DevicesChecked,
+    NextPass,
+    NodeEvent,
+    ReconcileLoop,
+)
 from hafw.paths import NodePaths
 from hafw.policy.apply import LOAD_S_MAX
 from hafw.policy.stored.store import LEDGER, Store, sealed
@@ -51,6 +61,8 @@ ROUND_S = 10.0
 """Between two questions to a gateway that had the same as this one."""
 START_S = 3.0
 """So long a start waits for any other gateway: links come up late."""
+START_POLL_S = 0.02
+"""How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
 TELL_S, SEND_S = 5.0, 30.0
 FAILING_S = 15.0
 """A gateway that cannot load what another has loaded gives its groups away after this long."""
@@ -59,9 +71,11 @@ FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
 BEHIND = "it lacks the cluster's policy: hafwctl policy show"
 
 
-class GenerationKeeper:
+class GenerationKeeper(Component):
     """`decide` is called when a policy may have come into force, `hold` with the groups that this
     gateway is not to carry, and why."""
+
+    gateway_only = True
 
     def __init__(
         self,
@@ -73,7 +87,7 @@ class GenerationKeeper:
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         self.config, self.paths, self.policy = config, paths, policy
-        self._decide, self._hold, self._log = decide, hold, log
+        self._decide, self._withhold, self._log = decide, hold, log
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self._peers = [name for name in self.names if name != paths.node]
         self._raft = RaftClient(paths)
@@ -82,7 +96,7 @@ class GenerationKeeper:
         self.lists = LiveLists(config, self.store, policy)
         self.files = PolicyFiles(paths, policy.config_file, policy.configured)
         self.gateway = Gateway(self, self.store.ledger(), booted=policy.record is None)
-        own = self.has_own or self.gateway.ledger.own_file
+        own = self.has_local_policy or self.gateway.ledger.own_file
         if self.gateway.behind or (self.gateway.head.step and not own):
             policy.begin_with(self.store.path(self.gateway.head.pack))
         self._leased: LeasedStatus | None = None
@@ -90,15 +104,19 @@ class GenerationKeeper:
         self._answers: dict[str, Answer] = {}
         """The last of each gateway that answers."""
         self._offered = self._logged = ""
-        self._well_at = self._known_at = self.now()
-        self._keeping, self._updating = asyncio.Lock(), asyncio.Lock()
+        self._no_error_at = self._known_at = self.now()
+        self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
         self._files_error = self._fallback_tried = self._flush_failed = ""
         self._refused_reload = ""
         """The head's rank when a reload last refused to load a stale edit."""
-        self._to_flush = asyncio.Event()
-        self._to_follow, self._to_ask = asyncio.Event(), asyncio.Event()
-        self.devices_ready = asyncio.Event()
-        self._asked = self.started = False
+        self._following = ReconcileLoop(self._follow_head)
+        self._asking = ReconcileLoop(self._ask_peers)
+        self._flushing = ReconcileLoop(self._flush_undone_trial)
+        self._error_logged = ""
+        self._round_at = 0.0
+        self._devices_checked = self._asked = False
+        self.started = False
+        """True once the other gateways were asked, and their generation is loaded or failed."""
 
     # ---- the machine -------------------------------------------------------------------------
 
@@ -137,11 +155,11 @@ class GenerationKeeper:
                 number=last.number, by=last.by, on_trial=head.on_trial, undone=last.undone,
             )  # fmt: skip
         try:
-            async with self._keeping:
+            async with self._ledger_lock:
                 await asyncio.to_thread(self.store.write, LEDGER, sealed(self.gateway.ledger))
         finally:
-            self._to_follow.set()
-            self._to_ask.set()
+            self._following.wake()
+            self._asking.wake()
 
     async def fetch(self, pack: str, *, durably: bool = False) -> None:
         content = await asyncio.to_thread(self.store.pack, pack)
@@ -175,7 +193,7 @@ class GenerationKeeper:
 
     async def _update_files(self) -> None:
         """Bring the configured policy files up to date, unless an operator has edited them."""
-        async with self._updating:
+        async with self._files_lock:
             try:
                 current = await asyncio.to_thread(self.files.update, self.gateway.head)
             except (StateError, OSError, RuntimeError) as error:  # RuntimeError: a symlink loop.
@@ -190,16 +208,16 @@ class GenerationKeeper:
         if name == self.paths.node:
             return await self._answer(request)
         within_s = {Tell: TELL_S, Try: LOAD_S_MAX + SEND_S}.get(type(request), SEND_S)
-        said = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
+        encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
         with suppress(ValueError):
-            answer = msgspec.msgpack.decode(said or b"", type=Answer)
+            answer = msgspec.msgpack.decode(encoded or b"", type=Answer)
             error = "\n".join(map(one_line, answer.error.split("\n")))
             return msgspec.structs.replace(answer, error=error)
         return None
 
-    async def _serve(self, said: bytes) -> bytes:
+    async def _serve(self, encoded: bytes) -> bytes:
         try:
-            answer = await self._answer(msgspec.msgpack.decode(said, type=Request))
+            answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
         except msgspec.DecodeError as error:
             answer = Answer(f"its release does not understand this: {error}")
         return msgspec.msgpack.encode(answer)
@@ -225,7 +243,15 @@ class GenerationKeeper:
 
     # ---- from hafwd --------------------------------------------------------------------------
 
-    async def look(self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable) -> None:
+    def on_event(self, event: NodeEvent) -> None:
+        """Begin to ask the other gateways once the node's devices have been checked."""
+        if isinstance(event, DevicesChecked) and not self._devices_checked:
+            self._devices_checked = True
+            self._asking.wake()
+
+    async def on_daemons_polled(
+        self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
+    ) -> None:
         """With what the daemons have answered just now."""
         self._leased = leased
         if not isinstance(raft, Unavailable):
@@ -247,7 +273,7 @@ class GenerationKeeper:
             if self._refused_reload or not edited:
                 file = self.store.path(ledger.head.pack)
         if await load(file):
-            await self.loaded_by_hand()
+            await self.record_local_load()
 
     def _edited(self) -> bool:
         return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
@@ -260,14 +286,14 @@ class GenerationKeeper:
         return found is not None and found.refuse
 
     @property
-    def has_own(self) -> bool:
+    def has_local_policy(self) -> bool:
         """What is in force here is no generation."""
         record = self.policy.record
         return record is not None and not self.store.holds(Path(record.file))
 
-    async def loaded_by_hand(self) -> None:
+    async def record_local_load(self) -> None:
         """It stays until the next generation."""
-        if self.gateway.head.step and self.has_own:
+        if self.gateway.head.step and self.has_local_policy:
             self.gateway.error = self._refused_reload = ""
             own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
             await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
@@ -281,32 +307,33 @@ class GenerationKeeper:
                 await self.gateway.note()
             await self.channel.listen()
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._keep_asking())
-                group.create_task(self._flush_undone_trials())
-                await self._keep_following()
+                group.create_task(self._asking.run())
+                group.create_task(self._flushing.run())
+                await self._following.run()
         finally:
             self.channel.close()
 
-    async def _keep_following(self) -> None:
-        gateway, said = self.gateway, ""
-        while True:
-            if self.policy.decided:
-                await gateway.follow()
-                if gateway.error not in ("", said):
-                    self._log.error("generation_not_loaded", error=gateway.error)
-                said = gateway.error
-                if said and not self.policy.in_force:
-                    await self._fall_back()
-                if self._flush_due(gateway.head):
-                    self._to_flush.set()
-                await self.lists.look()
-                if not self.started and self._asked and (said or not gateway.behind):
-                    self.started = True
-                    self._decide()
-                    if gateway.head.step and not (gateway.behind or self.has_own):
-                        await self._update_files()
-            left_s = gateway.trial_left_s or until_beat_s()
-            await _woken(self._to_follow, min(left_s, until_beat_s() if self.started else 0.02))
+    async def _follow_head(self) -> NextPass:
+        """Load the generation that should be in force, and update the live lists in the kernel."""
+        gateway = self.gateway
+        if self.policy.decided:
+            await gateway.follow()
+            error = gateway.error
+            if error not in ("", self._error_logged):
+                self._log.error("generation_not_loaded", error=error)
+            self._error_logged = error
+            if error and not self.policy.in_force:
+                await self._fall_back()
+            if self._flush_due(gateway.head):
+                self._flushing.wake()
+            await self.lists.refresh()
+            if not self.started and self._asked and (error or not gateway.behind):
+                self.started = True
+                self._decide()
+                if gateway.head.step and not (gateway.behind or self.has_local_policy):
+                    await self._update_files()
+        poll_s = TICK_S if self.started else START_POLL_S
+        return NextPass(poll_s=min(gateway.trial_left_s or poll_s, poll_s), on_tick=True)
 
     async def _fall_back(self) -> None:
         """Load the configured file at a boot that cannot load the generation, but only if the file
@@ -327,58 +354,69 @@ class GenerationKeeper:
     def _flush_due(self, head: Decision) -> bool:
         last, gateway = head.last, self.gateway
         expired = last.confirm_s and last.undone and not last.keeps_flows
-        restored = head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_own
+        restored = (
+            head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_local_policy
+        )
         done = head.rank in (gateway.ledger.flushed, self._flush_failed)
         return bool(expired and restored and last.pack != last.back and self.started and not done)
 
-    async def _flush_undone_trials(self) -> None:
+    async def _flush_undone_trial(self) -> NextPass:
         """End the flows that only a trial let in, unless an operator rolled the trial back.
-        Every gateway does it for the whole cluster, because any of them may fail meanwhile."""
-        while True:
-            await self._to_flush.wait()
-            self._to_flush.clear()
-            head = self.gateway.head
-            for _ in range(FLUSH_TRIES):
-                if not self._flush_due(head):
-                    break
-                with suppress(StateError):
-                    await self.fetch(head.last.pack)
-                packs = (str(self.store.path(pack)) for pack in (head.last.pack, head.pack))
-                result = await self.policy.run_module("hafw.cli.policy.undone_trial", *packs)
-                if not result.error:
-                    flows = result.stdout.decode().strip()
-                    self._log.info("trial_flows_ended", number=head.last.number, flows=flows)
-                    await self.gateway.note(flushed=head.rank)
-                    break
-                self._log.warning("trial_flows_not_ended", error=result.error)
-                await asyncio.sleep(FLUSH_RETRY_S)
-            else:
-                self._flush_failed = head.rank
 
-    async def _keep_asking(self) -> None:
-        await self.devices_ready.wait()
+        Every gateway does this for the whole cluster, because any of them may fail meanwhile.
+        """
+        head = self.gateway.head
+        for _ in range(FLUSH_TRIES):
+            if not self._flush_due(head):
+                break
+            with suppress(StateError):
+                await self.fetch(head.last.pack)
+            packs = (str(self.store.path(pack)) for pack in (head.last.pack, head.pack))
+            result = await self.policy.run_module("hafw.cli.policy.undone_trial", *packs)
+            if not result.error:
+                flows = result.stdout.decode().strip()
+                self._log.info("trial_flows_ended", number=head.last.number, flows=flows)
+                await self.gateway.note(flushed=head.rank)
+                break
+            self._log.warning("trial_flows_not_ended", error=result.error)
+            await asyncio.sleep(FLUSH_RETRY_S)
+        else:
+            self._flush_failed = head.rank
+        return WHEN_WOKEN
+
+    async def _ask_peers(self) -> NextPass:
+        """Exchange heads and live lists with gateways that may differ, and periodically all."""
+        if not self._devices_checked:
+            return WHEN_WOKEN
+        if self._asked:
+            ask_all = self.now() >= self._round_at
+            if self._in_use:
+                await self._exchange(
+                    [n for n in self._peers if ask_all or not self._is_in_step(n)]
+                )
+            if ask_all:
+                self._round_at = self.now() + ROUND_S
+                await self.channel.listen()
+                await self._maintain_store()
+        else:
+            await self._ask_at_start()
+        self._withhold_groups()
+        return ON_TICK
+
+    async def _ask_at_start(self) -> None:
+        """Ask the other gateways until one answers, for at most `START_S`."""
         until = self.now() + (START_S if self._in_use and self._peers else 0.0)
         await self._exchange(self._peers)
         while not self._answers and self.now() < until:
             await asyncio.sleep(0.1)
             await self._exchange(self._peers)
-        self._asked, round_at = True, 0.0
-        while True:
-            self._judge()
-            await _woken(self._to_ask, until_beat_s())
-            whole = self.now() >= round_at
-            if self._in_use:
-                await self._exchange([n for n in self._peers if whole or not self._alike(n)])
-            if whole:
-                round_at = self.now() + ROUND_S
-                await self.channel.listen()
-                await self._tidy()
+        self._asked = True
 
     @property
     def _in_use(self) -> bool:
         return bool(self._packs() or self._raft_step or self.lists.hash)
 
-    def _alike(self, name: str) -> bool:
+    def _is_in_step(self, name: str) -> bool:
         """As far as is known. Who is not heard is asked until it is back."""
         answer, head = self._answers.get(name), self.gateway.head
         settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
@@ -389,18 +427,18 @@ class GenerationKeeper:
         before = self._answers
         answers = await self.gateway.exchange(names)
         self._answers = {name: old for name, old in before.items() if name not in names} | answers
-        self._judge()
+        self._withhold_groups()
         for name, answer in answers.items():
             if answer.lists != self.lists.hash:
                 theirs = await self._ask(name, ShareLists(self.lists.encoded(), fetch=True))
                 if theirs and theirs.content:
                     await self.lists.merge(theirs.content)
 
-    def _judge(self) -> None:
+    def _withhold_groups(self) -> None:
         """Which groups this gateway leaves to one that has the generation."""
         gateway, leased, now = self.gateway, self._leased, self.now()
         if not gateway.error:
-            self._well_at = now
+            self._no_error_at = now
         if self._raft_step <= gateway.head.step:
             self._known_at = now
         unable = {p.node_id for p in leased.peers if not (p.alive and p.able)} if leased else ()
@@ -411,9 +449,9 @@ class GenerationKeeper:
             if gateway.behind and self.config.nodes[name].id not in unable
         }
         held = {group.group for group in leased.groups if group.active} if leased else ()
-        was_away, failing = gateway.head.id != self._offered, now - self._well_at > FAILING_S
+        was_away, failing = gateway.head.id != self._offered, now - self._no_error_at > FAILING_S
         if gateway.head.step:
-            self._hold(
+            self._withhold(
                 {
                     group.index: BEHIND
                     for group in self.config.groups.values()
@@ -427,7 +465,7 @@ class GenerationKeeper:
         known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
         return {pack for one in known for pack in (one.pack, one.back) if pack}
 
-    async def _tidy(self) -> None:
+    async def _maintain_store(self) -> None:
         base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
         await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
         if not self.gateway.head.step:
@@ -456,52 +494,41 @@ class GenerationKeeper:
                 facts = replace(facts, state="kept", error=error)
         return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
 
-    def alarms(self) -> list[str]:
-        gateway = self.gateway
-        alarms = [text for text in (self.channel.error, self.lists.error) if text]
-        if (left_s := gateway.trial_left_s) is not None:
-            number = gateway.head.last.number
-            alarms.append(
-                f"generation {number} of the policy is on trial: undone in {left_s:.0f} s"
-            )
-        if self._raft_step > gateway.head.step and self.now() - self._known_at > ROUND_S:
-            alarms.append(
-                "Raft knows of a newer policy than any gateway that answers: start the one that "
-                "has it, or: hafwctl policy apply FILE"
-            )
-        if self._refused_reload == gateway.head.rank:
-            alarms.append(
-                f"the reload did not load {self.policy.configured}, because it lacks changes of "
-                "the generation in force: hafwctl policy diff"
-            )
+    def conditions(self) -> list[Condition]:
+        """Return what is wrong with the channel, the live lists, the generation or its store."""
+        head, found = self.gateway.head, []
+        if self.channel.error:
+            found.append(hafwd.POLICY_CHANNEL_FAILED(error=self.channel.error))
+        if self.lists.error:
+            found.append(hafwd.LIVE_LISTS_REFUSED(error=self.lists.error))
+        if (left_s := self.gateway.trial_left_s) is not None:
+            found.append(hafwd.POLICY_ON_TRIAL(generation=head.last.number, left_s=left_s))
+        if self._raft_step > head.step and self.now() - self._known_at > ROUND_S:
+            found.append(hafwd.POLICY_GENERATION_LOST())
+        if self._refused_reload == head.rank:
+            found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self.policy.configured)))
         if self.store.error:
-            alarms.append(f"policy and live lists are not kept for a boot: {self.store.error}")
-        return alarms + [
-            f"{self.store.path(name)} is damaged, and no other gateway has told what it held"
+            found.append(hafwd.POLICY_NOT_STORED(error=self.store.error))
+        return found + [
+            hafwd.POLICY_STORE_DAMAGED(file=str(self.store.path(name)))
             for name in sorted(self.store.damaged)
         ]
 
-    async def notes(self) -> list[str]:
-        head, file, notes = self.gateway.head, self.policy.configured, []
+    def counters(self) -> dict[str, int]:
+        """Return how many connections to the policy channel failed or were refused."""
+        return {"policy_connections_refused": self.channel.refused}
+
+    async def notes(self) -> list[Condition]:
+        """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
+        head, file, notes = self.gateway.head, str(self.policy.configured), []
         if head.last.undone:
-            notes.append(f"generation {head.last.number} was undone: {head.last.undone}")
-        if head.step and self.has_own:
-            notes.append("its policy was loaded here alone; for all: hafwctl policy apply FILE")
+            notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
+        if head.step and self.has_local_policy:
+            notes.append(hafwd.POLICY_LOCAL())
         elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
-            why = f" ({self._files_error})" if self._files_error else ""
-            notes.append(f"{file} is not the policy in force{why}: hafwctl policy diff")
+            notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
         if self._flush_failed == head.rank:
-            notes.append(
-                f"flows that generation {head.last.number} let in could not be ended: "
-                "hafwctl conntrack delete"
-            )
+            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.last.number))
         if count := self.lists.blocked:
-            notes.append(f"blocked addresses and networks: {count:,}; hafwctl set list blocked")
+            notes.append(hafwd.ADDRESSES_BLOCKED(count=count))
         return notes
-
-
-async def _woken(event: asyncio.Event, within_s: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(within_s):
-            await event.wait()
-    event.clear()

@@ -37,7 +37,7 @@ class LiveLists:
     def __init__(self, config: ClusterConfig, store: Store, policy: PolicyKeeper) -> None:
         self._config, self._store, self._policy = config, store, policy
         self._lists = elements.read_lists(store)
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._stale = policy.in_force and bool(self._lists)
         """The kernel may have something else: the last hafwd may have died in between."""
         self._clock = time.time() - time.monotonic()
@@ -65,20 +65,20 @@ class LiveLists:
         )
 
     async def merge(self, encoded: bytes) -> None:
-        async with self._turn:
+        async with self._lock:
             old = self._lists
             self._lists, self.hash = await asyncio.to_thread(self._merged, encoded)
             if self._lists != old:
                 await self._write(None if self._stale else old)
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Each second."""
         clock, self._clock = self._clock, time.time() - time.monotonic()
         # The kernel counts timeouts from when it was given them, by the clock as it was then.
         self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
         due = time.monotonic() >= self._count_at
         if self._stale and not self._policy.loading and (due or not self.error):
-            async with self._turn:
+            async with self._lock:
                 await self._write(None)
         elif due:
             self._count()
@@ -102,24 +102,24 @@ class LiveLists:
                 self._store.write(LISTS, content)
         return lists, _hash(lists, content)
 
-    async def _write(self, old: Lists | None, *, anew: bool = False) -> None:
-        """What differs from `old`; without that, from what the kernel lists; `anew`: all."""
+    async def _write(self, old: Lists | None, *, refill_all: bool = False) -> None:
+        """What differs from `old`; without that, from what the kernel lists; `refill_all`: all."""
         policy = self._policy
         loading, loads = policy.loading, policy.loads
         heavy = sum(map(len, (*self._lists.values(), *(old or {}).values()))) > HEAVY_SPANS
         try:
-            batches = await asyncio.to_thread(list, self._batches(old, anew=anew))
+            batches = await asyncio.to_thread(list, self._batches(old, refill_all=refill_all))
             async with policy.own_change(heavy=heavy):
                 for batch in batches:
                     await asyncio.to_thread(send_batch, batch)
             self._stale, self.error = loading or loads != policy.loads, ""
         except KernelError as error:
             self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
-            if not anew:  # One ran out just now, or somebody has changed the set.
-                await self._write(None, anew=old is None)
+            if not refill_all:  # One ran out just now, or somebody has changed the set.
+                await self._write(None, refill_all=old is None)
         self._count()
 
-    def _batches(self, old: Lists | None, *, anew: bool) -> Iterator[bytes]:
+    def _batches(self, old: Lists | None, *, refill_all: bool) -> Iterator[bytes]:
         for name in elements.live_sets():
             if old is None or old.get(name) != self._lists.get(name):
                 now = now_ms()
@@ -127,7 +127,7 @@ class LiveLists:
                     elements.in_kernel(self._config, name, lists.get(name, []), now)
                     for lists in (old or {}, self._lists)
                 )
-                if anew:
+                if refill_all:
                     yield elements.refill(name, after, now)
                     continue
                 if old is None:

@@ -30,11 +30,13 @@ async def change_policy(
 ) -> dict[str, Any]:
     """`shares`: whether a gateway is known to be of a release with generations."""
     others = [name for name in keeper.names if name != keeper.paths.node]
-    if strangers := sorted(set(request.without) - set(others)):
-        raise RefusedError(f"--without {strangers[0]}: the other gateways are {', '.join(others)}")
+    if unknown := sorted(set(request.without) - set(others)):
+        raise RefusedError(f"--without {unknown[0]}: the other gateways are {', '.join(others)}")
     # What has never had a generation and cannot make one does as releases without them.
-    as_ever = request.verb == "apply" and not (request.confirm_s or keeper.gateway.head.step)
-    if as_ever and not keeper.channel.has_keys:
+    may_apply_alone = request.verb == "apply" and not (
+        request.confirm_s or keeper.gateway.head.step
+    )
+    if may_apply_alone and not keeper.channel.has_keys:
         return {"alone": "sync.key or raft.key is missing"}
     names = [name for name in keeper.names if name not in request.without]
     two_node = keeper.config.quorum == "two-node"
@@ -43,7 +45,7 @@ async def change_policy(
     try:
         done = await _carry_out(keeper, change, request, warnings)
     except NotTogetherError as error:
-        if as_ever and not keeper.gateway.head.step and not any(map(shares, error.silent)):
+        if may_apply_alone and not keeper.gateway.head.step and not any(map(shares, error.silent)):
             return {"alone": error.why}
         raise
     except RefusedError as error:
@@ -74,7 +76,7 @@ async def _carry_out(
             if loaded := await asyncio.to_thread(read_loaded, keeper.paths):
                 warnings += loaded.cut_flows
             return undone
-        former = _former(head, request.number, has_own=keeper.has_own)
+        former = _rollback_target(head, request.number, has_local_policy=keeper.has_local_policy)
         pack, file = former.pack, former.file
     else:
         try:
@@ -107,24 +109,26 @@ async def _carry_out(
     wanted = Generation(
         0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
     )
-    return await change.apply(wanted, await _own(keeper), None if is_rollback else check_base)
+    return await change.apply(
+        wanted, await _local_generation(keeper), None if is_rollback else check_base
+    )
 
 
-def _former(head: Decision, number: int | None, *, has_own: bool) -> Generation:
+def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bool) -> Generation:
     if number is not None:
         return head.numbered(number)
     backs = [
         one.back for one in head.history if one.back != one.pack == head.pack and not one.undone
     ]
-    found = head.generation_of(head.pack if has_own else "".join(backs[-1:]))
+    found = head.generation_of(head.pack if has_local_policy else "".join(backs[-1:]))
     if found is None or not found.pack:
         raise RefusedError("there is no earlier generation: hafwctl policy history")
     return found
 
 
-async def _own(keeper: GenerationKeeper) -> Generation | None:
+async def _local_generation(keeper: GenerationKeeper) -> Generation | None:
     """What is in force here if that is no generation, as it was when it was loaded."""
-    if keeper.has_own and (record := keeper.policy.record):
+    if keeper.has_local_policy and (record := keeper.policy.record):
         with suppress(OSError):
             pack = await asyncio.to_thread(
                 keeper.store.stage, keeper.paths.loaded_pack.read_bytes()

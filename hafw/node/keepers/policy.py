@@ -69,9 +69,9 @@ class PolicyRecord(msgspec.Struct, frozen=True):
 @cache
 def _compiler_hash() -> bytes:
     """Another release may make other rules of the same files: then they are loaded anew."""
-    folder = Path(hafw.policy.__file__).parent
+    directory = Path(hafw.policy.__file__).parent
     digest = hashlib.sha256()
-    for module in sorted(folder.rglob("*.py")):
+    for module in sorted(directory.rglob("*.py")):
         digest.update(hashlib.sha256(module.read_bytes()).digest())
     return digest.digest()
 
@@ -126,9 +126,9 @@ class PolicyKeeper:
         self._generation_file: Path | None = None
         if self._present and self.record is not None:
             self._current = Path(self.record.file)
-        self._turn, self._trying = asyncio.Lock(), asyncio.Lock()
+        self._load_lock, self._prepare_lock = asyncio.Lock(), asyncio.Lock()
         self._heavy = SharedWork(LocalClient(paths))
-        self._right_at: int | None = None
+        self._verified_transaction: int | None = None
         self.changing = False
         """hafwd itself writes to a live list."""
         self.decided = False
@@ -145,7 +145,7 @@ class PolicyKeeper:
 
     @property
     def loading(self) -> bool:
-        return self._turn.locked()
+        return self._load_lock.locked()
 
     @property
     def in_force(self) -> bool:
@@ -189,13 +189,13 @@ class PolicyKeeper:
             self.in_force
             and record is not None
             and not self._paths.load_begun.exists()
-            and record.source == self._source(Path(record.file))
+            and record.source == self._source_hash(Path(record.file))
         )
 
-    def look(self) -> bool:
+    def check_present(self) -> bool:
         """See whether the tables are still there; False if they vanished since the last look."""
         was = self._present
-        self._look()
+        self._refresh_present()
         if was and not self._present:
             self.vanished += 1
             return False
@@ -210,7 +210,7 @@ class PolicyKeeper:
         loads, transaction = self.loads, None
         with suppress(KernelError):
             transaction = await asyncio.to_thread(last_transaction)
-            if if_changed and transaction == self._right_at:
+            if if_changed and transaction == self._verified_transaction:
                 return
         result = await run_worker(
             [*self._command, "--verify"],
@@ -220,14 +220,14 @@ class PolicyKeeper:
         )
         report = parse_result(result.stdout)
         if report is not None and not self.loading and loads == self.loads:
-            self._right_at = transaction if report.ok else None
+            self._verified_transaction = transaction if report.ok else None
             self.drift = "" if report.ok else report.error
             self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
 
     def failed_file_changed(self) -> bool:
         """The file that failed to load is another one by now: worth another try."""
         failure = self._failure
-        return failure is not None and self._source(Path(failure.file)) != failure.source
+        return failure is not None and self._source_hash(Path(failure.file)) != failure.source
 
     @property
     def failed_file(self) -> Path | None:
@@ -247,26 +247,26 @@ class PolicyKeeper:
         """
         try:
             async with asyncio.timeout(TURN_S_MAX if by_hand else 0.0):
-                await self._turn.acquire()
+                await self._load_lock.acquire()
         except TimeoutError:
             raise RefusedError("another policy is being loaded right now; try again") from None
         try:
             return await self._load(file or self.configured, by_hand=by_hand)
         finally:
-            self._turn.release()
+            self._load_lock.release()
 
     async def prepare(self, file: Path) -> PolicyResult:
         """Compile `file` and have the kernel try it, so that its load is quick. Raises
         RefusedError."""
-        async with self._trying:
-            result = await self._work(
-                file, "--check", f"--staged={self._staged(self._source(file))}"
+        async with self._prepare_lock:
+            result = await self._run_worker(
+                file, "--check", f"--staged={self._staged_file(self._source_hash(file))}"
             )
-        return self._accepted(result)
+        return self._require_ok(result)
 
     async def pack(self, file: Path) -> str:
         """Bring `file` with all that it names into the store; its name there. RefusedError."""
-        return self._accepted(await self._work(file, "--pack")).hash
+        return self._require_ok(await self._run_worker(file, "--pack")).hash
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""
@@ -278,7 +278,7 @@ class PolicyKeeper:
                 cpus=self._cpus,
             )
 
-    def _accepted(self, result: WorkerResult) -> PolicyResult:
+    def _require_ok(self, result: WorkerResult) -> PolicyResult:
         report = parse_result(result.stdout)
         if report is None or not report.ok:
             self.failures += 1
@@ -287,7 +287,7 @@ class PolicyKeeper:
 
     async def ensure(self, file: Path) -> bool:
         """Load `file` when it is its turn; False if it is in force already. RefusedError."""
-        async with self._turn:
+        async with self._load_lock:
             there = self.record is not None and self.record.file == str(file)
             if there and self.up_to_date() and not self.drift:
                 self._failure, self._current = None, file
@@ -309,7 +309,7 @@ class PolicyKeeper:
         """Give the kernel once more what it was given last: no file is read, nothing compiled.
         False if that is not known any more, or refused. After a load that is going on: if that
         brings a policy, nothing is left to do."""
-        async with self._turn:
+        async with self._load_lock:
             if self._present and not self.drift:
                 return True
             batch = await asyncio.to_thread(read_batch, self._paths)
@@ -322,10 +322,12 @@ class PolicyKeeper:
                     await asyncio.to_thread(send_ruleset, batch)
             except KernelError:
                 return False
-            self._present = True  # If somebody flushes them again, that is for `look` to find.
+            self._present = (
+                True  # If somebody flushes them again, that is for `check_present` to find.
+            )
             self.drift = ""
             self._current = Path(self.record.file)
-            self._keep_record(self.record)
+            self._save_record(self.record)
             return True
 
     async def check(self) -> None:
@@ -333,8 +335,8 @@ class PolicyKeeper:
         nobody wants it loaded yet: after the next start of the machine there would be no policy.
         """
         file = self._current
-        source = self._source(file)
-        report = parse_result((await self._work(file, "--check")).stdout)
+        source = self._source_hash(file)
+        report = parse_result((await self._run_worker(file, "--check")).stdout)
         if report is not None and not self.loading:
             error = "" if report.ok else report.error
             self._failure = _Failure(str(file), error, source, wanted=False) if error else None
@@ -368,19 +370,21 @@ class PolicyKeeper:
         )
 
     async def _load(self, file: Path, *, by_hand: bool) -> PolicyRecord:
-        source = self._source(file)
-        result = await self._work(file, f"--staged={self._staged(source)}")
+        source = self._source_hash(file)
+        result = await self._run_worker(file, f"--staged={self._staged_file(source)}")
         report = parse_result(result.stdout)
         error = (report.error if report is not None else "") or result.error
         if not error and (report is None or not report.ok):
             error = "the policy worker gave no result"
         was = self._present
-        self._look()
+        self._refresh_present()
         if not error and not self._present:
             error = "it was loaded, but its tables are not in the kernel now"
         if error or report is None:
             self.failures += 1
-            self._present = self._present or was  # That they are gone is for `look` to find.
+            self._present = (
+                self._present or was
+            )  # That they are gone is for `check_present` to find.
             if not (by_hand and self._present):
                 self._failure = _Failure(str(file), error, source)
             raise RefusedError(f"policy not loaded: {error}")
@@ -388,7 +392,7 @@ class PolicyKeeper:
         self._failure = None
         self.drift = ""
         self._current = file
-        record = self._keep_record(
+        record = self._save_record(
             PolicyRecord(
                 file=str(file),
                 source=source,
@@ -405,7 +409,7 @@ class PolicyKeeper:
         self._paths.load_begun.unlink(missing_ok=True)
         return msgspec.structs.replace(record, warnings=report.warnings)
 
-    async def _work(self, file: Path, *options: str) -> WorkerResult:
+    async def _run_worker(self, file: Path, *options: str) -> WorkerResult:
         async with self._heavy.piece():
             return await run_worker(
                 [*self._command, "--policy", str(file), *options],
@@ -413,7 +417,7 @@ class PolicyKeeper:
                 cpus=self._cpus,
             )
 
-    def _keep_record(self, loaded: PolicyRecord) -> PolicyRecord:
+    def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
         """With the next generation, loaded now."""
         self.loads += 1
         self.record = msgspec.structs.replace(
@@ -427,14 +431,14 @@ class PolicyKeeper:
             )
         return self.record
 
-    def _look(self) -> None:
+    def _refresh_present(self) -> None:
         with suppress(KernelError):  # Not an answer: what was seen last stands, the next is soon.
             self._present = self._in_kernel()
 
-    def _staged(self, source: str) -> Path:
+    def _staged_file(self, source: str) -> Path:
         return self._paths.staged / f"{source}.tried"
 
-    def _source(self, file: Path) -> str:
+    def _source_hash(self, file: Path) -> str:
         return hash_of_files(file, self.config_file, seed=_compiler_hash())
 
 

@@ -6,7 +6,7 @@ what happens                    then
 start, SIGHUP                   the file is loaded, unless the kernel has it already
 our tables are gone             forwarding off; what was loaded last goes back as it was, whatever
                                 its file says by now; if that would be refused, it is said
-somebody changed our tables     the same, once a comparison has said so, if `repairs`
+somebody changed our tables     the same, once a comparison has said so, if `repair_tables`
 no policy in force              both are tried again, the file at once when it changes
 =============================== ==================================================================
 
@@ -15,7 +15,6 @@ The kernel tells of a change at once (`hafw.kernel.events`); a look each second 
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -23,11 +22,18 @@ from pathlib import Path
 
 import structlog
 
+from hafw.conditions import Condition, hafwd
 from hafw.errors import RefusedError
 from hafw.node.keepers.policy import PolicyKeeper
-from hafw.node.local.beat import until_beat_s
 from hafw.node.machine.forwarding import ForwardingKeeper
 from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    ON_TICK,
+    NextPass,
+    NodeEvent,
+    OwnTablesChanged,
+    Reconciler,
+)
 
 RETRY_S = 10.0
 """Without a policy in force, loading is tried again after this long, and in any case as soon as
@@ -40,8 +46,10 @@ SETTLE_S = 1.0
 Load = Callable[[Path], Awaitable[bool]]
 
 
-class PolicyCare:
+class PolicyCare(Reconciler):
     """`decide` is called whenever a policy may have come into force or gone."""
+
+    gateway_only = True
 
     def __init__(
         self,
@@ -50,15 +58,18 @@ class PolicyCare:
         mended: Mended,
         decide: Callable[[], None],
         log: structlog.stdlib.BoundLogger,
+        *,
+        repair_tables: bool = True,
+        reload_by: Callable[[Load], Awaitable[object]] | None = None,
     ) -> None:
-        self._policy, self._forwarding, self._mended = policy, forwarding, mended
+        super().__init__()
+        self._policy, self._forwarding, self._repair_log = policy, forwarding, mended
         self._decide = decide
         self._log = log
-        self.repairs = True
-        self.reload_by: Callable[[Load], Awaitable[object]] = lambda load: load(policy.configured)
-        """Chooses what SIGHUP loads."""
-        self._wake = asyncio.Event()
-        self._reload = self._again = False
+        self._repair_tables = repair_tables
+        self._reload_by = reload_by or (lambda load: load(policy.configured))
+        self._is_first_pass = True
+        self._reload = self._load_again = False
         self._reloaded: Callable[[], None] = lambda: None
         self._check_file = False
         """What is in force came back without a look at its file."""
@@ -70,55 +81,74 @@ class PolicyCare:
     def reload(self, then: Callable[[], None]) -> None:
         """Load the configured policy file again, and call `then`, whatever came of it."""
         self._reload, self._reloaded = True, then
-        self._wake.set()
+        self.wake()
 
     def load_again(self) -> None:
         """What is in force, from its file."""
-        self._again = True
-        self._wake.set()
+        self._load_again = True
+        self.wake()
 
-    def tables_changed(self, author: str) -> None:
-        """By a transaction of ours, too: then a comparison finds nothing."""
-        if not author.endswith(f"(pid {os.getpid()})"):
-            self._author = author
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop and schedule a comparison if one of hafw's tables was changed."""
+        if not isinstance(event, OwnTablesChanged):
+            return
+        if not event.author.endswith(f"(pid {os.getpid()})"):
+            self._author = event.author
         if not (self._policy.loading or self._policy.changing):
             self._verify_at = min(self._verify_at, time.monotonic() + SETTLE_S)
-        self._wake.set()
+        self.wake()
 
-    async def run(self) -> None:
+    def conditions(self) -> list[Condition]:
+        """Return whether somebody has changed the policy's tables, and the foreign chains."""
+        policy = self._policy
+        found = [hafwd.POLICY_DRIFTED(text=policy.drift)] if policy.drift else []
+        if policy.foreign_drops:
+            found.append(hafwd.FOREIGN_CHAINS_MAY_DROP(text="; ".join(policy.foreign_drops)))
+        return found + [hafwd.FOREIGN_CHAIN(text=chain) for chain in policy.foreign]
+
+    def counters(self) -> dict[str, int]:
+        """Return how often a policy was loaded, was refused, or vanished from the kernel."""
+        return {
+            "policy_loaded": self._policy.loads,
+            "policy_refused": self._policy.failures,
+            "policy_vanished": self._policy.vanished,
+        }
+
+    async def reconcile(self) -> NextPass:
+        """Load, restore or verify the policy as needed, and announce that it was checked."""
+        if self._is_first_pass:
+            self._is_first_pass = False
+            await self._load_at_start()
+        else:
+            await self._check()
+        self._announce_checked()
+        return ON_TICK
+
+    async def _load_at_start(self) -> None:
+        """Bring a policy into force when hafwd starts, unless the kernel has the current one."""
         if not self._policy.in_force and await self._restore():  # Removed while no hafwd ran.
-            self._decide_now()
+            self._announce_checked()
         if not self._policy.up_to_date():
             await self._load(self._policy.wanted_file)
-        self._decide_now()
-        # What was loaded by an earlier hafwd is compared at once, and others' chains with it.
+        # A policy that an earlier hafwd loaded is verified at once, which finds foreign chains.
         self._verify_at = time.monotonic() + (VERIFY_S if self._policy.loads else 0.0)
-        while True:
-            try:
-                async with asyncio.timeout(until_beat_s()):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
-            self._wake.clear()
-            await self._look()
-            self._decide_now()
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         policy, now = self._policy, time.monotonic()
-        if not policy.look():
+        if not policy.check_present():
             self._stop_forwarding()
         if not policy.in_force and await self._restore():
-            self._decide_now()
+            self._announce_checked()
             self._check_file = True
             self._verify_at = min(self._verify_at, now + SETTLE_S)
         failed = policy.failed_file
         if self._reload:
             self._reload = False
-            await self.reload_by(self._load)
+            await self._reload_by(self._load)
             if not self._reload:  # Else again, at once.
                 self._reloaded()
-        elif self._again:
-            self._again = False
+        elif self._load_again:
+            self._load_again = False
             await self._load(policy.wanted_file)
         elif not policy.in_force and now - self._tried >= RETRY_S:
             await self._load(policy.wanted_file)
@@ -127,7 +157,7 @@ class PolicyCare:
         elif now >= self._verify_at:
             self._verify_at = now + VERIFY_S
             await policy.verify(if_changed=True)
-            if policy.drift and self.repairs and now - self._repaired >= RETRY_S:
+            if policy.drift and self._repair_tables and now - self._repaired >= RETRY_S:
                 await self._repair()
             elif self._check_file:
                 self._check_file = False
@@ -136,26 +166,30 @@ class PolicyCare:
 
     def _stop_forwarding(self) -> None:
         # The NAT hooks are gone as well: what is forwarded now leaves untranslated.
-        self._forwarding.keep(False)
-        self._say("removed hafw's nftables tables; not forwarded until they were loaded again")
+        self._forwarding.enforce(False)
+        self._record_repair(
+            "removed hafw's nftables tables; not forwarded until they were loaded again"
+        )
         # Not decided until it was tried: a leased stopped now would move the group.
         self._policy.decided = False
         self._tried = float("-inf")
 
-    def _decide_now(self) -> None:
+    def _announce_checked(self) -> None:
         self._policy.decided = True
         self._decide()
 
     async def _repair(self) -> None:
         """Once: if the next comparison finds the same, a person has to look."""
         self._repaired = time.monotonic()
-        self._say(f"changed hafw's nftables tables; they were loaded again ({self._policy.drift})")
+        self._record_repair(
+            f"changed hafw's nftables tables; they were loaded again ({self._policy.drift})"
+        )
         if not await self._restore():
             await self._load(self._policy.wanted_file)
 
-    def _say(self, what: str) -> None:
+    def _record_repair(self, what: str) -> None:
         who = f"somebody, {self._author}," if self._author else "somebody"
-        if times := self._mended.add("policy", f"{who} {what}", now=time.monotonic()):
+        if times := self._repair_log.add("policy", f"{who} {what}", now=time.monotonic()):
             self._log.error("policy_tables_changed", what=what, by=self._author, times=times)
 
     async def _restore(self) -> bool:

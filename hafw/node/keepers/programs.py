@@ -17,6 +17,7 @@ import msgspec
 from hafw.errors import StateError
 
 if TYPE_CHECKING:
+    from hafw.conditions import Condition
     from hafw.config.model import ClusterConfig
     from hafw.kernel.nft_dead_ends import DeadEnd
 
@@ -30,7 +31,7 @@ class Parts(msgspec.Struct, frozen=True):
     policy: tuple[str, ...]
     missing_features: Callable[[ClusterConfig, str], list[str]]
     """What this kernel and process lack for that node."""
-    check_node: Callable[[ClusterConfig, str, bool], tuple[list[str], list[str]]]
+    check_node: Callable[[ClusterConfig, str, bool], tuple[list[str], list[Condition]]]
     """What is wrong with devices, gate and sysctls, and what with the system's interfaces; called
     in a thread. True: the gate is to pass always (a drill)."""
     policy_in_kernel: Callable[[], bool]
@@ -58,9 +59,9 @@ def real_parts() -> Parts:
         policy=(sys.executable, "-m", "hafw.policy.worker"),
         missing_features=_missing_features,
         check_node=_check_node,
-        policy_in_kernel=_policy_look(),
+        policy_in_kernel=_policy_probe(),
         set_forwarding=_set_forwarding,
-        dead_ends=find_dead_ends,
+        dead_ends=_dead_ends,
         watch_node=_watch_node,
     )
 
@@ -85,10 +86,10 @@ def _missing_features(config: ClusterConfig, node: str) -> list[str]:
 
 def _check_node(
     config: ClusterConfig, node: str, gate_always_pass: bool
-) -> tuple[list[str], list[str]]:
-    from hafw.node.machine.setup import find_problems
+) -> tuple[list[str], list[Condition]]:
+    from hafw.node.machine.setup import inspect_node
 
-    return find_problems(config, node, gate_always_pass=gate_always_pass)
+    return inspect_node(config, node, gate_always_pass=gate_always_pass)
 
 
 def _watch_node(config: ClusterConfig, node: str) -> Callable[[], bool]:
@@ -104,15 +105,15 @@ def policy_in_kernel() -> bool:
     return own_tables_exist()
 
 
-def _policy_look() -> Callable[[], bool]:
+def _policy_probe() -> Callable[[], bool]:
     """As `policy_in_kernel`, for a loop that must not wait for the end of a load."""
     from hafw.kernel.nft_tables import asking_socket, own_tables_exist
 
     try:
-        kept = asking_socket()
+        netlink = asking_socket()
     except OSError:
         return policy_in_kernel  # It has the words for that.
-    return lambda: own_tables_exist(kept)
+    return lambda: own_tables_exist(netlink)
 
 
 def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
@@ -121,19 +122,8 @@ def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
     return sysctl.enable_forwarding(devices) if on else sysctl.disable_forwarding()
 
 
-def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
-    from hafw.kernel.nat_anchor import ANCHOR_TABLE
-    from hafw.kernel.nft_dead_ends import dead_ends, deaf_ends
-    from hafw.kernel.nft_tables import OWN_TABLES
-    from hafw.node.machine.devices import devices_used
+def _dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
+    """Return the foreign nftables chains that drop all new flows, or the node's heartbeats."""
+    from hafw.node.machine.blocked import find_dead_ends
 
-    ours, own = (*OWN_TABLES, ANCHOR_TABLE), config.nodes[node]
-    heard_by = [port.device for port in own.segments.values()]
-    heard_by += [link.device for link in own.links.values()]
-    sync = (config.sync.port, config.sync.snapshot_port)
-    ports = (config.lease.port, *sync, config.raft.port)
-    gateway = own.role == "gateway"
-    return [
-        *(dead_ends(ours, devices_used(config, node)) if gateway else ()),
-        *deaf_ends(ours, heard_by, ports, tracked=not gateway),
-    ]
+    return find_dead_ends(config, node)

@@ -21,6 +21,7 @@ import structlog
 
 from cluster.leased.standing_file import standing_of, write_standing
 from cluster.raft.state import DampedNode, Move, RecordDamped, RecordMove, State, decode_state
+from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.messages import DampedStatus, LeasedStatus, MoveReply, MoveRequest, RaftStatus, Standing
@@ -28,6 +29,9 @@ from hafw.node.keepers.mover import Mover, Wish
 from hafw.node.keepers.voters import VoterKeeper
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
+from hafw.node.runtime.component import (
+    Component,
+)
 from hafw.paths import NodePaths
 
 _state_of = lru_cache(maxsize=1)(decode_state)
@@ -55,14 +59,14 @@ def unrecorded(
             default=None,
         )
         from_id = 0 if before is None else before.to_id
-        why = _why(config, leased, from_id)
+        why = _takeover_reason(config, leased, from_id)
         found.append(
             RecordMove(Move(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
         )
     return found
 
 
-def _why(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
+def _takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
     """A guess from what leased hears now; a planned move is reported by who asked for it."""
     if from_id == 0:
         return "nobody is known to have held it before"
@@ -114,7 +118,7 @@ def newly_damped(
     ]
 
 
-class RaftRelay:
+class RaftRelay(Component):
     """Of one node."""
 
     def __init__(
@@ -130,18 +134,18 @@ class RaftRelay:
         self._file = NodePaths(node).standing
         self._written: Standing | None = None
         self._file_error = ""
-        self._told: object = None
+        self._sent: object = None
         self._recorded: object = None
         self.mover = Mover(config, node)
         self._damped: list[DampedStatus] = []
         self._voters = VoterKeeper()
         self.moved = self.refused = 0
 
-    async def look(self, leased: LeasedStatus, raft: RaftStatus) -> None:
+    async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Both answered just now."""
-        grounds = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
-        takes = [] if grounds == self._recorded else unrecorded(self._config, leased, raft)
-        self._recorded = None if takes else grounds
+        inputs = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
+        takes = [] if inputs == self._recorded else unrecorded(self._config, leased, raft)
+        self._recorded = None if takes else inputs
         for taken in takes:
             await self._raft.propose_async(taken)  # Refused or lost: the next look.
         if not raft.read_only and leased.damped != self._damped:
@@ -151,25 +155,28 @@ class RaftRelay:
         state = _state_of(raft.state)
         if not state.members:
             return  # A cluster that has never had a leader agrees on nothing.
-        if self._told != (raft.state, leased.session) or not self._file.exists():
+        if self._sent != (raft.state, leased.session) or not self._file.exists():
             standing = standing_of(state)
             heard = self._client.tell_standing(standing)
-            await asyncio.to_thread(self._keep, standing)
-            self._told = (raft.state, leased.session) if heard and not self._file_error else None
+            await asyncio.to_thread(self._save_placement, standing)
+            self._sent = (raft.state, leased.session) if heard and not self._file_error else None
         await self._change_voters(leased, state, leads=raft.role == "leader" and raft.quorum)
         for wish in self.mover.observe(leased, state, now=time.monotonic()):
             await self._move(wish, state)
 
-    def alarms(self) -> list[str]:
-        alarms = [
-            f"group {name} should leave this node and cannot: {why}"
-            for name, why in self.mover.stuck.items()
+    def conditions(self) -> list[Condition]:
+        """Return the moves and voter changes that are stuck, and a failure to save the order."""
+        found = [
+            hafwd.GROUP_CANNOT_LEAVE(group=name, reason=reason)
+            for name, reason in self.mover.stuck.items()
         ]
         if self._file_error:
-            alarms.append(
-                f"what Raft agreed on is not kept for the next start: {self._file_error}"
-            )
-        return alarms + self._voters.alarms(time.monotonic())
+            found.append(hafwd.PLACEMENT_NOT_SAVED(error=self._file_error))
+        return found + self._voters.conditions(time.monotonic())
+
+    def counters(self) -> dict[str, int]:
+        """Return how many automatic moves were made, and how many refused."""
+        return {"moves_made": self.moved, "moves_refused": self.refused}
 
     async def _change_voters(self, leased: LeasedStatus, state: State, *, leads: bool) -> None:
         request = self._voters.observe(leased, state, leads=leads, now=time.monotonic())
@@ -179,7 +186,7 @@ class RaftRelay:
         reason = answer.reason
         self._log.info("voters_asked", id=request.id, members=request.members, reason=reason)
 
-    def _keep(self, standing: Standing) -> None:
+    def _save_placement(self, standing: Standing) -> None:
         """In the file, also if somebody removed that."""
         if standing == self._written and self._file.exists():
             return

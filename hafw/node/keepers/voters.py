@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from cluster.raft.state import Member, State
 from cluster.raft.state_machine import outsiders
+from hafw.conditions import Condition, hafwd
+from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus, PeerStatus, VotersRequest
 
@@ -45,7 +47,7 @@ def change_problem(leased: LeasedStatus, member: Member, *, add: bool) -> str:
     members = set(voters.members) ^ {member.id}
     if not members:
         return f"{member.name} is the last voter"
-    heard, enough = _spare(leased, set(voters.members), 0)
+    heard, enough = _count_votes(leased, set(voters.members), 0)
     if heard < enough:  # Once stored it could not be taken back: nothing forces it.
         return (
             f"only {heard} of the {len(voters.members)} voters of set {voters.id} are heard and "
@@ -55,7 +57,7 @@ def change_problem(leased: LeasedStatus, member: Member, *, add: bool) -> str:
         return "a single voter would be left: its loss would leave nobody ACTIVE"
     if not add and member.id in {group.holder_id for group in leased.groups} and not member.forced:
         return f"{member.name} is ACTIVE: its groups move away first"
-    there, needed = _spare(leased, members, member.id if add else 0)
+    there, needed = _count_votes(leased, members, member.id if add else 0)
     if there < needed and not member.forced:
         return (
             f"only {there} of the {len(members)} voters that there would be are heard and vote, "
@@ -124,7 +126,7 @@ class VoterKeeper:
     """Of one node; asks only beside the Raft leader, so that as a rule one asks."""
 
     def __init__(self) -> None:
-        self._heard_since: dict[int, float] = {}
+        self._reachable_since: dict[int, float] = {}
         self._waiting: dict[str, float] = {}
 
     def observe(
@@ -134,7 +136,7 @@ class VoterKeeper:
         voters = leased.voters
         if voters is None or not voters.id or leased.two_node:
             return None
-        self._note_heard(leased, now)
+        self._track_reachable(leased, now)
         found: list[tuple[int, bool, int]] = []
         waiting = []
         for member in (*state.members, *outsiders(state)) if leads else ():
@@ -148,7 +150,7 @@ class VoterKeeper:
                 waiting.append(f"{member.name} is to {'vote' if add else 'leave'}: {problem}")
                 continue
             members = set(voters.members) ^ {member.id}
-            there, needed = _spare(leased, members, member.id if add else 0)
+            there, needed = _count_votes(leased, members, member.id if add else 0)
             found.append((needed - there, not add, member.id))
         self._waiting = {text: self._waiting.get(text, now) for text in waiting}
         if not found:
@@ -156,28 +158,33 @@ class VoterKeeper:
         _, _, node = min(found)  # What leaves most to spare; added before taken out.
         return VotersRequest(voters.id + 1, sorted(set(voters.members) ^ {node}))
 
-    def alarms(self, now: float) -> list[str]:
+    def conditions(self, now: float) -> list[Condition]:
+        """Return a warning for each voter change that has been blocked for `WAITING_ALARM_S`."""
         return [
-            f"the voters: {text}"
+            hafwd.VOTER_CHANGE_WAITING(text=text)
             for text, since in self._waiting.items()
             if now - since >= WAITING_ALARM_S
         ]
 
-    def _note_heard(self, leased: LeasedStatus, now: float) -> None:
+    def alarms(self, now: float) -> list[str]:
+        """Return the result of `conditions` as sentences."""
+        return sentences(self.conditions(now))
+
+    def _track_reachable(self, leased: LeasedStatus, now: float) -> None:
         heard = {peer.node_id for peer in leased.peers if peer.alive and peer.era}
-        self._heard_since = {node: self._heard_since.get(node, now) for node in heard}
+        self._reachable_since = {node: self._reachable_since.get(node, now) for node in heard}
 
     def _settled(self, leased: LeasedStatus, node: int, now: float) -> bool:
         if node == leased.node_id:
             return leased.now_ns >= leased.votes_from_ns
-        return now - self._heard_since.get(node, now) >= SETTLED_S
+        return now - self._reachable_since.get(node, now) >= SETTLED_S
 
 
 def _peer(leased: LeasedStatus, node: int) -> PeerStatus | None:
     return next((peer for peer in leased.peers if peer.node_id == node), None)
 
 
-def _spare(leased: LeasedStatus, members: set[int], newcomer: int) -> tuple[int, int]:
+def _count_votes(leased: LeasedStatus, members: set[int], newcomer: int) -> tuple[int, int]:
     """How many of the members are heard and vote in the set in force, or will (`newcomer`), and a
     majority of them."""
     number = 0 if leased.voters is None else leased.voters.id

@@ -18,6 +18,9 @@ import zmq.asyncio
 
 from hafw.errors import HafwError
 from hafw.node.local.api import Reply, Request, decode_request, encode
+from hafw.node.runtime.component import (
+    Component,
+)
 from hafw.paths import NodePaths
 
 MESSAGE_BYTES_MAX = 65536
@@ -27,11 +30,13 @@ UNBIND_S = 0.1
 Handler = Callable[[Request], Awaitable[dict[str, Any]]]
 
 
-class ApiServer:
+class ApiServer(Component):
     """Answers requests with `handler`, which raises HafwError to refuse one."""
 
+    runs_while_stopping = True
+
     def __init__(self, paths: NodePaths, handler: Handler) -> None:
-        self._handler = handler
+        self._handler, self._file = handler, paths.hafwd_socket
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 0)
@@ -43,18 +48,20 @@ class ApiServer:
         self.answered = 0
         self.refused = 0
 
-    async def serve(self) -> None:
+    async def run(self) -> None:
         """Until cancelled. A bug in the handler ends it: `AssertionError` is never caught."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 frames: list[bytes] = await self._socket.recv_multipart()
                 if len(frames) != 2:
                     if frames:
-                        await self._answer(frames[0], _refusal("a request is one frame"))
+                        await self._send_reply(frames[0], _refusal("a request is one frame"))
                     continue
                 identity, message = frames
                 if self._tasks >= REQUESTS_MAX:
-                    await self._answer(identity, _refusal(f"busy: {REQUESTS_MAX} requests open"))
+                    await self._send_reply(
+                        identity, _refusal(f"busy: {REQUESTS_MAX} requests open")
+                    )
                     continue
                 self._tasks += 1
                 tasks.create_task(self._handle(identity, message))
@@ -68,9 +75,15 @@ class ApiServer:
         with suppress(zmq.ZMQError):  # Looked at again in a second.
             self._socket.bind(self._address)
 
+    def counters(self) -> dict[str, int]:
+        """Return how many requests were answered, and how many refused."""
+        return {"api_answered": self.answered, "api_refused": self.refused}
+
     def close(self) -> None:
+        """Close the socket and remove its file."""
         self._socket.close()
         self._context.term()
+        self._file.unlink(missing_ok=True)
 
     async def _handle(self, identity: bytes, message: bytes) -> None:
         try:
@@ -79,9 +92,9 @@ class ApiServer:
             reply = _refusal(str(error))
         finally:
             self._tasks -= 1
-        await self._answer(identity, reply)
+        await self._send_reply(identity, reply)
 
-    async def _answer(self, identity: bytes, reply: Reply) -> None:
+    async def _send_reply(self, identity: bytes, reply: Reply) -> None:
         if reply.ok:
             self.answered += 1
         else:

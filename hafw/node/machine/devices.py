@@ -4,18 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Callable, Sequence
 
 import structlog
 
+from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig
 from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import HafwError
 from hafw.node.local.worker import run_worker
 from hafw.node.machine.interfaces import PARTLY_PREPARED
+from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    ON_TICK,
+    TICK_S,
+    DevicesChecked,
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    Publish,
+    Reconciler,
+    SysctlsChanged,
+)
 
 SETUP_S_MAX = 30.0
+RETRY_S = 2.0
+"""The pause after a set-up that failed."""
+CHECK_S_MAX = 60.0
+"""The longest time between two full checks of the devices."""
+REST_S_MIN = 0.2
+"""The shortest pause between two checks, however often the kernel reports changes."""
 FAILURES_MAX = 3
 """So many failed repairs in a row, and the node counts as not prepared: another does better."""
 
@@ -36,7 +56,7 @@ class DeviceKeeper:
 
     def __init__(
         self,
-        check: Callable[[], tuple[list[str], list[str]]],
+        check: Callable[[], tuple[list[str], list[Condition]]],
         command: Sequence[str],
         cpus: frozenset[int],
         log: structlog.stdlib.BoundLogger,
@@ -52,20 +72,20 @@ class DeviceKeeper:
         """The devices were right once, and repairs since did not fail for good."""
         self.error = ""
         """Why the last repair failed; empty if it did not."""
-        self.others: list[str] = []
+        self.others: list[Condition] = []
         """What is wrong now and not hafw's to mend."""
         self.setups = 0
         self.repairs = 0
 
-    async def look(self) -> str:
+    async def check_and_repair(self) -> str:
         """Check, repair if needed; returns what was repaired ("" if nothing was, or on the first
         set-up)."""
         problems, others = await self._find_problems()
         if others != self.others:
-            self._log.warning("interfaces_changed", problems=others)
+            self._log.warning("interfaces_changed", problems=[str(one) for one in others])
         self.others = others
         if not problems:
-            self._succeed()
+            self._mark_prepared()
             return ""
         self.setups += 1
         result = await run_worker(
@@ -83,7 +103,7 @@ class DeviceKeeper:
                 self.prepared = False
             return ""
         repaired = self.prepared
-        self._succeed()
+        self._mark_prepared()
         if not repaired:
             self._log.info("node_prepared")
             return ""
@@ -91,12 +111,67 @@ class DeviceKeeper:
         self._log.warning("node_repaired", problems=problems)
         return "; ".join(problems)
 
-    def _succeed(self) -> None:
+    def _mark_prepared(self) -> None:
         self.prepared, self._failed_in_row, self.error = True, 0, ""
 
-    async def _find_problems(self) -> tuple[list[str], list[str]]:
+    async def _find_problems(self) -> tuple[list[str], list[Condition]]:
         try:
             # In a thread: the kernel may take its time.
             return await asyncio.to_thread(self._check)
         except (HafwError, OSError) as error:
             return [str(error)], []
+
+
+class DeviceReconciler(Reconciler):
+    """The component that has the node's devices checked and repaired when they may have changed.
+
+    `watch` is called in a thread before each check. It returns a cheap function that tells whether
+    something has changed since for which the kernel sends no event.
+    """
+
+    def __init__(
+        self,
+        setup: DeviceKeeper,
+        watch: Callable[[], Callable[[], bool]],
+        repairs: Mended,
+        publish: Publish,
+        *,
+        unsafe_gate: bool,
+    ) -> None:
+        super().__init__()
+        self._setup, self._watch, self._repairs, self._publish = setup, watch, repairs, publish
+        self._unsafe_gate = unsafe_gate
+        self._has_drifted: Callable[[], bool] = lambda: True
+        self._check_at = 0.0
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if the kernel reports a changed interface, address or sysctl."""
+        if isinstance(event, InterfacesChanged | SysctlsChanged):
+            self.wake()
+
+    async def reconcile(self) -> NextPass:
+        """Check and repair the devices after an event, a drift or an error, and once a minute."""
+        begun, setup = time.monotonic(), self._setup
+        if not (self.woken or setup.error or begun >= self._check_at or self._has_drifted()):
+            return ON_TICK
+        self._check_at = begun + CHECK_S_MAX
+        self._has_drifted = await asyncio.to_thread(self._watch)
+        if repaired := await setup.check_and_repair():
+            self._repairs.add("devices", f"repaired: {repaired}", now=time.monotonic())
+        self._publish(DevicesChecked())
+        if setup.error:
+            return NextPass(rest_s=RETRY_S, poll_s=0.0)
+        # Containers come and go, so the checks are limited to a sixth of the time.
+        rest_s = min(max(REST_S_MIN, 5 * (time.monotonic() - begun)), TICK_S)
+        return NextPass(rest_s=rest_s, on_tick=True)
+
+    def conditions(self) -> list[Condition]:
+        """Return whether the gate is unsafe or the set-up fails, and the interfaces' faults."""
+        found = [hafwd.UNSAFE_GATE_REQUESTED()] if self._unsafe_gate else []
+        if self._setup.error:
+            found.append(hafwd.DEVICE_SETUP_FAILED(error=self._setup.error))
+        return found + self._setup.others
+
+    def counters(self) -> dict[str, int]:
+        """Return how often the devices were repaired, and how often the set-up worker ran."""
+        return {"devices_repaired": self._setup.repairs, "devices_set_up": self._setup.setups}

@@ -11,16 +11,20 @@ from collections.abc import Callable
 
 import structlog
 
+from hafw.conditions import Condition, hafwd
 from hafw.errors import HafwError
 from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    Component,
+)
 
-_WHO = (
+_FIND_CAUSE = (
     "who does it: grep -rs forward /etc/sysctl.conf /etc/sysctl.d /run/sysctl.d "
     "/usr/lib/sysctl.d /etc/systemd/network"
 )
 
 
-class ForwardingKeeper:
+class ForwardingKeeper(Component):
     """`put` switches it, and names the settings that said otherwise; raises HafwError."""
 
     def __init__(
@@ -29,18 +33,18 @@ class ForwardingKeeper:
         mended: Mended,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self._put = put
-        self._mended = mended
+        self._switch = put
+        self._repair_log = mended
         self._log = log
         self.on: bool | None = None
         self.error = ""
         """Why it cannot be set; empty if it is as it must be."""
         self.repairs = 0
 
-    def keep(self, on: bool) -> None:
+    def enforce(self, on: bool) -> None:
         """Look at the kernel, and put right what differs."""
         try:
-            changed = self._put(on)
+            changed = self._switch(on)
         except HafwError as error:
             if self.error != str(error):
                 self._log.error("forwarding_refused", on=on, error=str(error))
@@ -51,12 +55,20 @@ class ForwardingKeeper:
             self._log.info("forwarding_set", on=on)
         elif changed:
             self.repairs += 1
-            self._say(on, changed)
+            self._record_repair(on, changed)
 
-    def _say(self, on: bool, changed: list[str]) -> None:
+    def conditions(self) -> list[Condition]:
+        """Return a failure if the kernel refuses the forwarding sysctls."""
+        return [hafwd.FORWARDING_NOT_SET(error=self.error)] if self.error else []
+
+    def counters(self) -> dict[str, int]:
+        """Return how often somebody's change to forwarding was undone."""
+        return {"forwarding_repaired": self.repairs}
+
+    def _record_repair(self, on: bool, changed: list[str]) -> None:
         text = "somebody switched forwarding " + (
             "off: it is on again" if on else "on without a policy in force: it is off again"
         )
-        text += f" ({', '.join(changed[:2])}{', ...' if len(changed) > 2 else ''}); {_WHO}"
-        if times := self._mended.add("forwarding", text, now=time.monotonic()):
+        text += f" ({', '.join(changed[:2])}{', ...' if len(changed) > 2 else ''}); {_FIND_CAUSE}"
+        if times := self._repair_log.add("forwarding", text, now=time.monotonic()):
             self._log.warning("forwarding_repaired", on=on, settings=changed[:8], times=times)

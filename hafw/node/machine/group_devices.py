@@ -10,10 +10,18 @@ import asyncio
 import structlog
 
 from cluster.gate.open_mark import mark_open
+from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import judged_devices
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel.device_list import is_up
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    Reconciler,
+)
 from hafw.paths import NodePaths
 
 LOOK_S = 1.0
@@ -21,8 +29,10 @@ REST_S = 0.05
 """Between two looks, however often devices change."""
 
 
-class GroupDevices:
-    """Of one gateway."""
+class GroupDevices(Reconciler):
+    """The component that attaches the gate to a group's tunnels and PPP devices."""
+
+    gateway_only = True
 
     def __init__(
         self,
@@ -31,6 +41,7 @@ class GroupDevices:
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
+        super().__init__()
         self._wanted = judged_devices(config, node_name)
         self._named = {
             name: device.on(node_name)
@@ -40,45 +51,41 @@ class GroupDevices:
             and not device.on(node_name).endswith("*")
         }
         self._paths, self._log = paths, log
-        self._changed = asyncio.Event()
         self.error = ""
         """Why the last look failed; empty if it did not."""
         self._missing: dict[str, str] = {}
         """Named devices by which nothing can pass, and why."""
-        self._looked = False
+        self._checked = False
 
-    def changed(self) -> None:
-        """A device came or went: look now."""
-        self._changed.set()
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if an interface has appeared, disappeared or changed."""
+        if isinstance(event, InterfacesChanged) and not self._is_done:
+            self.wake()
 
-    def alarms(self) -> list[str]:
-        """What would end flows here, or does."""
+    @property
+    def _is_done(self) -> bool:
+        """True if no device needs the gate, and that of an earlier configuration is detached."""
+        return self._checked and not self._wanted
+
+    def conditions(self) -> list[Condition]:
+        """Return a failure for each device that is missing or down, or if attaching has failed."""
         found = [
-            f"device {name}: {why}, so its flows end here, or would at a takeover: bring it up"
-            for name, why in self._missing.items()
+            hafwd.GROUP_DEVICE_UNUSABLE(device=name, reason=reason)
+            for name, reason in self._missing.items()
         ]
-        return found + (
-            [f"devices of groups are shut: {self.error}"] if self._wanted and self.error else []
-        )
+        if self._wanted and self.error:
+            found.append(hafwd.GROUP_DEVICES_CLOSED(error=self.error))
+        return found
 
-    async def run(self) -> None:
-        """For ever."""
-        while True:
-            self._changed.clear()
-            await self._look()
-            await asyncio.sleep(REST_S)
-            if self._looked and not self._wanted:
-                return  # What an earlier configuration had is taken off.
-            try:
-                async with asyncio.timeout(LOOK_S):
-                    await self._changed.wait()
-            except TimeoutError:
-                pass
+    async def reconcile(self) -> NextPass:
+        """Attach the gate to the devices that exist now, and detach it from all others."""
+        await self._check()
+        return WHEN_WOKEN if self._is_done else NextPass(rest_s=REST_S, poll_s=LOOK_S)
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         if not (self._paths.bpf / "gate").exists():
             return  # The node is not prepared yet.
-        self._looked = True
+        self._checked = True
         try:
             changed = await asyncio.to_thread(mark_open, self._paths, self._wanted)
         except (HafwError, OSError) as error:

@@ -5,6 +5,7 @@ hafw sets up devices on top of them, and never them.
 
 from __future__ import annotations
 
+from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig, NodeConfig
 from hafw.config.virtual_devices import VirtualDevice
@@ -47,32 +48,39 @@ def require_free_names(
             )
 
 
-def interface_problems(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> list[str]:
-    """Segment and link devices that are missing, down or lack the node's own address: the
-    system's to give, not hafw's."""
+def interface_conditions(node: NodeConfig, devices: list[DeviceState]) -> list[Condition]:
+    """Return a failure for each segment or link interface that is missing, down or unaddressed.
+
+    The operating system provides these interfaces, so hafw does not repair them.
+    """
     held = {device.name: {a.text for a in device.addresses} for device in devices}
     down = {device.name for device in devices if not device.up}
-    wanted = [
-        (f"segment {name}", port.device, str(address))
-        for name, port in node.segments.items()
-        for address in port.addresses
-    ]
-    wanted += [
-        (f"link {name}", link.device, str(link.address)) for name, link in node.links.items()
-    ]
-    problems = [
-        f"node {node_name}, {place}: {device} does not have the address {address}"
-        if device in held
-        else f"node {node_name}, {place}: {device} is missing"
-        for place, device, address in wanted
-        if address not in held.get(device, ())
-    ]
-    places = {place: device for place, device, _ in wanted}
-    return list(dict.fromkeys(problems)) + [
-        f"node {node_name}, {place}: {device} is down"
-        for place, device in places.items()
-        if device in down
-    ]
+    wanted = [(name, "", port.device, port.addresses) for name, port in node.segments.items()]
+    wanted += [("", name, link.device, [link.address]) for name, link in node.links.items()]
+    unusable, are_down = [], []
+    for segment, link, interface, addresses in wanted:
+        place = {"segment": segment, "link": link, "interface": interface}
+        if interface not in held:
+            unusable.append(hafwd.INTERFACE_MISSING(**place))
+            continue
+        unusable += [
+            hafwd.INTERFACE_ADDRESS_MISSING(**place, address=address)
+            for address in map(str, addresses)
+            if address not in held[interface]
+        ]
+        if interface in down:
+            are_down.append(hafwd.INTERFACE_DOWN(**place))
+    return unusable + are_down
+
+
+def interface_problems(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> list[str]:
+    """Return the result of `interface_conditions` as sentences that name the node."""
+    return [with_node(node_name, condition) for condition in interface_conditions(node, devices)]
+
+
+def with_node(node_name: str, condition: Condition) -> str:
+    """Return a condition as a sentence, which names the node if it is about a segment or link."""
+    return f"node {node_name}, {condition}" if "segment" in condition.fields else str(condition)
 
 
 def renamed_interfaces(

@@ -7,27 +7,36 @@ last time alone would hide it.
 
 from __future__ import annotations
 
+import time
+
 import msgspec
+
+from hafw.conditions import Condition, hafwd
+from hafw.node.runtime.component import (
+    Component,
+)
 
 SAID_S = 60.0
 
 
-class _Kind(msgspec.Struct):
+class _Repair(msgspec.Struct):
     text: str
     last: float
     logged: float
     times: int = 1
 
 
-class Mended:
+class Mended(Component):
+    """The record of what hafwd has recently repaired because somebody had changed it."""
+
     def __init__(self) -> None:
-        self._kinds: dict[str, _Kind] = {}
+        self._kinds: dict[str, _Repair] = {}
 
     def add(self, kind: str, text: str, *, now: float) -> int:
         """How often it was since a minute without it, if that is to be logged now; else 0."""
         known = self._kinds.get(kind)
         if known is None or now - known.last >= SAID_S:
-            self._kinds[kind] = _Kind(text, now, now)
+            self._kinds[kind] = _Repair(text, now, now)
             return 1
         known.text, known.last, known.times = text, now, known.times + 1
         if now - known.logged < SAID_S:
@@ -35,13 +44,16 @@ class Mended:
         known.logged = now
         return known.times
 
-    def alarms(self, *, now: float) -> list[str]:
+    def conditions(self) -> list[Condition]:
+        """Return a warning for each kind of repair of the last minute."""
+        return self.conditions_at(time.monotonic())
+
+    def conditions_at(self, now: float) -> list[Condition]:
+        """Return a warning for each kind of repair in the minute before `now`."""
         return [
-            f"{kind.text} ({now - kind.last:.0f} s ago{_times(kind.times)})"
-            for kind in self._kinds.values()
-            if now - kind.last < SAID_S
+            hafwd.REPAIRED(
+                text=at.text, age_s=now - at.last, count=at.times if at.times > 1 else 0
+            )
+            for at in self._kinds.values()
+            if now - at.last < SAID_S
         ]
-
-
-def _times(count: int) -> str:
-    return f", {count} times by now" if count > 1 else ""

@@ -7,9 +7,18 @@ processes later: then a policy load or a busy neighbour holds up heartbeats, and
 from __future__ import annotations
 
 import os
+import time
+
+import structlog
 
 from cluster.leased.realtime import FIFO_PRIORITY
 from hafw.messages import LeasedStatus
+from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    Component,
+    LeasedPolled,
+    NodeEvent,
+)
 
 
 def keep_punctual(leased: LeasedStatus, cpu: int) -> list[str]:
@@ -28,3 +37,20 @@ def keep_punctual(leased: LeasedStatus, cpu: int) -> list[str]:
     except OSError:
         pass  # It ended just now, or the CPU went: the next leased takes another.
     return changed
+
+
+class LeaseLoopScheduling(Component):
+    """The component that keeps hafw-leased real-time and bound to its CPU."""
+
+    def __init__(self, cpu: int, repairs: Mended, log: structlog.stdlib.BoundLogger) -> None:
+        self._cpu, self._repairs, self._log = cpu, repairs, log
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Check hafw-leased's scheduling whenever it has answered a poll, and restore it."""
+        if not isinstance(event, LeasedPolled) or event.status is None:
+            return
+        if changed := keep_punctual(event.status, self._cpu):
+            text = "somebody changed how the lease loop is scheduled, and hafwd restored it"
+            text += f": {', '.join(changed)}; tuned or tuna?"
+            if times := self._repairs.add("lease loop", text, now=time.monotonic()):
+                self._log.error("mended", what="lease loop", text=text, times=times)

@@ -49,6 +49,7 @@ from cluster.gate.vmac import (
     is_own_device,
     plan,
 )
+from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig, NodeConfig
 from hafw.config.virtual_devices import VirtualDevice, virtual_devices
@@ -61,10 +62,11 @@ from hafw.kernel.features import missing_features
 from hafw.kernel.links import Links
 from hafw.node.machine.interfaces import (
     PARTLY_PREPARED,
-    interface_problems,
+    interface_conditions,
     renamed_interfaces,
     require_free_names,
     uses_ipv6,
+    with_node,
 )
 from hafw.node.machine.settings import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
@@ -84,7 +86,7 @@ def prepare_node(
     namespace) and KernelError; what was not reached then is down or missing, never open. If the
     kernel refuses only some interfaces, the others are set up before SegmentSetupError is raised.
     """
-    node = _node(config, node_name)
+    node = _node_config(config, node_name)
     missing = missing_features(node.role, ipv6=uses_ipv6(config, node_name))
     if missing:
         raise StateError("; ".join(missing))
@@ -95,21 +97,21 @@ def prepare_node(
         devices = links.devices()
         wanted = virtual_devices(config, node_name)
         require_free_names(node_name, wanted, devices)
-        changes = _set(sysctl.GATEWAY)
+        changes = _apply_sysctls(sysctl.GATEWAY)
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
         changes += segments.apply_sysctls(devices)  # First: an address may need them.
         if gate_page.ensure_map(paths):
             changes.append("pinned a shut gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
             changes.append("UNSAFE: the gate never drops from now on (drill)")
-        changes += _keep_own_gate(config, node_name, paths, always_pass=gate_always_pass)
+        changes += _update_own_gate(config, node_name, paths, always_pass=gate_always_pass)
         changes += _block_renamed(config, node_name, paths, devices)
-        found = _found(paths, wanted, devices, always_pass=gate_always_pass)
-        steps, deferred = _without_leased_s(paths, plan(wanted, found))
+        found = _observe(paths, wanted, devices, always_pass=gate_always_pass)
+        steps, deferred = _defer_gate_writes(paths, plan(wanted, found))
         changes += segments.carry_out(steps)
         after = links.devices()
         changes += segments.apply_sysctls(after)
-        found = _found(paths, wanted, after, always_pass=gate_always_pass)
+        found = _observe(paths, wanted, after, always_pass=gate_always_pass)
         unsettled = {*segments.refused, *_replaced(devices, after)}
         left = [
             step
@@ -119,7 +121,7 @@ def prepare_node(
         if left:
             raise StateError(
                 f"node {node_name} is not as it was just set up: "
-                + "; ".join(_problem(step) for step in left)
+                + "; ".join(_describe_fault(step) for step in left)
                 + "; another program changes the same devices"
             )
         if not gate_always_pass and gate_page.set_always_pass(paths, False):
@@ -127,7 +129,7 @@ def prepare_node(
         # An interface that disappeared meanwhile is a missing one, which is no failure.
         if refused := [f"{at}: {why}" for at, why in segments.refused.items() if index_of(at)]:
             raise SegmentSetupError(f"node {node_name}, interface " + "; ".join(refused))
-    return changes + [f"left for later: {_problem(s)}: leased is running" for s in deferred]
+    return changes + [f"left for later: {_describe_fault(s)}: leased is running" for s in deferred]
 
 
 def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
@@ -136,7 +138,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
     Devices first: a device without its pins would be open. StateError while leased runs: it would
     go on renewing a lease into a gate that nobody asks.
     """
-    _node(config, node_name)
+    _node_config(config, node_name)
     paths = NodePaths(node_name)
     pid = running_pid(paths, "leased")
     if pid is not None:
@@ -174,16 +176,27 @@ def check_node(
 
     Raises StateError for a node that the file does not have.
     """
-    mendable, others = find_problems(config, node_name, gate_always_pass=gate_always_pass)
-    return others + mendable
+    repairable, others = find_problems(config, node_name, gate_always_pass=gate_always_pass)
+    return others + repairable
 
 
 def find_problems(
     config: ClusterConfig, node_name: str, *, gate_always_pass: bool = False
 ) -> tuple[list[str], list[str]]:
-    """Those that `prepare_node` mends (or says why it cannot), and those that are the system's or
-    the operator's to mend: a down interface, a missing address. Otherwise like `check_node`."""
-    node = _node(config, node_name)
+    """Return the result of `inspect_node`, with the conditions as sentences."""
+    repairable, others = inspect_node(config, node_name, gate_always_pass=gate_always_pass)
+    return repairable, [with_node(node_name, condition) for condition in others]
+
+
+def inspect_node(
+    config: ClusterConfig, node_name: str, *, gate_always_pass: bool = False
+) -> tuple[list[str], list[Condition]]:
+    """Return the faults that `prepare_node` repairs, and those that the operator must repair.
+
+    The second kind is, for example, an interface that is down or lacks its address. Nothing is
+    changed. Raises StateError for a node that the configuration does not have.
+    """
+    node = _node_config(config, node_name)
     paths = NodePaths(node_name)
     with Links() as links:
         devices = links.devices()
@@ -192,10 +205,9 @@ def find_problems(
         require_free_names(node_name, wanted, devices)
     except StateError as error:
         return [str(error)], []
-    others = interface_problems(node_name, node, devices)
+    others = interface_conditions(node, devices)
     others += [
-        f"{device.name} has the address of the missing interface {name}; rename it "
-        f"(ip link set {device.name} name {name}) or correct cluster.yaml"
+        hafwd.INTERFACE_RENAMED(interface=name, text=device.name)
         for device, name in renamed_interfaces(config, node_name, devices).items()
     ]
     problems: list[str] = []
@@ -208,14 +220,14 @@ def find_problems(
         reader.close()
     except HafwError as error:
         problems.append(str(error))
-    found = _found(paths, wanted, devices, always_pass=gate_always_pass)
-    steps, _ = _without_leased_s(paths, plan(wanted, found))
+    found = _observe(paths, wanted, devices, always_pass=gate_always_pass)
+    steps, _ = _defer_gate_writes(paths, plan(wanted, found))
     missing = {step.device.name for step in steps if isinstance(step, Create)}
-    problems += [text for text in map(_problem, steps) if text]
-    if not blocks_exactly(paths, _to_block(config, node_name, devices)):
+    problems += [text for text in map(_describe_fault, steps) if text]
+    if not blocks_exactly(paths, _indexes_to_block(config, node_name, devices)):
         problems.append("an interface was renamed")
     if lacking := why_no_own_gate():
-        others.append(f"a daemon bound to a VIP may speak beside the ACTIVE node: {lacking}")
+        others.append(hafwd.OWN_PACKETS_NOT_GATED(reason=lacking))
     elif not gate_always_pass and not problems:
         try:
             if not own_gate_is_right(paths, vips_of(config, node_name)):
@@ -251,7 +263,7 @@ class _SegmentSetup:
         *,
         always_pass: bool,
     ) -> None:
-        self._node, self._wanted = node, wanted
+        self._node_config, self._wanted = node, wanted
         self._links, self._paths, self._always_pass = links, paths, always_pass
         self._parents = {device.name: device.parent for device in wanted}
         self.refused: dict[str, KernelError] = {}
@@ -261,13 +273,15 @@ class _SegmentSetup:
         """Apply the settings of those interfaces and virtual MAC devices that are in `devices`."""
         present = {device.name for device in devices}
         changes = []
-        for interface in sorted({port.device for port in self._node.segments.values()} & present):
-            settings = interface_sysctls(self._node, interface)
+        for interface in sorted(
+            {port.device for port in self._node_config.segments.values()} & present
+        ):
+            settings = interface_sysctls(self._node_config, interface)
             for device in self._wanted:
                 if device.parent == interface and device.name in present:
                     settings += virtual_sysctls(device)
             try:
-                changes += _set(settings)
+                changes += _apply_sysctls(settings)
             except KernelError as error:
                 self.refused.setdefault(interface, error)
         return changes
@@ -297,7 +311,7 @@ class _SegmentSetup:
         return self._parents.get(name)
 
 
-def _set(settings: Iterable[sysctl.Sysctl]) -> list[str]:
+def _apply_sysctls(settings: Iterable[sysctl.Sysctl]) -> list[str]:
     return [f"set {setting.key} = {setting.value}" for setting in sysctl.apply(settings)]
 
 
@@ -307,7 +321,7 @@ def _replaced(before: list[DeviceState], after: list[DeviceState]) -> set[str]:
     return {name for name, _ in old ^ new}
 
 
-def _node(config: ClusterConfig, node_name: str) -> NodeConfig:
+def _node_config(config: ClusterConfig, node_name: str) -> NodeConfig:
     node = config.nodes.get(node_name)
     if node is None:
         known = ", ".join(sorted(config.nodes))
@@ -325,7 +339,7 @@ def _lock(paths: NodePaths) -> Iterator[None]:
         yield
 
 
-def _without_leased_s(paths: NodePaths, steps: list[Step]) -> tuple[list[Step], list[Step]]:
+def _defer_gate_writes(paths: NodePaths, steps: list[Step]) -> tuple[list[Step], list[Step]]:
     """Steps for now, and those that leased leaves no room for: only the holder of its lock writes
     the gate's page. The group's devices are gone either way."""
     writes: list[Step] = [step for step in steps if isinstance(step, ForgetGroup)]
@@ -344,7 +358,7 @@ def vips_of(config: ClusterConfig, node_name: str) -> Vips:
     }
 
 
-def _keep_own_gate(
+def _update_own_gate(
     config: ClusterConfig, node_name: str, paths: NodePaths, *, always_pass: bool
 ) -> list[str]:
     if always_pass:
@@ -355,7 +369,9 @@ def _keep_own_gate(
     return ["gated what this node sends itself with a VIP's address"]
 
 
-def _to_block(config: ClusterConfig, node_name: str, devices: list[DeviceState]) -> list[int]:
+def _indexes_to_block(
+    config: ClusterConfig, node_name: str, devices: list[DeviceState]
+) -> list[int]:
     """Return the indexes of the renamed interfaces, or none if this kernel cannot block them."""
     renamed = renamed_interfaces(config, node_name, devices)
     return [] if why_no_own_gate() else [device.ifindex for device in renamed]
@@ -364,13 +380,13 @@ def _to_block(config: ClusterConfig, node_name: str, devices: list[DeviceState])
 def _block_renamed(
     config: ClusterConfig, node_name: str, paths: NodePaths, devices: list[DeviceState]
 ) -> list[str]:
-    indexes = _to_block(config, node_name, devices)
+    indexes = _indexes_to_block(config, node_name, devices)
     if not block_forwarding(paths, indexes):
         return []
     return [f"{'blocked' if indexes else 'unblocked'} forwarding through renamed interfaces"]
 
 
-def _found(
+def _observe(
     paths: NodePaths,
     wanted: list[VirtualDevice],
     devices: list[DeviceState],
@@ -440,7 +456,7 @@ def _carry_out(step: Step, links: Links, paths: NodePaths, always_pass: bool) ->
             assert_never(step)
 
 
-def _problem(step: Step) -> str:
+def _describe_fault(step: Step) -> str:
     """The step a repair would take, as a fault; empty if another step of the plan says it."""
     match step:
         case SetDown(name, reason) | Delete(name, reason):
@@ -482,11 +498,11 @@ def main(argv: list[str] | None = None) -> int:
         config = load_cluster(options.config)
         if options.check:
             problems = check_node(config, options.node, gate_always_pass=options.gate_always_pass)
-            return _answer(ok=not problems, problems=problems)
+            return _print_result(ok=not problems, problems=problems)
         if options.teardown:
-            return _answer(ok=True, changes=teardown_node(config, options.node))
+            return _print_result(ok=True, changes=teardown_node(config, options.node))
         changes = prepare_node(config, options.node, gate_always_pass=options.gate_always_pass)
-        return _answer(ok=True, changes=changes)
+        return _print_result(ok=True, changes=changes)
     except HafwError as error:
         text = str(error).replace("\n", "; ")
         if isinstance(error, SegmentSetupError):
@@ -495,7 +511,7 @@ def main(argv: list[str] | None = None) -> int:
         return 1
 
 
-def _answer(*, ok: bool, **fields: list[str]) -> int:
+def _print_result(*, ok: bool, **fields: list[str]) -> int:
     sys.stdout.write(json.dumps({"ok": ok, **fields}) + "\n")
     return 0 if ok else 1
 

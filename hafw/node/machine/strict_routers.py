@@ -27,6 +27,9 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel import netlink, sysctl, uapi
 from hafw.kernel.rtnetlink import neighbour_body, parse_neighbour
+from hafw.node.runtime.component import (
+    Component,
+)
 
 ANSWER_S = 0.5
 AGAIN_S = 5.0
@@ -53,17 +56,17 @@ def strict_ports(config: ClusterConfig, node: str) -> list[Port]:
         for group in config.groups.values():
             if node not in group.order or not own:
                 continue
-            strange = [
+            off_subnet = [
                 vip
                 for vip in group.vips.get(segment, [])
                 if isinstance(vip, IPv4Address) and not any(vip in a.network for a in own)
             ]
-            if strange:
+            if off_subnet:
                 mac = bytes.fromhex(group.virtual_mac.replace(":", ""))
                 networks = tuple(IPv4Network(str(a.network)) for a in own)
                 first = IPv4Address(str(own[0].ip))
                 virtual = group.device(segment)
-                found.append(Port(port.device, first, networks, virtual, mac, strange[0]))
+                found.append(Port(port.device, first, networks, virtual, mac, off_subnet[0]))
                 break
     return found
 
@@ -74,22 +77,36 @@ def arp_request(mac: bytes, own: IPv4Address, wanted: IPv4Address) -> bytes:
     return head + mac + own.packed + bytes(6) + wanted.packed
 
 
+class ArpResolver(Component):
+    """The component that resolves neighbours for the kernel where a VIP is off the own subnets."""
+
+    gateway_only = True
+
+    def __init__(self, config: ClusterConfig, node: str) -> None:
+        self._ports = strict_ports(config, node)
+
+    async def run(self) -> None:
+        """Serve the kernel's requests until cancelled, if the node has such a segment."""
+        if self._ports:
+            await answer_questions(self._ports)
+
+
 async def answer_questions(ports: list[Port]) -> None:
     """Until cancelled."""
     with netlink.open_socket(uapi.NETLINK_ROUTE, [uapi.RTNLGRP_NEIGH], timeout_s=0) as questions:
         while True:
-            _let_kernel_ask(ports)  # Again and again: a device may have been made anew.
+            _enable_app_solicit(ports)  # Again and again: a device may have been made anew.
             with suppress(OSError, TimeoutError):  # ENOBUFS: more than it could hold was said.
                 async with asyncio.timeout(AGAIN_S):
                     datagram = await asyncio.get_running_loop().sock_recv(questions, 65536)
-                for device, wanted in _questions(datagram):
+                for device, wanted in _solicitations(datagram):
                     for port in ports:
                         if port.device == device:
                             with suppress(OSError, TimeoutError):  # It asks again.
-                                await _answer(port, wanted)
+                                await _resolve(port, wanted)
 
 
-def _let_kernel_ask(ports: list[Port]) -> None:
+def _enable_app_solicit(ports: list[Port]) -> None:
     for port in ports:
         with suppress(KernelError):
             key = f"net/ipv4/neigh/{port.device}/app_solicit"
@@ -97,7 +114,7 @@ def _let_kernel_ask(ports: list[Port]) -> None:
                 sysctl.write(key, "1")
 
 
-def _questions(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
+def _solicitations(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
     """Yield the interface and address of each neighbour to be resolved (neigh_app_ns)."""
     for kind, content in netlink.messages(datagram):
         if kind == uapi.RTM_GETNEIGH and (neighbour := parse_neighbour(content)):
@@ -107,7 +124,7 @@ def _questions(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
                     yield socket.if_indextoname(index), IPv4Address(address)
 
 
-async def _answer(port: Port, wanted: IPv4Address) -> None:
+async def _resolve(port: Port, wanted: IPv4Address) -> None:
     """Raises OSError or TimeoutError if there is no answer."""
     ours = any(wanted in network for network in port.networks)
     device = port.device if ours else port.virtual
@@ -125,10 +142,10 @@ async def _answer(port: Port, wanted: IPv4Address) -> None:
                 frame = await asyncio.get_running_loop().sock_recv(asking, 2048)
                 if frame[20:22] == struct.pack("!H", _REPLY) and frame[28:32] == wanted.packed:
                     break
-    _write(port.device, wanted, frame[22:28])
+    _add_neighbour(port.device, wanted, frame[22:28])
 
 
-def _write(device: str, address: IPv4Address, mac: bytes) -> None:
+def _add_neighbour(device: str, address: IPv4Address, mac: bytes) -> None:
     """Add a reachable entry to the kernel's neighbour table, or replace it."""
     entry = neighbour_body(socket.if_nametoindex(device), address.packed, mac)
     flags = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE

@@ -20,11 +20,17 @@ from subprocess import DEVNULL, PIPE
 import structlog
 
 from cluster.gate.deadlines import GateReader
+from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel.device_list import read_devices
 from hafw.node.machine.endpoints import EndpointMemory, read_peers, taken_over, with_endpoints
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    NextPass,
+    Reconciler,
+)
 from hafw.paths import NodePaths
 
 LOOK_S = 0.1
@@ -40,8 +46,10 @@ CALLED_MAX = 200
 """Peers called by one command."""
 
 
-class Tunnels:
-    """Of one gateway."""
+class Tunnels(Reconciler):
+    """The component that takes WireGuard tunnels over together with their group."""
+
+    gateway_only = True
 
     def __init__(
         self,
@@ -50,8 +58,12 @@ class Tunnels:
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
+        super().__init__()
         self.memory = EndpointMemory()
-        self.alarms: list[str] = []
+        self._has_wg = False
+        self._without_wg: list[str] = []
+        """The WireGuard devices that cannot be taken over because `wg` is not installed."""
+        self._peers_read_at = 0.0
         self._paths, self._log = paths, log
         self._devices = [
             (name, device.on(node_name), config.groups[device.group].index)
@@ -60,36 +72,44 @@ class Tunnels:
         ]
         self._active: frozenset[int] | None = None
 
-    async def run(self) -> None:
-        """For ever, if there is anything to do."""
+    async def reconcile(self) -> NextPass:
+        """Take over the tunnels of newly ACTIVE groups, and read the peers of the other ones."""
         if not self._devices:
-            return
-        while shutil.which("wg") is None:
-            self.alarms = await asyncio.to_thread(self._alarms_without_wg)
-            await asyncio.sleep(MISSING_S)
-        self.alarms = []
-        looked_at = 0.0
-        while True:
-            active = self._active_groups()
-            taken, self._active = taken_over(self._active, active), active
-            if not active:
-                self.memory.fall_silent()
-            elif taken or time.monotonic() - looked_at >= PEERS_S:
-                looked_at = time.monotonic()
-                for name, device, group in await self._present():
-                    if group in taken:
-                        await self._take_over(name, device)
-                    elif group in active:
-                        await self._look(name, device)
-            await asyncio.sleep(LOOK_S)
+            return WHEN_WOKEN
+        self._has_wg = self._has_wg or shutil.which("wg") is not None
+        if not self._has_wg:
+            self._without_wg = await asyncio.to_thread(self._wireguard_devices)
+            return NextPass(poll_s=MISSING_S)
+        active = self._active_groups()
+        taken, self._active = taken_over(self._active, active), active
+        if not active:
+            self.memory.fall_silent()
+        elif taken or time.monotonic() - self._peers_read_at >= PEERS_S:
+            self._peers_read_at = time.monotonic()
+            for name, device, group in await self._list_tunnels():
+                if group in taken:
+                    await self._take_over(name, device)
+                elif group in active:
+                    await self._read_endpoints(name, device)
+        return NextPass(poll_s=LOOK_S)
 
-    def _alarms_without_wg(self) -> list[str]:
+    def conditions(self) -> list[Condition]:
+        """Return a warning if there are WireGuard tunnels but no `wg` to take them over."""
+        if self._has_wg or not self._without_wg:
+            return []
+        return [hafwd.WG_MISSING(interface=self._without_wg)]
+
+    def counters(self) -> dict[str, int]:
+        """Return the number of tunnel peers whose address is known."""
+        return {"tunnel_peers_known": self.memory.count}
+
+    def _wireguard_devices(self) -> list[str]:
         """Name the WireGuard devices. Other devices of a group, such as PPP, do not need `wg`."""
         try:
             present = read_devices()
         except HafwError:
-            return self.alarms
-        tunnels = sorted(
+            return self._without_wg
+        return sorted(
             device.name
             for device in present
             if any(named(names, device.name) for _, names, _ in self._devices)
@@ -97,12 +117,6 @@ class Tunnels:
                 device.kind == "wireguard" or (_USERSPACE_SOCKETS / f"{device.name}.sock").exists()
             )
         )
-        if not tunnels:
-            return []
-        return [
-            f"the program wg is not installed, so the WireGuard tunnels of {', '.join(tunnels)} "
-            "are not taken over, and their peers wait 15 s or longer after a failover"
-        ]
 
     def _active_groups(self) -> frozenset[int]:
         """By the kernel's gate: nobody needs to tell."""
@@ -117,7 +131,7 @@ class Tunnels:
         finally:
             reader.close()
 
-    async def _present(self) -> list[tuple[str, str, int]]:
+    async def _list_tunnels(self) -> list[tuple[str, str, int]]:
         """WireGuard devices of this network namespace: name in cluster.yaml, device, group."""
         here = {name for _, name in socket.if_nameindex()}
         tunnels = here & set((await self._wg("show", "interfaces") or "").split())
@@ -128,7 +142,7 @@ class Tunnels:
             if named(names, device)
         ]
 
-    async def _look(self, name: str, device: str) -> None:
+    async def _read_endpoints(self, name: str, device: str) -> None:
         endpoints = await self._wg("show", device, "endpoints")
         handshakes = await self._wg("show", device, "latest-handshakes")
         if endpoints is not None and handshakes is not None:

@@ -20,13 +20,14 @@ import errno
 import struct
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
 import structlog
 
 from cluster.lease.fitness import upstream_fails
+from hafw.conditions import Condition, hafwd
+from hafw.conditions.model import sentences
 from hafw.config.model import NodeConfig
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
@@ -45,13 +46,20 @@ from hafw.kernel.rules import (
 )
 from hafw.messages import LeasedStatus
 from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import (
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    OwnTablesChanged,
+    Reconciler,
+)
 from hafw.policy.tables.names import POLICY_TABLE
 
 PRIORITY, TABLES_FROM = 32000, 74100
 LOOK_S = 1.0
 REST_S = 0.05
 """Between two looks, however often devices change."""
-_MENDED = (
+_REPAIRED = (
     "ip rules or routes of uplinks were gone or changed, and are back; systemd-networkd needs "
     "ManageForeignRoutes=no and ManageForeignRoutingPolicyRules=no"
 )
@@ -102,7 +110,7 @@ def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
     changed, refusals = False, []
     for way in ways:
         try:
-            changed |= _keep_route(way)
+            changed |= _update_route(way)
         except KernelError as error:
             if way.router or way.family == 4:  # A tunnel may be without IPv6.
                 refusals.append(f"the uplink by {way.device} has no route: {error}")
@@ -118,7 +126,7 @@ def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
     return Kept(changed or wanted != found, refusals)
 
 
-def _keep_route(way: Way) -> bool:
+def _update_route(way: Way) -> bool:
     wanted = (index_of(way.device), way.router) if is_up(way.device) else None
     if wanted and way.family == 4:
         why = "the main table leads to the Internet by another device"
@@ -129,8 +137,10 @@ def _keep_route(way: Way) -> bool:
     return differs
 
 
-class Uplinks:
+class Uplinks(Reconciler):
     """Of one gateway. `leased` gives the last status, which tells of upstream checks."""
+
+    gateway_only = True
 
     def __init__(
         self,
@@ -139,56 +149,60 @@ class Uplinks:
         mended: Mended,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
+        super().__init__()
         self._segments = {port.device: name for name, port in node.segments.items()}
-        self._leased, self._mended, self._log = leased, mended, log
-        self._changed = asyncio.Event()
-        self._kept: dict[Way, str] | None = None
+        self._leased, self._repair_log, self._log = leased, mended, log
+        self._uplinks: dict[Way, str] | None = None
         """With why each is down, if it is."""
-        self.alarms: list[str] = []
+        self._failures: list[Condition] = []
+        self._notes: list[Condition] = []
 
-    def changed(self) -> None:
-        """Devices or the ruleset: look now."""
-        self._changed.set()
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if an interface or the policy has changed."""
+        if isinstance(event, InterfacesChanged | OwnTablesChanged):
+            self.wake()
 
-    def notes(self) -> list[str]:
-        return sorted(
-            {
-                f"uplink {way.id} by {way.device} (ip route show table {TABLES_FROM + way.id}) "
-                + (f"takes no new flows: {why}" if why else "is up")
-                for way, why in (self._kept or {}).items()
-            }
-        )
+    def conditions(self) -> list[Condition]:
+        """Return the failures to set up routes, and a note on each uplink."""
+        return self._failures + self._notes
 
-    async def run(self) -> None:
-        """For ever."""
-        while True:
-            told, before = self._changed.is_set(), (self._kept, self.alarms)
-            self._changed.clear()
-            try:
-                changed, self.alarms = await asyncio.to_thread(self._look)
-            except KernelError as error:
-                changed, self.alarms = False, [f"uplinks cannot be set up: {error}"]
-            if before != (self._kept, self.alarms):
-                if self._kept or before[0] or self.alarms:
-                    self._log.warning("uplinks_changed", now=self.notes(), problems=self.alarms)
-            elif (
-                changed and not told and self._mended.add("uplinks", _MENDED, now=time.monotonic())
-            ):
+    async def reconcile(self) -> NextPass:
+        """Update the uplinks' rules and routes, and report if somebody else had changed them."""
+        before = self._uplinks, self._failures
+        try:
+            changed, refusals = await asyncio.to_thread(self._update_routes)
+            self._failures = [hafwd.UPLINK_ROUTE_REFUSED(error=text) for text in refusals]
+        except KernelError as error:
+            changed, self._failures = False, [hafwd.UPLINKS_NOT_SET_UP(error=str(error))]
+        if before != (self._uplinks, self._failures):
+            notes = {_note(way, why) for way, why in (self._uplinks or {}).items()}
+            self._notes = sorted(notes, key=str)
+            if self._uplinks or before[0] or self._failures:
+                now, problems = sentences(self._notes), sentences(self._failures)
+                self._log.warning("uplinks_changed", now=now, problems=problems)
+        elif changed and not self.woken:
+            if self._repair_log.add("uplinks", _REPAIRED, now=time.monotonic()):
                 self._log.warning("uplinks_repaired")
-            await asyncio.sleep(REST_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S if self._kept != {} or self.alarms else None):
-                    await self._changed.wait()
+        polls = self._uplinks != {} or self._failures
+        return NextPass(rest_s=REST_S, poll_s=LOOK_S if polls else None)
 
-    def _look(self) -> Kept:
+    def _update_routes(self) -> Kept:
         ways = loaded_uplinks()
         if ways is None:  # Somebody has flushed nftables, and the policy is about to be back.
             return Kept(changed=False, refusals=[])
-        self._kept = {way: self._why_down(way.device) for way in ways}
-        return keep_routes(ways, {way.device for way, why in self._kept.items() if why})
+        self._uplinks = {way: self._why_down(way.device) for way in ways}
+        return keep_routes(ways, {way.device for way, why in self._uplinks.items() if why})
 
     def _why_down(self, device: str) -> str:
         if not has_carrier(device):
             return "no carrier"
         leased, fails = self._leased(), upstream_fails(self._segments.get(device, ""))
         return fails if leased and any(fails in alarm for alarm in leased.alarms) else ""
+
+
+def _note(way: Way, why_down: str) -> Condition:
+    """Return the note that an uplink is up, or why it takes no new flows."""
+    table = TABLES_FROM + way.id
+    if why_down:
+        return hafwd.UPLINK_DOWN(uplink=way.id, interface=way.device, table=table, reason=why_down)
+    return hafwd.UPLINK_UP(uplink=way.id, interface=way.device, table=table)

@@ -20,9 +20,9 @@ from hafw.instance import process_state, running_pid
 from hafw.kernel import netns
 from hafw.kernel.device_list import is_up
 from hafw.kernel.figures import conntrack_size, device_counts
+from hafw.kernel.nft_tables import own_tables_exist
 from hafw.messages import PolicyFacts, ReportsReply, ReportsRequest
 from hafw.node.keepers.policy import read_policy_record
-from hafw.node.keepers.programs import policy_in_kernel
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.status.facts import (
@@ -228,7 +228,7 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         return PolicyFacts("failed", error="hafwd is down and left no record of a loaded policy")
     try:
         with inside(node, paths):
-            there, error = policy_in_kernel(), ""
+            there, error = own_tables_exist(), ""
     except HafwError as failure:
         there, error = True, f"whether it is still there is unknown: {failure}"
     if not there:

@@ -12,6 +12,7 @@ from hafw.kernel.nft_dead_ends import DeadEnd
 from hafw.node.local.client import LocalClient
 from hafw.node.machine import blocked
 from hafw.node.machine.blocked import OtherChains, blocked_groups
+from hafw.node.runtime.component import ForeignRulesChanged, LeasedPolled
 from tests.unit.hafw.node_facts import CONFIG, document, healthy, leased
 
 FOUR = DeadEnd("ip", "filter", "FORWARD", (4,))
@@ -46,7 +47,7 @@ def test_leased_is_told_again_and_again_and_once_that_it_is_over(monkeypatch):
             await asyncio.sleep(0.001)
         there.clear()
         told[3:] = []
-        chains.changed()
+        chains.on_event(ForeignRulesChanged())
         while {} not in told[4:]:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.1)
@@ -66,8 +67,9 @@ def test_a_node_whose_own_filter_drops_heartbeats_is_the_one_to_mend():
         async def look():
             log = structlog.get_logger()
             chains = OtherChains(CONFIG, "gw2", cast(LocalClient, None), lambda: [DEAF], log)
-            await chains._look()
-            return chains.alarms(status)
+            await chains._read_chains()
+            chains.on_event(LeasedPolled(status))
+            return chains.conditions()
 
         return asyncio.run(look())
 
@@ -77,7 +79,7 @@ def test_a_node_whose_own_filter_drops_heartbeats_is_the_one_to_mend():
     silent = [structs.replace(peer, alive=False) for peer in status.peers]
     status = structs.replace(status, peers=silent)
     nodes = healthy()
-    nodes["gw2"] = replace(nodes["gw2"], leased=status, alarms=alarms(status))
+    nodes["gw2"] = replace(nodes["gw2"], leased=status, conditions=alarms(status))
     found = [row for row in causes(document(nodes)["problems"]) if row["scope"] != "main"]
     assert [(row["scope"], row["problem"]) for row in found] == [
         ("gw2", "hears no other node: chain inet mine input drops what the other nodes send")

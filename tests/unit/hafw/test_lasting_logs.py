@@ -32,24 +32,24 @@ def kept(paths):
 
 
 def test_what_is_new_is_carried_once_also_by_the_next_hafwd(paths):
-    LastingLogs(paths, ["leased", "syncd"]).carry()
+    LastingLogs(paths, ["leased", "syncd"]).copy()
     say(paths, "one\n")
     logs = LastingLogs(paths, ["leased", "syncd"])
-    logs.carry()
-    logs.carry()
+    logs.copy()
+    logs.copy()
     say(paths, "two\n")
-    LastingLogs(paths, ["leased"]).carry()
+    LastingLogs(paths, ["leased"]).copy()
     assert kept(paths) == "one\ntwo\n"
 
 
 def test_after_a_reboot_the_memory_is_empty_and_the_disk_goes_on(paths):
     logs = LastingLogs(paths, ["leased"])
     say(paths, "before\n")
-    logs.carry()
+    logs.copy()
     for file in paths.run.iterdir():
         file.unlink()
     say(paths, "after\n")
-    logs.carry()
+    logs.copy()
     assert kept(paths) == "before\nafter\n"
 
 
@@ -58,7 +58,7 @@ def test_both_places_are_bounded(paths):
     lines = [f"{number:04d}\n" for number in range(1000)]
     for line in lines:
         say(paths, line)
-        logs.carry()
+        logs.copy()
         assert os.path.getsize(paths.run / "leased.log") <= 105
     text = kept(paths)
     assert 300 <= len(text) <= 600
@@ -71,5 +71,5 @@ def test_without_a_disk_the_memory_is_bounded_all_the_same(paths):
     logs = LastingLogs(paths, ["leased"])
     for _ in range(100):
         say(paths, "0123456789")
-        logs.carry()
+        logs.copy()
         assert os.path.getsize(paths.run / "leased.log") <= 210

@@ -32,9 +32,9 @@ def test_states_and_what_has_changed(manager):
     address, listening = manager
     notifier = Notifier({"NOTIFY_SOCKET": address})
     notifier.ready()
-    notifier.turn("BACKUP")
-    notifier.turn("BACKUP")
-    notifier.turn("ACTIVE for main")
+    notifier.update("BACKUP")
+    notifier.update("BACKUP")
+    notifier.update("ACTIVE for main")
     notifier.reloading()
     notifier.stopping()
     *said, (reloading, since), stopping = heard(listening)
@@ -56,7 +56,7 @@ def test_the_watchdog_is_fed_three_times_in_its_time(manager, pid, beats, monkey
     environment = {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "30000000"}
     notifier = Notifier(environment | ({"WATCHDOG_PID": pid} if pid else {}))
     for now in (100.0, 101.0, 109.9, 110.0, 119.0, 120.0):  # noqa: B007 read by the lambda
-        notifier.turn("")
+        notifier.update("")
     assert heard(listening) == [["WATCHDOG=1"]] * 3 * beats
 
 
@@ -71,7 +71,7 @@ def test_children_inherit_nothing(manager):
 def test_where_nobody_listens_nothing_happens(address):
     notifier = Notifier({"NOTIFY_SOCKET": address} if address else {})
     notifier.ready()
-    notifier.turn("BACKUP")
+    notifier.update("BACKUP")
 
 
 def test_what_a_full_socket_refuses_is_said_later(manager):
@@ -86,5 +86,5 @@ def test_what_a_full_socket_refuses_is_said_later(manager):
         notifier.reloading()
         notifier.ready()
     heard(listening)
-    notifier.turn("BACKUP")
+    notifier.update("BACKUP")
     assert heard(listening) == [["READY=1", "STATUS=BACKUP"]]

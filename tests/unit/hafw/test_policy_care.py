@@ -14,6 +14,7 @@ from hafw.node.keepers.policy import PolicyKeeper
 from hafw.node.keepers.policy_care import PolicyCare
 from hafw.node.machine.forwarding import ForwardingKeeper
 from hafw.node.machine.mended import Mended
+from hafw.node.runtime.component import OwnTablesChanged
 from hafw.paths import NodePaths
 
 WORKER = """
@@ -61,7 +62,7 @@ class Gateway:
     def flush(self, *, told=True):
         self.kernel.unlink()
         if told:
-            self.care.tables_changed("nft (pid 1)")
+            self.care.on_event(OwnTablesChanged("nft (pid 1)"))
 
     async def state(self, wanted):
         async with asyncio.timeout(20):

@@ -113,7 +113,9 @@ def test_what_was_agreed_on_is_kept_though_somebody_removes_it(tmp_path, monkeyp
     relay = RaftRelay(CONFIG, "gw2", client, nobody, nobody)
     drained, _ = apply(ASSIGNMENT, SetMemberState("gw2", "draining"))
     for _ in range(2):
-        asyncio.run(relay.look(leased("gw2"), with_state("gw2", drained, read_only=True)))
+        asyncio.run(
+            relay.on_daemons_polled(leased("gw2"), with_state("gw2", drained, read_only=True))
+        )
         assert read_standing(tmp_path / "standing").last == [2]
         (tmp_path / "standing").unlink()
 

@@ -27,8 +27,8 @@ def test_what_a_restarted_node_said_before_is_forgotten():
 
     def heard(*answer):
         raft.answer = [HeardReport(2, *each) for each in answer]
-        asyncio.run(reporter.tell(own))
-        return [fact.report.node for fact in reporter.heard()]
+        asyncio.run(reporter.send(own))
+        return [fact.report.node for fact in reporter.peer_reports()]
 
     assert heard((7, 0.0, other)) == ["gw2"]
     assert heard((7, 1000.0)) == ["gw2"], "the same: it is not sent twice"
@@ -46,6 +46,6 @@ def test_a_look_that_only_waited_for_a_cpu_does_not_put_off_the_next(monkeypatch
         return HostFacts(release="seen")
 
     monkeypatch.setattr(reporter._reader, "read", slow)
-    asyncio.run(reporter.look())
+    asyncio.run(reporter.read_host_if_due())
     assert reporter.host.release == "seen"
     assert reporter._host_due - time.monotonic() < 2 * HOST_S

@@ -10,10 +10,12 @@ from hafw.node.supervisor import (
     SILENT_ALARM_S,
     STOP_S,
     WELL_S,
+    AuxiliaryTimers,
     ChildAnswered,
     ChildExited,
     ChildStarted,
     ChildState,
+    RestartChild,
     SetWanted,
     SignalChild,
     StartChild,
@@ -169,6 +171,63 @@ def test_restarts_count_what_came_after_the_first_start():
     assert (report.name, report.restarts, report.state) == ("leased", 1, ChildState.UP)
     assert report.up_s == 1
     assert report.last_exit == "exit code 1"
+
+
+def test_a_restart_is_orderly_and_is_no_crash():
+    core = running()
+    assert core.handle(RestartChild("syncd"), now=1) == [SignalChild("syncd", 20, kill=False)]
+    assert core.handle(ChildExited("syncd", "exit code 0"), now=2) == [StartChild("syncd")]
+    assert core.handle(RestartChild("syncd"), now=2) == [], "it does not run yet"
+    assert core.report("syncd", now=2).crashes == 0
+
+
+def with_auxiliaries():
+    """Return a core with the main children, and classd and roled with pids 30 and 40."""
+    core = running()
+    core.add_auxiliary("classd", AuxiliaryTimers(0.5, kill_after_s=1.0, give_up_after_s=2.0))
+    core.add_auxiliary("roled", AuxiliaryTimers(1.0, kill_after_s=None, give_up_after_s=4.0))
+    assert core.conditions(now=0) == [], "an auxiliary child that is not wanted is no alarm"
+    for name, pid in (("classd", 30), ("roled", 40)):
+        assert core.handle(SetWanted(name, wanted=True), now=0) == [StartChild(name)]
+        core.handle(ChildStarted(name, pid, adopted=False), now=0)
+    return core
+
+
+def test_auxiliary_children_stop_last_and_are_not_waited_for_for_ever():
+    core = with_auxiliaries()
+    assert core.handle(StopAll(), now=1) == [SignalChild("leased", 10, kill=False)]
+    assert core.tick(now=1 + NEXT_STOP_S) == [SignalChild("syncd", 20, kill=False)]
+    assert core.deadline() == 1 + STOP_S
+    assert core.handle(ChildExited("leased", "exit code 0"), now=4) == []
+    assert core.handle(ChildExited("syncd", "exit code 0"), now=4) == [
+        SignalChild("classd", 30, kill=False),
+        SignalChild("roled", 40, kill=False),
+    ]
+    ticks = []
+    while not core.finished:
+        at = core.deadline()
+        ticks.append((at, core.tick(now=at)))
+    assert ticks == [(5, [SignalChild("classd", 30, kill=True)]), (6, []), (8, [])]
+
+
+def test_an_auxiliary_child_has_its_own_longest_backoff():
+    core, now = with_auxiliaries(), 1.0
+    core.handle(ChildExited("classd", "exit code 1"), now=now)
+    for _ in range(8):
+        core.handle(StartFailed("classd", "no such file"), now=now)
+        delay, now = core.deadline() - now, core.deadline()
+        assert core.tick(now=now) == [StartChild("classd")]
+    assert round(delay, 6) == 0.5
+    report = core.report("classd", now=now)
+    assert (report.crashes, report.last_crash) == (9, "no such file")
+
+
+def test_a_child_that_is_wanted_once_is_not_started_again():
+    core = with_auxiliaries()
+    assert core.handle(SetWanted("roled", wanted=True, once=True), now=1) == []
+    assert core.handle(ChildExited("roled", "exit code 0"), now=2) == []
+    assert core.deadline() is None
+    assert core.report("roled", now=2).crashes == 0
 
 
 class World:

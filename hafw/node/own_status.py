@@ -1,0 +1,196 @@
+"""Collect the facts about this node for the API, the metrics and the node's report. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from hafw.conditions import Condition, Severity
+from hafw.config.model import ClusterConfig
+from hafw.instance import process_state
+from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.node.children import Children
+from hafw.node.generations.keeper import GenerationKeeper
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.node.local.raft import RaftClient
+from hafw.node.reporter import Reporter
+from hafw.node.runtime.component import Component, Components
+from hafw.node.status.facts import DaemonFacts, NodeFacts
+from hafw.node.status.gather import (
+    SYNC_DISABLED,
+    daemon_facts,
+    now_ns,
+    read_devices,
+    read_gates,
+    read_traffic,
+)
+from hafw.node.status.weights import WeightKeeper
+from hafw.node.supervisor import ChildState
+from hafw.paths import NodePaths
+from hafw.report.keeper import DrillKeeper
+
+RECENT_S = 2.5
+"""How long the answers of a poll may stand in for fresh ones."""
+
+
+class DaemonAnswers(NamedTuple):
+    """The answers of the three main daemons to a status request."""
+
+    leased: LeasedStatus | Unavailable
+    syncd: SyncdStatus | Unavailable | None
+    """None if the node runs no hafw-syncd."""
+    raft: RaftStatus | Unavailable
+
+
+class DaemonClients(Component):
+    """The component that owns hafwd's clients for the main daemons, and their latest answers."""
+
+    def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
+        self.client, self.raft = LocalClient(paths, keeps=True), RaftClient(paths)
+        self.has_syncd = config.nodes[paths.node].role == "gateway" and config.sync.enabled
+        self.leased: LeasedStatus | None = None
+        """hafw-leased's answer to the latest poll; None if it gave none."""
+        self._polled: DaemonAnswers | None = None
+        self._polled_at = 0.0
+
+    async def ask_syncd(self) -> SyncdStatus | Unavailable | None:
+        """Ask hafw-syncd for its status; return None if the node does not run one."""
+        return await self.client.ask_syncd_async() if self.has_syncd else None
+
+    def remember(self, answers: DaemonAnswers, *, asked_at: float) -> None:
+        """Store the answers of a poll, for `recent`."""
+        self._polled, self._polled_at = answers, asked_at
+
+    def recent(self) -> DaemonAnswers | None:
+        """Return the answers of the latest poll, or None if they are older than `RECENT_S`."""
+        return self._polled if time.monotonic() < self._polled_at + RECENT_S else None
+
+    def close(self) -> None:
+        """Close the socket that the client keeps open."""
+        self.client.close()
+
+
+class StatusCollector:
+    """The builder of this node's `NodeFacts`, from the daemons' answers and hafwd's own state."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        components: Components,
+        children: Children,
+        daemons: DaemonClients,
+        generations: GenerationKeeper,
+        reporter: Reporter,
+        drills: DrillKeeper,
+        weights: WeightKeeper,
+    ) -> None:
+        self._config, self._paths, self._components = config, paths, components
+        self._node = paths.node
+        self._is_gateway = config.nodes[paths.node].role == "gateway"
+        self._children, self._daemons, self._generations = children, daemons, generations
+        self._reporter, self._drills, self._weights = reporter, drills, weights
+
+    def alarms(self) -> list[Condition]:
+        """Return the failures and warnings of all components, without the notes."""
+        return [at for at in self._components.conditions() if at.severity is not Severity.NOTE]
+
+    def summary(self) -> str:
+        """Return the node's role and its number of alarms, in one line for `systemctl status`."""
+        leased = self._daemons.leased
+        if not self._is_gateway:
+            role = "witness"
+        elif leased is None:
+            started = self._children.report("leased").pid is not None
+            role = "starts" if started else "does not forward yet"
+        else:
+            names = {group.index: name for name, group in self._config.groups.items()}
+            active = [names.get(at.group, str(at.group)) for at in leased.groups if at.active]
+            role = f"ACTIVE for {', '.join(active)}" if active else "BACKUP"
+        alarms = len(self.alarms())
+        return f"{role}; look at hafwctl status ({alarms} alarms)" if alarms else role
+
+    async def full_facts(self) -> NodeFacts:
+        """Return fresh facts, including the costly ones: the devices and the policy files."""
+        facts = await self._fresh_facts()
+        return replace(
+            facts,
+            conditions=facts.conditions + await self._generations.notes(),
+            devices=read_devices(self._config, self._node, self._paths),
+        )
+
+    async def recent_facts(self) -> NodeFacts:
+        """Return facts from the latest poll, so that frequent callers do not load the daemons.
+
+        The daemons are asked again if the poll is old, or a gate has opened or closed since.
+        """
+        if (answers := self._daemons.recent()) is not None:
+            facts = self.facts_of(*answers)
+            gates, groups = facts.gates or {}, facts.leased.groups if facts.leased else []
+            opened = {index for index, gate in gates.items() if gate.announce_ns > facts.now_ns}
+            if opened == {group.group for group in groups if group.active}:
+                return facts
+        return await self._fresh_facts()
+
+    async def _fresh_facts(self) -> NodeFacts:
+        """Ask all main daemons at once, and return facts built from their answers."""
+        leased, syncd, raft, _ = await asyncio.gather(
+            self._daemons.client.ask_leased_async(),
+            self._daemons.ask_syncd(),
+            self._daemons.raft.status_async(),
+            self._reporter.receive(),
+        )
+        return self.facts_of(leased, syncd, raft)
+
+    def facts_of(
+        self,
+        leased: LeasedStatus | Unavailable,
+        syncd: SyncdStatus | Unavailable | None,
+        raft: RaftStatus | Unavailable,
+    ) -> NodeFacts:
+        """Build the node's facts from the given answers of its daemons.
+
+        The devices are left out: reading them is costly, and hafw-leased reports their faults.
+        """
+        own = process_state(os.getpid())
+        daemons = [DaemonFacts("hafwd", "up", os.getpid(), None if own is None else own[1])]
+        daemons.append(self._child_facts("leased", leased))
+        if self._is_gateway:
+            has_syncd = self._daemons.has_syncd
+            daemons.append(self._child_facts("syncd", syncd) if has_syncd else SYNC_DISABLED)
+        daemons.append(self._child_facts("raftd", raft))
+        alarms: list[str] = []
+        return NodeFacts(
+            node=self._node,
+            now_ns=now_ns(),
+            assembled_by="hafwd",
+            daemons=daemons,
+            leased=None if isinstance(leased, Unavailable) else leased,
+            syncd=None if isinstance(syncd, Unavailable) else syncd,
+            raft=None if isinstance(raft, Unavailable) else raft,
+            gates=read_gates(self._config, self._node, self._paths, alarms),
+            policy=self._generations.facts() if self._is_gateway else None,
+            alarms=alarms,
+            conditions=self._components.conditions(),
+            counters=self._components.counters(),
+            drills=self._drills.summary,
+            host=self._reporter.host,
+            heard=self._reporter.peer_reports(),
+            traffic=read_traffic(self._config, self._node),
+            agreed=self._weights.state,
+            unlike=self._weights.unlike,
+        )
+
+    def _child_facts(self, name: str, answer: object) -> DaemonFacts:
+        """Describe a child daemon from its process, its answer and the supervisor's state."""
+        report = self._children.report(name)
+        facts = daemon_facts(
+            self._paths, name, answer, restarts=report.restarts, reason_down=report.last_exit
+        )
+        if report.state is ChildState.STOPPING and facts.state != "down":
+            return replace(facts, state="stopping")
+        return facts

@@ -1,0 +1,210 @@
+"""The base classes of hafwd's components, and the events that they receive. Shell.
+
+Every part of hafwd is a `Component`, and `hafw.node.node` lists them all. Most are a `Reconciler`:
+they compare the system with what it should be, correct it, and say when to do so again.
+
+A component gets the components that it calls as constructor arguments, so it can call only those
+that are built before it. News travels the other way as an `Event`, which reaches all components.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from hafw.conditions import Condition
+from hafw.messages import LeasedStatus
+
+TICK_S = 1.0
+"""All periodic work shares one tick, because waking the process costs more than the work."""
+_FIRST_TICK = time.monotonic()
+
+
+def until_tick_s() -> float:
+    """Return the time until hafwd's next tick."""
+    return TICK_S - (time.monotonic() - _FIRST_TICK) % TICK_S
+
+
+class SysctlsChanged(msgspec.Struct, frozen=True):
+    """The event that the kernel has reported a change of forwarding or rp_filter."""
+
+
+class InterfacesChanged(msgspec.Struct, frozen=True):
+    """The event that the kernel has reported a change of an interface or an address."""
+
+
+class OwnTablesChanged(msgspec.Struct, frozen=True):
+    """The event that an nftables transaction has changed one of hafw's tables."""
+
+    author: str
+    """The process that made the change, such as "nft (pid 7)"; empty if it is not known."""
+
+
+class ForeignRulesChanged(msgspec.Struct, frozen=True):
+    """The event that an nftables transaction has changed chains or rules that are not hafw's."""
+
+
+class DevicesChecked(msgspec.Struct, frozen=True):
+    """The event that hafwd has checked its devices, and has tried to repair what was wrong."""
+
+
+class PolicyChecked(msgspec.Struct, frozen=True):
+    """The event that a policy may have come into force, or may be gone."""
+
+
+class LeasedPolled(msgspec.Struct, frozen=True):
+    """The event that hafwd has asked hafw-leased for its status, as it does on every tick."""
+
+    status: LeasedStatus | None
+    """None if hafw-leased did not answer."""
+
+
+class StopRequested(msgspec.Struct, frozen=True):
+    """The event that hafwd begins to shut down."""
+
+
+NodeEvent = (
+    SysctlsChanged
+    | InterfacesChanged
+    | OwnTablesChanged
+    | ForeignRulesChanged
+    | DevicesChecked
+    | PolicyChecked
+    | LeasedPolled
+    | StopRequested
+)
+Publish = Callable[[NodeEvent], None]
+
+
+class Component:
+    """The base class of every part of hafwd. A subclass overrides the methods that it needs."""
+
+    gateway_only = False
+    """If True, `run` is not called on a witness."""
+    runs_while_stopping = False
+    """If True, `run` is cancelled only after the child daemons have stopped."""
+
+    async def run(self) -> None:
+        """Do the component's background work, until it is done or the task is cancelled."""
+
+    def on_event(self, event: NodeEvent) -> None:
+        """React to an event without blocking, usually by waking the reconcile loop."""
+
+    def conditions(self) -> list[Condition]:
+        """Return the component's current failures, warnings and notes. Called on every tick."""
+        return []
+
+    def counters(self) -> dict[str, int]:
+        """Return the component's counters for `hafwctl status` and the metrics."""
+        return {}
+
+    def close(self) -> None:
+        """Release the component's sockets and files when hafwd exits."""
+
+
+class NextPass(NamedTuple):
+    """When a reconciler runs again. A call of `Reconciler.wake` ends every wait but the rest."""
+
+    rest_s: float = 0.0
+    """A pause that comes first, and limits the load that a burst of events can cause."""
+    poll_s: float | None = None
+    """The longest wait after the rest; None for no limit."""
+    on_tick: bool = False
+    """If True, the wait also ends at the next tick."""
+
+
+WHEN_WOKEN = NextPass()
+ON_TICK = NextPass(on_tick=True)
+
+
+class Reconciler(Component):
+    """A component that calls `reconcile` at the start, when it is woken, and when a poll is due.
+
+    Passes never overlap. Any number of wake-ups during a pass lead to one more pass.
+    """
+
+    def __init__(self) -> None:
+        self.woken = False
+        """True during a pass that `wake` asked for, False during the first pass or a poll."""
+        self._wake_requested = False
+        self._due = asyncio.Event()
+
+    async def reconcile(self) -> NextPass:
+        """Bring the system to the wanted state once, and return when to do so again."""
+        raise NotImplementedError
+
+    def wake(self) -> None:
+        """Request another pass as soon as the current pass and its rest are over."""
+        self._wake_requested = True
+        self._due.set()
+
+    async def run(self) -> None:
+        """Run the reconcile loop until the task is cancelled."""
+        while True:
+            self.woken, self._wake_requested = self._wake_requested, False
+            self._due.clear()
+            await self._wait(await self.reconcile())
+
+    async def _wait(self, next_pass: NextPass) -> None:
+        """Rest, then wait for a wake-up or the next poll."""
+        rest_s, poll_s, on_tick = next_pass
+        if rest_s:
+            await asyncio.sleep(rest_s)
+        if on_tick:
+            poll_s = until_tick_s() if poll_s is None else min(poll_s, until_tick_s())
+        if poll_s is None:
+            await self._due.wait()
+            return
+        # A timer is cheaper than `asyncio.timeout`, which cancels the task at every poll.
+        timer = asyncio.get_running_loop().call_later(poll_s, self._due.set)
+        try:
+            await self._due.wait()
+        finally:
+            timer.cancel()
+
+
+class ReconcileLoop(Reconciler):
+    """A reconciler made from a function, for a component that needs several independent loops."""
+
+    def __init__(self, reconcile: Callable[[], Awaitable[NextPass]]) -> None:
+        super().__init__()
+        self._reconcile = reconcile
+
+    async def reconcile(self) -> NextPass:
+        """Call the function once, and return when to call it again."""
+        return await self._reconcile()
+
+
+AnyComponent = TypeVar("AnyComponent", bound=Component)
+
+
+class Components:
+    """The list of hafwd's components, in the order in which they start and receive events."""
+
+    def __init__(self) -> None:
+        self._all: list[Component] = []
+
+    def __iter__(self) -> Iterator[Component]:
+        return iter(self._all)
+
+    def add(self, component: AnyComponent) -> AnyComponent:
+        """Append a component to the list, and return it."""
+        self._all.append(component)
+        return component
+
+    def publish(self, event: NodeEvent) -> None:
+        """Pass an event to every component."""
+        for component in self._all:
+            component.on_event(event)
+
+    def conditions(self) -> list[Condition]:
+        """Return the failures, warnings and notes of all components."""
+        return [condition for component in self._all for condition in component.conditions()]
+
+    def counters(self) -> dict[str, int]:
+        """Return the counters of all components."""
+        return {name: n for component in self._all for name, n in component.counters().items()}
