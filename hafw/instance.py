@@ -1,14 +1,14 @@
-"""One instance of a daemon per node, by an exclusive flock.
+"""Ensure one instance of each daemon per node, by an exclusive flock. Shell.
 
-The lock is the truth: the kernel drops it when the process dies, however it dies. The pid file
-beside it only names the holder, and is believed only if the kernel says that this process holds
-the lock. So a stale pid file, a recycled pid or a half-written file never passes for a daemon.
+The lock is what counts: the kernel drops it when the process dies, however it dies. The pid file
+beside it only names the holder, and is believed only if the kernel confirms that this process
+holds the lock. So a stale pid file, a reused pid or a half-written file never passes for a daemon.
 
-Files in /run can be removed under a daemon (tmpfiles, a tidy hand). So each also holds a name that
-nobody can remove, an abstract Unix address of its network namespace: who it belongs to is found
-by it, and no second one starts beside it.
+Files in /run can be removed under a running daemon, by tmpfiles or by hand. So each daemon also
+binds an abstract Unix address in its network namespace, which nobody can remove. The daemon can be
+found by that address, and no second one starts beside it.
 
-A foundation: `cluster` and `sync` use it too. Shell: touches files, /proc and locks.
+The packages `cluster` and `sync` use this module too.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from hafw.privileges import ACCOUNTS, NOBODY_ID, user_of
 from hafw.root_helper import AsRoot, Descriptor
 
 _CLAIM_S_MAX = 0.2
-"""A probe (`running_pid`) may hold the lock for microseconds: a claim tries again this long."""
+"""How long a claim retries, because a probe (`running_pid`) may hold the lock for microseconds."""
 
 
 class Instance:
-    """The right to be `daemon` of this node; held until `release` or the end of the process."""
+    """The lock that makes this process the only `daemon` of its node, until `release` or exit."""
 
     def __init__(self, paths: NodePaths, daemon: str, lock_fd: int, name_fd: int) -> None:
         self.daemon = daemon
@@ -57,17 +57,22 @@ class Instance:
         self._lock_fd = None
 
     def in_place(self) -> bool:
-        """Whether lock and pid file are still the files that others look at."""
+        """Return True if the pid file exists and the lock file is still the one this process
+        holds.
+        """
         return self._check(self._lock_identity())
 
     def renew(self) -> None:
-        """Lock and pid file anew, after somebody removed them. Raises StateError."""
+        """Recreate the lock file and the pid file after somebody removed them. Raises
+        StateError.
+        """
         assert self._lock_fd is not None, "released"
         if (new := self._restore(self._lock_identity())) is not None:
             os.close(self._lock_fd)
             self._lock_fd = new
 
     def _lock_identity(self) -> tuple[int, int]:
+        """Return the device and inode number of the lock file that this process holds."""
         assert self._lock_fd is not None, "released"
         held = os.fstat(self._lock_fd)
         return held.st_dev, held.st_ino
@@ -76,9 +81,11 @@ class Instance:
         self._pid_file.unlink(missing_ok=True)
 
     def _files_in_place(self, lock: tuple[int, int]) -> bool:
+        """Return True if the pid file exists and the lock file has the given device and inode."""
         return self._pid_file.exists() and self._lock_in_place(lock)
 
     def _lock_in_place(self, lock: tuple[int, int]) -> bool:
+        """Return True if the daemon's lock file exists and has the given device and inode."""
         with suppress(OSError):
             found = os.stat(self._paths.lock(self.daemon))
             return (found.st_dev, found.st_ino) == lock
@@ -104,9 +111,9 @@ class Instance:
 
 
 def claim_instance(paths: NodePaths, daemon: str) -> Instance:
-    """Lock `paths.lock(daemon)` for the life of this process and write its pid file.
+    """Lock `paths.lock(daemon)` for the life of this process, and write its pid file.
 
-    Raises StateError if another process holds the lock, or the folder cannot be used.
+    Raises StateError if another process holds the lock, or the directory cannot be used.
     """
     ensure_run_folder(paths)
     fd = _take_lock(paths, daemon)
@@ -125,6 +132,9 @@ def claim_instance(paths: NodePaths, daemon: str) -> Instance:
 
 
 def _take_lock(paths: NodePaths, daemon: str) -> int:
+    """Open and flock a daemon's lock file; return the descriptor. Raises StateError if it is
+    held.
+    """
     try:
         fd = os.open(paths.lock(daemon), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
@@ -141,11 +151,15 @@ def _take_lock(paths: NodePaths, daemon: str) -> int:
 
 
 def _take_name(paths: NodePaths, daemon: str) -> int:
+    """Bind the daemon's abstract Unix address, and return the socket's descriptor.
+
+    Raises StateError if another instance of the daemon has the address.
+    """
     held = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         held.bind(_abstract_name(paths, daemon))
     except OSError:
-        # Anybody may have taken it, to keep us from starting: then there is only the lock.
+        # Any user may bind the address to keep us from starting. Then only the lock counts.
         if (pid := _holder_of_name(paths, daemon)) is not None:
             held.close()
             raise StateError(
@@ -156,14 +170,17 @@ def _take_name(paths: NodePaths, daemon: str) -> int:
 
 
 def _abstract_name(paths: NodePaths, daemon: str) -> str:
-    """Of fixed length: an address has 107 bytes, a path may have more."""
+    """Return the daemon's abstract Unix address, with the path hashed to fit into 107 bytes."""
     digest = hashlib.sha256(str(paths.run).encode()).hexdigest()[:16]
     return f"\0hafw-{digest}-{daemon}"
 
 
 def _holder_of_name(paths: NodePaths, daemon: str) -> int | None:
-    """Who runs although there is no lock of his to be found. Only a process that hafw may have
-    started counts: an abstract address has no permissions."""
+    """Return the pid of the process that has bound the daemon's abstract address, or None.
+
+    Only a process of a user that the daemon may run as counts, because an abstract address has no
+    permissions.
+    """
     name = _abstract_name(paths, daemon)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
         try:
@@ -192,6 +209,7 @@ def _users(daemon: str) -> set[int]:
 
 
 def _has_open(pid: int, link: str) -> bool:
+    """Return True if a process has a descriptor whose link in /proc reads `link`."""
     with suppress(OSError):
         for name in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):  # Closed since.
@@ -202,8 +220,10 @@ def _has_open(pid: int, link: str) -> bool:
 
 @contextmanager
 def daemon_kept_out(paths: NodePaths, daemon: str) -> Iterator[bool]:
-    """Whether the daemon does not run; if so, it cannot start while the block runs. For blocks of
-    microseconds: who looks meanwhile (`running_pid`) would take this process for the daemon."""
+    """Keep a daemon from starting during the block; yield False if it is already running.
+
+    Use it only for microseconds: meanwhile `running_pid` takes this process for the daemon.
+    """
     ensure_run_folder(paths)
     fd = os.open(paths.lock(daemon), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -216,8 +236,10 @@ def daemon_kept_out(paths: NodePaths, daemon: str) -> Iterator[bool]:
 
 
 def running_pid(paths: NodePaths, daemon: str) -> int | None:
-    """Pid of the process that holds the daemon's lock, or its name if the lock was removed; None
-    if nobody does."""
+    """Return the pid of a node's running daemon, or None if it does not run.
+
+    The daemon is the process that holds the lock, or the abstract address if the lock was removed.
+    """
     try:
         fd = os.open(paths.lock(daemon), os.O_RDWR | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
@@ -240,7 +262,7 @@ def running_pid(paths: NodePaths, daemon: str) -> int | None:
 
 
 def process_state(pid: int) -> tuple[str, float] | None:
-    """(state letter, seconds since its start) of a process, by /proc; None if it is gone."""
+    """Return a process's state letter and its age in seconds from /proc, or None if it is gone."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
         boot_s = float(Path("/proc/uptime").read_text().split()[0])
@@ -252,8 +274,10 @@ def process_state(pid: int) -> tuple[str, float] | None:
 
 
 def ensure_run_folder(paths: NodePaths) -> None:
-    """Create /run/hafw/NODE, open to its owner only: its sockets take commands. The folder
-    above it may be listed by anybody. Raises StateError."""
+    """Create /run/hafw/NODE, accessible to its owner only, because its sockets accept commands.
+
+    Anybody may list the directory above it. Raises StateError.
+    """
     try:
         paths.run.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         paths.run.mkdir(mode=0o700, exist_ok=True)
@@ -264,8 +288,7 @@ def ensure_run_folder(paths: NodePaths) -> None:
 
 
 def write_atomically(path: Path, content: bytes, *, mode: int) -> None:
-    """Replace `path` so that a reader sees the old content or the new, never a part.
-    Raises StateError."""
+    """Replace a file so that a reader sees the old content or the new. Raises StateError."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
@@ -281,10 +304,12 @@ def write_atomically(path: Path, content: bytes, *, mode: int) -> None:
 
 
 def _full_name(daemon: str) -> str:
+    """Return a daemon's program name, such as "hafw-leased" for "leased"."""
     return daemon if daemon == "hafwd" else f"hafw-{daemon}"
 
 
 def _try_lock(fd: int) -> bool:
+    """Try to take an exclusive flock without waiting; return True on success."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -293,6 +318,7 @@ def _try_lock(fd: int) -> bool:
 
 
 def _read_pid(path: Path) -> int | None:
+    """Return the pid in a pid file, or None if the file is missing or invalid."""
     try:
         pid = int(path.read_text())
     except (OSError, ValueError):
@@ -301,22 +327,25 @@ def _read_pid(path: Path) -> int | None:
 
 
 def _holds(pid: int, target: os.stat_result) -> bool:
-    """The process has the lock file open by a descriptor that holds a flock: proc_pid_fdinfo(5),
-    a line ``lock: 1: FLOCK ...``. Having it open is not enough: a probe has it open too."""
-    folder = f"/proc/{pid}"
+    """Return True if a process holds a flock on the file `target` (proc_pid_fdinfo(5)).
+
+    Having the file open is not enough, because a probe has it open too.
+    """
+    process = f"/proc/{pid}"
     try:
-        names = os.listdir(f"{folder}/fd")
+        names = os.listdir(f"{process}/fd")
     except OSError:
         return False
     for name in names:
-        # A descriptor may be closed between the listing and the look.
+        # A descriptor may be closed after it was listed.
         with suppress(OSError):
-            if os.path.samestat(os.stat(f"{folder}/fd/{name}"), target):
-                text = Path(f"{folder}/fdinfo/{name}").read_text()
+            if os.path.samestat(os.stat(f"{process}/fd/{name}"), target):
+                text = Path(f"{process}/fdinfo/{name}").read_text()
                 if any(line.startswith("lock:") and "FLOCK" in line for line in text.splitlines()):
                     return True
     return False
 
 
 def _all_pids() -> list[int]:
+    """Return the pids of all processes in /proc, in ascending order."""
     return sorted(int(name) for name in os.listdir("/proc") if name.isdigit())

@@ -43,6 +43,7 @@ ACCTD_HANGS = Kind(
     "on {node}: unless it waits for its disk, `kill -9 {pid}`",
     inline=True,
 )
+ACCOUNTING_NOTE = Kind("accounting_note", NOTE, "accounting: {text}")
 CLASSD_CRASHED = Kind(
     "classd_crashed", FAILURE, "hafw-classd was down, and fail modes applied: {reason}"
 )

@@ -1,6 +1,7 @@
-"""hafwd's part in metrics: listen, push, and gather for both. Shell.
+"""Collect hafwd's metrics, serve them to Prometheus and push them to Graphite. Shell.
 
-While nobody asks it does nothing. However many ask, it gathers once in `FRESH_S`.
+Nothing is collected while nobody asks. However many clients ask, the metrics are collected at most
+once in `FRESH_S`.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class MetricsKeeper(Component):
         self._rules: RuleCounters | None = None
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Serve the endpoint, push to Graphite and read rule counters, until cancelled."""
         metrics = self._config.metrics
         with ExitStack() as stack:
             async with asyncio.TaskGroup() as tasks:
@@ -78,6 +79,7 @@ class MetricsKeeper(Component):
         return [kind(error=error) for error in self._errors.values()]
 
     async def page(self) -> bytes:
+        """Return the metrics in Prometheus's text format, collected at most `FRESH_S` ago."""
         async with self._lock:
             if time.monotonic() >= self._fresh_until:
                 self._samples = samples_of(await self._tables())
@@ -86,6 +88,7 @@ class MetricsKeeper(Component):
         return self._page
 
     async def _tables(self) -> Tables:
+        """Return the status tables, extended by interface, conntrack and rule counters."""
         facts, counts = await self._facts(), device_counts()
         tables = more_tables(build_tables(self._config, facts))
         tables["segments"] = [
@@ -101,6 +104,7 @@ class MetricsKeeper(Component):
         return tables
 
     async def _listen(self, address: str, port: int) -> None:
+        """Serve the Prometheus endpoint on one address, retrying until the port can be bound."""
         while True:
             try:
                 listener = listening(address, port)
@@ -120,9 +124,10 @@ class MetricsKeeper(Component):
             await self._endpoint.serve(listener)
 
     async def _push(self, to: GraphiteConfig) -> None:
+        """Send the metrics to Graphite at the configured interval, until cancelled."""
         prefix = f"{to.prefix}.{self._config.name}.{self._node}"
         while True:
-            await asyncio.sleep(to.each_s - time.time() % to.each_s)  # One in each of its slots.
+            await asyncio.sleep(to.each_s - time.time() % to.each_s)  # One push per Graphite slot.
             await self.page()
             try:
                 await push(to.host, to.port, plaintext(prefix, self._samples, time.time()))
@@ -134,6 +139,9 @@ class MetricsKeeper(Component):
                 )
 
     def _record_failure(self, key: str, what: str, error: OSError, remedy: str) -> None:
+        """Store an error of one listener or of Graphite for the status, and log it if it is
+        new.
+        """
         why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
         text = f"{what} ({why or 'no answer'}): {remedy}"
         if text != self._errors.get(key):

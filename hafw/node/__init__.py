@@ -1,5 +1,6 @@
-"""hafwd, the daemon of a node: starts the others, keeps the machine right, answers hafwctl.
+"""hafwd, the daemon of a node: it prepares the machine, runs the other daemons and serves hafwctl.
 
-`local` asks this machine's daemons; on it stand `machine` (devices, addresses, forwarding),
-`keepers` (policy, keys, voters, moves) and `status`; the process at the top joins them.
+`node` lists the components. They are built on `runtime`, and reach the other daemons through
+`local`. The package `hafw.node.machine` maintains devices, routes and forwarding,
+`hafw.node.generations` the policy, and `hafw.node.keepers` the keys, voters and automatic moves.
 """

@@ -21,7 +21,7 @@ from hafw.accounting.terms import SYSCTLS, config_id, read_report
 from hafw.classifier.terms import DAEMON as CLASSD
 from hafw.classifier.terms import ORDERS_FILE, Order, Report
 from hafw.classifier.terms import REPORT_FILE as CLASSD_REPORT_FILE
-from hafw.conditions import Condition, hafwd, services
+from hafw.conditions import Condition, hafwd
 from hafw.conditions.model import UNCLASSIFIED
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
@@ -108,7 +108,7 @@ class AccountingDaemon(Component):
             alarms.append(hafwd.ACCTD_CRASHED(reason=child.last_crash))
         elif min(time.monotonic() - report.at, child.up_s or 0.0) > ACCTD_SILENT_S:
             alarms = [hafwd.ACCTD_HANGS(pid=report.pid or child.pid or 0)]
-        return alarms + [services.RULES_NOT_NUMBERED(text=text) for text in report.notes]
+        return alarms + [hafwd.ACCOUNTING_NOTE(text=text) for text in report.notes]
 
     def counters(self) -> dict[str, int]:
         """Return the counters from hafw-acctd's report."""

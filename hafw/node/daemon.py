@@ -1,11 +1,11 @@
-"""hafwd: the process around `hafw.node.node.Node`: arguments, start-up checks, signals.
+"""The hafwd process: its arguments, start-up checks and signals, around `hafw.node.node.Node`.
 
-Before all that, and before the larger part of hafw is imported, `hafw.node.forwarding_off` sees to
-it that nothing is forwarded without a policy.
+First of all, before most of hafw is imported, `hafw.node.forwarding_off` makes sure that nothing
+is forwarded without a policy.
 
-Errors an operator can act on are lines on stderr and exit code 1. Start-up refuses, in this
-order: a wrong configuration, an unknown node name, not being root, packages of different directories,
-a kernel that lacks something, a second instance.
+An error that an operator can act on is written to stderr, with exit code 1. The start is refused
+for these reasons, in this order: an invalid configuration, an unknown node name, not being root,
+packages from different directories, a missing kernel feature, a second instance.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
 
 
 def main(argv: list[str] | None = None) -> NoReturn:
-    """Console script."""
+    """Run hafwd as a console script, and exit with code 1 if it cannot start."""
     arguments = parse_arguments(argv)
     try:
         run_hafwd(arguments, real_parts())
@@ -43,6 +43,7 @@ def main(argv: list[str] | None = None) -> NoReturn:
 
 
 def parse_arguments(argv: list[str] | None) -> argparse.Namespace:
+    """Parse hafwd's command line."""
     parser = argparse.ArgumentParser(
         prog="hafwd", description="Brings a node of the cluster up and supervises its daemons."
     )
@@ -59,7 +60,7 @@ def parse_arguments(argv: list[str] | None) -> argparse.Namespace:
 
 
 def run_hafwd(arguments: argparse.Namespace, parts: Parts) -> None:
-    """Until SIGTERM or SIGINT. Raises HafwError if the node cannot be run at all."""
+    """Check that the node can run, then run hafwd until it is told to stop. Raises HafwError."""
     name: str = arguments.node
     paths = NodePaths(name)
     by_keys = role_by_keys(paths)
@@ -98,6 +99,7 @@ def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
 
 
 def _load(config_file: Path) -> ClusterConfig:
+    """Load cluster.yaml. The loader is imported late, so that forwarding is switched off first."""
     from hafw.config.load import load_cluster
 
     return load_cluster(config_file)
@@ -106,6 +108,7 @@ def _load(config_file: Path) -> ClusterConfig:
 def _serve(
     config: ClusterConfig, config_file: Path, paths: NodePaths, parts: Parts, stop_children: bool
 ) -> None:
+    """Take hafwd's lock, install its signal handlers and run the node's event loop to its end."""
     import asyncio
 
     from hafw.config.cpus import plan_cpus, usable_cpus
@@ -149,8 +152,10 @@ def _serve(
 
 
 def check_one_folder() -> None:
-    """hafw, cluster and sync have generic names: they must come from one installation.
-    Raises StateError."""
+    """Raise StateError unless the packages hafw, cluster and sync come from one directory.
+
+    Their names are generic, so another installation could shadow one of them.
+    """
     directories: dict[str, Path] = {}
     for package in ("hafw", "cluster", "sync"):
         spec = find_spec(package)

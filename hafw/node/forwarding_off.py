@@ -1,13 +1,13 @@
-"""hafwd's first act: no packet is forwarded that no policy has seen. Shell.
+"""Switch forwarding off when hafwd starts, so that no packet passes without a policy. Shell.
 
-A machine whose sysctl.d switches forwarding on is an open router from boot until its policy is
-loaded, and for good if cluster.yaml or policy.yaml is refused. So forwarding goes off before any
-file is read, unless hafw's tables are in the kernel: then this hafwd follows another, and a packet
-lost would be one too many.
+A machine whose sysctl.d enables forwarding is an open router from boot until its policy is loaded,
+and for ever if cluster.yaml or policy.yaml is refused. So forwarding is disabled before any file
+is read. The exception is a kernel that already has hafw's tables: then this hafwd replaces another
+one, and must not lose a packet.
 
-A witness may be somebody's router, and nothing of that is ours. Its keys tell it apart without a
-file being read: it has lease.key and never sync.key. Without any key hafwd never ran here, and
-cluster.yaml decides; refused, it counts as a gateway's.
+A witness may be somebody's router, so its forwarding is left alone. Its keys identify it without
+reading a file: it has lease.key and never sync.key. If there is no key at all, hafwd has never run
+here and cluster.yaml decides. If that file is refused, the node counts as a gateway.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hafw.paths import NodePaths
 
 
 class Kernel(Protocol):
-    """What is needed of `hafw.node.keepers.programs.Parts`."""
+    """The two functions of `hafw.node.keepers.programs.Parts` that this module needs."""
 
     @property
     def policy_in_kernel(self) -> Callable[[], bool]: ...
@@ -32,16 +32,16 @@ class Kernel(Protocol):
 
 
 def role_by_keys(paths: NodePaths) -> Literal["gateway", "witness", "unknown"]:
-    """`hafw.node.keepers.keys.KEY_NAMES`."""
-    if os.path.exists(paths.sync_key):  # False, not an error, for who may not look there.
+    """Return the node's role as its key files show it (`hafw.node.keepers.keys.KEY_NAMES`)."""
+    if os.path.exists(paths.sync_key):  # Also False without permission to look.
         return "gateway"
     return "witness" if os.path.exists(paths.lease_key) else "unknown"
 
 
 def shut_unless_filtered(node: str, kernel: Kernel) -> None:
-    """Forward nothing while no policy of hafw's is in the kernel; says so if anything was on."""
+    """Switch forwarding off unless a hafw policy is in the kernel; warn on stderr if it was on."""
     if os.geteuid() != 0:
-        return  # Refused in a moment, and nothing could be changed.
+        return  # The start is about to be refused, and nothing could be changed.
     try:
         if kernel.policy_in_kernel():
             return

@@ -1,7 +1,8 @@
-"""Have a group moved: for hafwd, and for hafwctl while hafwd is down.
+"""Request a planned move of a group, for hafwd, or for hafwctl while hafwd is down.
 
-Whether it may move is for the holder's leased to say (`cluster.lease.handover`). Only what an
-operator has decided about the target is asked of Raft here, which has it at once and in words.
+The holder's hafw-leased decides whether the group may move (`cluster.lease.handover`). This module
+only checks what an operator has decided about the target, such as a drain, because Raft knows that
+first.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ from hafw.paths import NodePaths
 async def move_group(
     config: ClusterConfig, node: str, request: api.Move, by: str = "hafwctl group move"
 ) -> dict[str, Any]:
-    """By the daemons of `node`. The result is `hafw.messages.MoveReply`, with names.
+    """Ask the daemons of `node` to move a group, and record the move in Raft's history.
 
-    Raises RefusedError, StateError.
+    Return the fields of `hafw.messages.MoveReply`, with names for ids. Raises RefusedError or
+    StateError.
     """
     group, target = config.groups.get(request.group), config.nodes.get(request.target)
     if group is None:
@@ -38,7 +40,7 @@ async def move_group(
         raise RefusedError(f"no node is named {request.target}; there are {known}")
     raft = RaftClient(NodePaths(node))
     agreed = await raft.status_async()
-    if not isinstance(agreed, Unavailable):  # Without Raft nothing speaks against it.
+    if not isinstance(agreed, Unavailable):  # Without Raft, no objection is known.
         state = decode_state(agreed.state)
         if problem := target_problem(state, request.target, force=request.force):
             raise RefusedError(f"{problem}; nothing was changed")
@@ -58,7 +60,9 @@ async def move_group(
 
 
 def unanswered(answer: Unavailable, request: api.Move) -> str:
-    """Why there is no answer, and what is known of the group then."""
+    """Return the error text for a move request without an answer, saying whether it may have
+    moved.
+    """
     idle = answer.state == "down" or request.dry_run
     known = "nothing was changed" if idle else "whether the group moves is not known"
     return f"{answer.reason}; {known}"
@@ -68,7 +72,7 @@ async def _record(
     config: ClusterConfig, node: str, raft: RaftClient, request: api.Move, answer: MoveReply,
     by: str,
 ) -> None:  # fmt: skip
-    """The history says who asked. Without Raft the move is done all the same."""
+    """Add a finished move, and who asked for it, to Raft's history if Raft is writable."""
     agreed = await raft.status_async()
     if isinstance(agreed, Unavailable) or agreed.read_only:
         return

@@ -1,9 +1,9 @@
-"""The children's logs on disk, for whoever asks after a power cut what came before. Shell.
+"""Copy the child daemons' logs to the disk, so that they survive a power cut. Shell.
 
-A child writes to memory (``/run/hafw/NODE/NAME.log``): no disk may ever hold leased up. Once a
-second hafwd carries what is new to ``/var/lib/hafw/NODE/log/NAME.log``, in a thread, and has it
-written out. Both are bounded: on disk the older half is ``NAME.log.1``, in memory a file that has
-grown too long begins anew once it was copied.
+A child logs to memory (``/run/hafw/NODE/NAME.log``), because a disk must never delay hafw-leased.
+Once a second hafwd appends the new lines to ``/var/lib/hafw/NODE/log/NAME.log`` in a thread, and
+syncs that file. Both files are bounded: the one on disk is rotated to ``NAME.log.1``, and the one
+in memory is truncated after it was copied.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hafw.node.runtime.component import (
 from hafw.paths import NodePaths
 
 DISK_BYTES_MAX = 4 << 20
-"""Of each log and each of its two halves."""
+"""The size at which a log on disk is rotated."""
 MEMORY_BYTES_MAX = 8 << 20
 _READ_BYTES_MAX = 1 << 20
 
@@ -37,7 +37,7 @@ class LastingLogs(Reconciler):
         self._memory, self._disk = paths.run, paths.lib / "log"
         self._names = names
         self._copied = {str(paths.run / f"{name}.log"): (0, 0) for name in names}
-        """Size and time of each log when nothing of it was left to copy."""
+        """The size and mtime of each log when it was last found completely copied."""
 
     async def reconcile(self) -> NextPass:
         """Copy new log lines to the disk, in a thread."""
@@ -50,7 +50,9 @@ class LastingLogs(Reconciler):
         self.copy()
 
     def is_due(self) -> bool:
-        """Asks no disk."""
+        """Return True if a log in /run has changed since it was copied. The disk is not
+        accessed.
+        """
         for file, copied in self._copied.items():
             with suppress(OSError):
                 if os.access(file, os.F_OK) and _stamp(os.stat(file)) != copied:
@@ -58,33 +60,37 @@ class LastingLogs(Reconciler):
         return False
 
     def copy(self) -> None:
-        """What was written since the last time, also by an earlier hafwd. Errors are left: a full
-        disk must not end anything, and the next second tries again."""
+        """Append the new part of every log to its copy on disk, also what an earlier hafwd left.
+
+        Errors are ignored: a full disk must not stop anything, and the next call tries again.
+        """
         for name in self._names:
             with suppress(OSError):
                 self._copy_one(name)
 
     def _copy_one(self, name: str) -> None:
+        """Copy the new part of one log, and truncate the log in /run if it is too long."""
         source, offset_file = self._memory / f"{name}.log", self._memory / f"{name}.log.carried"
         with source.open("r+b") as file:
             size, _ = stamp = _stamp(os.fstat(file.fileno()))
             copied = _read_offset(offset_file)
             if copied > size:
-                copied = 0  # Begun anew since.
+                copied = 0  # The log was truncated since.
             if copied == size:
                 self._copied[str(source)] = stamp
                 return
             file.seek(copied)
             new = file.read(min(size - copied, _READ_BYTES_MAX))
-            with suppress(OSError):  # No disk: it waits here, within the bound.
+            with suppress(OSError):  # Without a disk the lines wait in memory, up to the bound.
                 self._append(name, new)
                 copied += len(new)
             if size > MEMORY_BYTES_MAX and (copied == size or size > 2 * MEMORY_BYTES_MAX):
-                file.truncate(0)  # The child appends: it goes on at the beginning.
+                file.truncate(0)  # The child appends, so it continues at offset 0.
                 copied = 0
             offset_file.write_text(str(copied))
 
     def _append(self, name: str, new: bytes) -> None:
+        """Append bytes to a log on disk, sync it, and rotate it if it is full."""
         self._disk.mkdir(mode=0o700, parents=True, exist_ok=True)
         target = self._disk / f"{name}.log"
         fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -98,10 +104,12 @@ class LastingLogs(Reconciler):
 
 
 def _stamp(found: os.stat_result) -> tuple[int, int]:
+    """Return the size and mtime of a file, which together show whether it has changed."""
     return found.st_size, found.st_mtime_ns
 
 
 def _read_offset(file: Path) -> int:
+    """Return the number that a file contains, or 0 if it is missing or invalid."""
     with suppress(OSError, ValueError):
         return int(file.read_text())
     return 0

@@ -1,9 +1,9 @@
-"""Tell the service manager that started hafwd how it is (sd_notify(3)). Shell.
+"""Report hafwd's state to the service manager that started it (sd_notify(3)). Shell.
 
-systemd names a socket in NOTIFY_SOCKET and takes datagrams of ``NAME=VALUE`` lines there: READY
-once hafwd answers `hafwctl`, after it has shut what no policy filters; STATUS; STOPPING; RELOADING
-until the policy is loaded again; WATCHDOG while the loop turns. Without the variable nothing is
-lines, and nothing else differs.
+systemd names a socket in NOTIFY_SOCKET and reads datagrams of ``NAME=VALUE`` lines from it. hafwd
+sends READY once it answers hafwctl, which is after it has disabled any forwarding that no policy
+filters. It also sends STATUS, STOPPING, RELOADING until the policy is loaded again, and WATCHDOG
+while its event loop runs. Without the variable nothing is sent.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ from hafw.node.runtime.component import (
 
 
 class Notifier:
-    """Takes its variables out of `environment`, so that no child can speak for hafwd."""
+    """A client of systemd's notification socket.
+
+    It removes its variables from `environment`, so that no child process can notify in hafwd's
+    name.
+    """
 
     def __init__(self, environment: MutableMapping[str, str]) -> None:
         address = environment.pop("NOTIFY_SOCKET", "")
         usec = environment.pop("WATCHDOG_USEC", "")
         pid = environment.pop("WATCHDOG_PID", "")
-        if not address.startswith(("/", "@")):  # Nothing, or vsock: that is for virtual machines.
+        if not address.startswith(("/", "@")):  # Unset, or vsock, which is for virtual machines.
             address = ""
         self._address = f"\0{address[1:]}" if address.startswith("@") else address
         self.has_socket = bool(address)
@@ -39,20 +43,24 @@ class Notifier:
         self._watchdog_sent_at = 0.0
         self._status = ""
         self._unsent: dict[str, str] = {}
-        """By kind, the last word: a socket that is full or gone is tried again."""
+        """The latest line of each kind that is not sent yet, because the socket was full or
+        gone.
+        """
 
     def ready(self) -> None:
+        """Tell systemd that the start or a reload is complete."""
         self._send(state="READY=1")
 
     def reloading(self) -> None:
-        """Until `ready`."""
+        """Tell systemd that a reload has begun; `ready` ends it."""
         self._send(state=f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
+        """Tell systemd that the shutdown has begun."""
         self._send(state="STOPPING=1")
 
     def update(self, status: str) -> None:
-        """The loop turns, and `status` is how the node is, in one line."""
+        """Send the status line if it has changed, and the watchdog signal if it is due."""
         lines = {}
         if status != self._status:
             self._status = status
@@ -64,6 +72,7 @@ class Notifier:
         self._send(**lines)
 
     def _send(self, **lines: str) -> None:
+        """Send these lines, together with those that an earlier call failed to send."""
         self._unsent |= lines
         if not self._address or not self._unsent:
             return

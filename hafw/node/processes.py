@@ -1,8 +1,8 @@
-"""hafwd's children as processes: spawn, adopt, watch by pidfd, signal. Shell: no policy.
+"""Spawn, adopt, watch and signal the processes of hafwd's child daemons. Shell.
 
-A child has a session of its own and logs to a file, so it outlives hafwd. A child found running
-(its lock says so) is adopted: from then on it differs from a spawned one only in that its exit
-status is not ours to know.
+A child has its own session and logs to a file, so it outlives hafwd. A child whose lock shows that
+it is running is adopted. It then differs from a spawned one only in that its exit status is
+unknown.
 """
 
 from __future__ import annotations
@@ -35,14 +35,17 @@ _OOM_SCORES = {
     "roled": (-800, 100),
     "acctd": (0, 500),
 }
-"""Whom the kernel ends last when memory runs out, and the same order for a hafwd that may spare
-nobody. Without syncd a node still holds its groups; for raftd nothing waits."""
+"""The oom_score_adj of each child, and a fallback in the same order for a hafwd that may not lower
+scores. Without syncd a node still holds its groups, and nothing waits for raftd.
+"""
 LEASED_NICE = -10
-"""Of leased until it runs in real time: a restarted voter is silent for M from then on, so on a
-machine that boots it goes before the other children."""
+"""The nice value of hafw-leased until it is real-time. A restarted voter must not vote for the
+wait M from then on, so at boot it goes before the other children.
+"""
 
 
 class _Process(msgspec.Struct):
+    """A running child that is watched by its pidfd. `popen` is None if it was adopted."""
     pid: int
     pidfd: int
     popen: subprocess.Popen[bytes] | None
@@ -50,7 +53,10 @@ class _Process(msgspec.Struct):
 
 
 class Processes:
-    """Belongs to a running asyncio loop; `on_exit(name, how)` is called from it."""
+    """The operating system processes of hafwd's children. Create it inside a running event loop.
+
+    `on_exit(name, how)` is called from that loop when a child ends.
+    """
 
     def __init__(
         self,
@@ -69,7 +75,7 @@ class Processes:
         self._cluster_fd = cluster_file(cluster)
 
     def start(self, name: str) -> ChildStarted | StartFailed:
-        """Adopt the process that holds the lock of `name`, or spawn one."""
+        """Adopt the process that holds the lock of `name`, or else spawn one."""
         assert name not in self._running, name
         try:
             return self._adopt(name) or self._spawn(name)
@@ -77,23 +83,25 @@ class Processes:
             return StartFailed(name, f"cannot be started: {error}")
 
     def signal(self, name: str, *, kill: bool) -> None:
+        """Send a child SIGTERM, or SIGKILL if `kill` is True. Do nothing if it does not run."""
         process = self._running.get(name)
         if process is None:
             return
-        with suppress(ProcessLookupError):  # Gone already; its pidfd tells.
+        with suppress(ProcessLookupError):  # It has just ended; its pidfd will report that.
             signal.pidfd_send_signal(process.pidfd, signal.SIGKILL if kill else signal.SIGTERM)
 
     def close(self) -> None:
-        """Forget the children; they go on."""
+        """Stop watching the children, and leave them running."""
         os.close(self._cluster_fd)
         for name in list(self._running):
             process = self._running.pop(name)
             self._loop.remove_reader(process.pidfd)
             os.close(process.pidfd)
             if process.popen is not None and process.popen.poll() is None:
-                process.popen.returncode = 0  # Else its destructor warns: it is left on purpose.
+                process.popen.returncode = 0  # Otherwise Popen's destructor warns.
 
     def _adopt(self, name: str) -> ChildStarted | None:
+        """Watch the process that holds the daemon's lock; return None if there is none."""
         pid = running_pid(self._paths, name)
         if pid is None:
             return None
@@ -102,20 +110,21 @@ class Processes:
         except ProcessLookupError:
             return None
         if running_pid(self._paths, name) != pid:
-            os.close(pidfd)  # It died in between, and the pid may be somebody else's by now.
+            os.close(pidfd)  # It has just died, and its pid may have been reused.
             return None
         self._watch(name, _Process(pid, pidfd, None, self._log_size(name)))
         return ChildStarted(name, pid, adopted=True)
 
     def _spawn(self, name: str) -> ChildStarted:
-        # raftd is not allowed to remove it. The new one, slow to start, would look as if somebody
-        # had put another in its place (`hafw.node.run_folder`).
+        """Start a new process for a daemon, with its log file, CPUs and priorities."""
+        # raftd may not remove its old socket. If that stayed, the new socket of a slowly starting
+        # daemon would look as if somebody had replaced it (`hafw.node.run_folder`).
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
         log = self._log_file(name)
         offset = self._log_size(name)
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
-            # leased pins itself to its CPU later; the others keep off it.
+            # leased pins itself to its CPU later; the others stay off that CPU.
             own = {"leased": self._cpus.all, "syncd": self._cpus.syncd}
             with children_on(own.get(name, self._cpus.hafwd)):
                 popen = subprocess.Popen(
@@ -137,33 +146,36 @@ class Processes:
         return ChildStarted(name, popen.pid, adopted=False)
 
     def _watch(self, name: str, process: _Process) -> None:
+        """Register a child's pidfd with the event loop, to learn of its exit."""
         self._running[name] = process
         self._loop.add_reader(process.pidfd, self._exited, name)
 
     def _exited(self, name: str) -> None:
+        """Reap a child that has ended, and pass its exit status and last error to `on_exit`."""
         process = self._running.pop(name)
         self._loop.remove_reader(process.pidfd)
         os.close(process.pidfd)
         how = "ended (it was adopted: its exit status is unknown)"
         if process.popen is not None:
-            code = process.popen.wait()  # Does not wait: the pidfd says that it has ended.
+            code = process.popen.wait()  # Does not block: the process has ended.
             how = f"exit code {code}" if code >= 0 else f"ended by {signal.Signals(-code).name}"
-        said = self._last_error(name, process.log_offset)
-        self._on_exit(name, f"{how}: {said}" if said else how)
+        error_text = self._last_error(name, process.log_offset)
+        self._on_exit(name, f"{how}: {error_text}" if error_text else how)
 
     def _log_file(self, name: str) -> Path:
         return self._paths.run / f"{name}.log"
 
     def _log_size(self, name: str) -> int:
+        """Return the size of a child's log file in bytes, or 0 if there is none."""
         with suppress(FileNotFoundError):
             return self._log_file(name).stat().st_size
         return 0
 
     def _last_error(self, name: str, offset: int) -> str:
-        """The last ``hafw-NAME: error: …`` line that the child wrote."""
+        """Return the last ``hafw-NAME: error: …`` message that a child logged after `offset`."""
         with suppress(OSError), self._log_file(name).open("rb") as file:
             size = self._log_size(name)
-            # It begins anew when it has grown too long (`hafw.node.lasting_logs`).
+            # The log is truncated when it grows too long (`hafw.node.lasting_logs`).
             file.seek(max(offset if offset <= size else 0, size - 4096))
             for line in reversed(file.read().decode(errors="replace").splitlines()):
                 if ": error: " in line[:40]:

@@ -1,8 +1,8 @@
-"""Tell the other nodes of this one, and keep what they say. Shell; hafwd's.
+"""Exchange node reports with the other nodes, and read the facts about this host. Shell.
 
-The report (`hafw.node.rounds`) is handed to hafw-raftd, which says when it is due
-(`cluster.raft.reports`); the same question brings what the others received. Without raftd, or beside
-one of a release that knows no reports, what is known grows old, and nothing else happens.
+hafwd gives its report (`hafw.node.rounds`) to hafw-raftd, which decides when to send it
+(`cluster.raft.reports`). The answer carries the other nodes' reports. Without hafw-raftd, or with
+one of a release that has no reports, the known reports only grow old.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ from hafw.node.status.peer_report import accept_report
 from hafw.node.status.report import NodeReport, change_number, encode_report
 
 HOST_S = 5.0
-"""Between two looks at routes and sysctls."""
+"""The shortest time between two reads of the host's routes and sysctls."""
 HOST_SHARE = 200
-"""And at least so many times as much CPU time as the last one took: there may be a million routes.
-On a busy machine it takes far longer by the clock, and what is mended would stay a problem."""
+"""The pause is also at least this multiple of the last read's CPU time, as there may be a million
+routes. Elapsed time would be far longer on a busy machine, and a fixed problem would linger.
+"""
 
 
 class Reporter(Component):
-    """Of one node."""
+    """The component that sends this node's report, stores the peers' reports and reads host
+    facts.
+    """
 
     def __init__(
         self, config: ClusterConfig, config_file: Path, node: str, raft: RaftClient
@@ -43,7 +46,9 @@ class Reporter(Component):
         self.host = HostFacts()
         self.conntrack_peak = 0
         self.refused = 0
-        """The number of reports that were malformed, or not of their sender."""
+        """The number of reports that were malformed, or that named another node than their
+        sender.
+        """
         self._numbers: dict[int, int] = {}
         self._peer_reports: dict[int, tuple[NodeReport, float]] = {}
         """The last report of each node, and when it was made."""
@@ -53,35 +58,42 @@ class Reporter(Component):
         return {"conntrack_peak": self.conntrack_peak, "reports_refused": self.refused}
 
     async def read_host_if_due(self) -> None:
-        """At the machine, if it is time."""
+        """Update `host` with the machine's routes and sysctls, if the last read is old enough."""
         if time.monotonic() >= self._host_due:
             self.host, cpu_s = await asyncio.to_thread(self._read_host)
             self._host_due = time.monotonic() + max(HOST_S, HOST_SHARE * cpu_s)
 
     def _read_host(self) -> tuple[HostFacts, float]:
+        """Read the host facts and update the conntrack peak; also return the CPU time this
+        took.
+        """
         begun = time.thread_time()
         self.conntrack_peak = max(self.conntrack_peak, conntrack_size("count") or 0)
         return self._reader.read(), time.thread_time() - begun
 
     async def send(self, report: NodeReport) -> None:
+        """Give this node's report to hafw-raftd, and store the new reports of the other nodes."""
         await self._exchange(
             ReportsRequest(encode_report(report), change_number(report), self._numbers)
         )
 
     async def receive(self) -> None:
-        """What the others have said since."""
+        """Fetch the other nodes' new reports from hafw-raftd, and store them."""
         await self._exchange(ReportsRequest(have=self._numbers))
 
     async def _exchange(self, request: ReportsRequest) -> None:
+        """Send a request for reports to hafw-raftd, and store the reports in its answer."""
         answer = await self._raft.reports_async(request)
         if not isinstance(answer, Unavailable):
             self._store_reports(answer, time.monotonic())
 
     def peer_reports(self) -> list[HeardFacts]:
+        """Return the latest report of each other node, with its age."""
         now = time.monotonic()
         return [HeardFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()]
 
     def _store_reports(self, answer: ReportsReply, now: float) -> None:
+        """Validate and store the peers' reports that are new in hafw-raftd's answer."""
         peers = {node.id for name, node in self._config.nodes.items() if name != self._node}
         for received in answer.reports:
             if received.node_id not in peers or received.number == self._numbers.get(
@@ -90,7 +102,7 @@ class Reporter(Component):
                 continue
             self._numbers[received.node_id] = received.number
             report = accept_report(self._config, received.node_id, received.report)
-            if report is None:  # Restarted, maybe as another release: what it said is void.
+            if report is None:  # The peer has restarted, so its old report is void.
                 self._peer_reports.pop(received.node_id, None)
                 self.refused += bool(received.report)
             else:

@@ -1,8 +1,8 @@
-"""The files in /run/hafw/NODE by which a node's daemons are found, put back when they are gone.
+"""Restore the files in /run/hafw/NODE by which a node's daemons are found. Shell.
 
-Somebody tidies up /run, and all four daemons run on where nobody can ask them anything. hafwd
-makes its own files anew. A child cannot: it is ended, leased first, so that it hands over, and
-started again. Shell.
+If somebody cleans up /run, the daemons keep running but cannot be reached. hafwd recreates its own
+files. A child cannot do that, so it is restarted; hafw-leased goes first, so that it can hand its
+groups over.
 """
 
 from __future__ import annotations
@@ -35,21 +35,24 @@ SKIPPED_TICKS = 4
 
 
 def write_hafwd_record(paths: NodePaths, config_file: Path, cluster: str) -> None:
-    """`hafwctl` on this machine finds the configuration by it. Raises StateError."""
+    """Write hafwd.json, by which hafwctl on this machine finds cluster.yaml. Raises StateError."""
     record = msgspec.json.encode({"config": str(config_file), "cluster": cluster})
     write_atomically(paths.run / "hafwd.json", record, mode=0o600)
 
 
 class ChildFiles:
-    """Lock and socket of each child, as they were when it was up."""
+    """The inodes of each child's lock and socket, to notice when they are deleted or replaced."""
 
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
         self._known: dict[str, tuple[int, list[int]]] = {}
 
     def lost(self, child: ChildReport) -> bool:
-        """Whether somebody removed them under the running child. One that starts has none yet;
-        it takes its lock first, and whoever has that is found without its file."""
+        """Return True if a running child's lock or socket was removed or replaced.
+
+        A child that is starting has no files yet. It takes its lock first, and the lock's holder
+        can be found even without the file.
+        """
         if child.state is not ChildState.UP or child.pid is None:
             return False
         found = self._inodes(child.name)
@@ -61,9 +64,10 @@ class ChildFiles:
         if found is not None or self._paths.lock(child.name).exists():
             return found is None and child.adopted
         runs = running_pid(self._paths, child.name) == child.pid
-        return runs and not self._paths.lock(child.name).exists()  # It may have come just now.
+        return runs and not self._paths.lock(child.name).exists()  # The lock may be new.
 
     def _inodes(self, name: str) -> list[int] | None:
+        """Return the inode numbers of a child's lock and socket, or None if one is missing."""
         with suppress(OSError):
             files = (self._paths.lock(name), self._paths.run / f"{name}.sock")
             return [os.stat(file).st_ino for file in files]

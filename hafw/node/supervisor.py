@@ -35,21 +35,23 @@ from hafw.conditions.model import sentences
 BACKOFF_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
 WELL_S = 10.0
+"""A child that has been up for this long is restarted without a back-off."""
 SILENT_ALARM_S = 5.0
 STOP_S = 5.0
-"""From the request to stop to SIGKILL, for all children together."""
+"""The time from the request to stop until SIGKILL, for all main children together."""
 NEXT_STOP_S = 2.5
-"""A child that does not stop is waited for this long before the next one is asked too."""
+"""How long a shutdown waits for one main child before it signals the others as well."""
 
 
 class ChildState(Enum):
+    """The state of a child daemon, as the supervisor knows it."""
     DOWN = "down"
     UP = "up"
     STOPPING = "stopping"
 
 
 class ChildStarted(msgspec.Struct, frozen=True):
-    """A process runs: spawned just now, or found running and adopted."""
+    """The event that a child's process runs: it was just spawned, or found running and adopted."""
 
     name: str
     pid: int
@@ -57,25 +59,26 @@ class ChildStarted(msgspec.Struct, frozen=True):
 
 
 class StartFailed(msgspec.Struct, frozen=True):
+    """The event that a child's process could not be spawned."""
     name: str
     reason: str
 
 
 class ChildExited(msgspec.Struct, frozen=True):
-    """`how` in words: "exit code 1", "signal 9"."""
+    """The event that a child's process has ended. `how` is a text such as "exit code 1"."""
 
     name: str
     how: str
 
 
 class ChildAnswered(msgspec.Struct, frozen=True):
-    """The child answered a status request."""
+    """The event that a child has answered a status request."""
 
     name: str
 
 
 class SetWanted(msgspec.Struct, frozen=True):
-    """Whether the child should run, and if not, why not."""
+    """The request that a child should run, or should not run for the given reason."""
 
     name: str
     wanted: bool
@@ -91,7 +94,7 @@ class RestartChild(msgspec.Struct, frozen=True):
 
 
 class StopAll(msgspec.Struct, frozen=True):
-    """Stop all children in order. Final."""
+    """The request to stop all children in order. It cannot be taken back."""
 
 
 Event = (
@@ -100,13 +103,13 @@ Event = (
 
 
 class StartChild(msgspec.Struct, frozen=True):
-    """Adopt the running process of that name, or spawn one."""
+    """The effect of adopting the running process of a child, or else spawning one."""
 
     name: str
 
 
 class SignalChild(msgspec.Struct, frozen=True):
-    """SIGTERM, or SIGKILL if `kill`."""
+    """The effect of sending a child SIGTERM, or SIGKILL if `kill` is True."""
 
     name: str
     pid: int
@@ -117,7 +120,7 @@ Effect = StartChild | SignalChild
 
 
 class ChildReport(msgspec.Struct, frozen=True):
-    """What `status` says of a child."""
+    """A snapshot of a child's state and history, for the status."""
 
     name: str
     state: ChildState
@@ -145,6 +148,7 @@ class AuxiliaryTimers(msgspec.Struct, frozen=True):
 
 
 class _Child(msgspec.Struct):
+    """The supervisor's mutable state for one child daemon."""
     name: str
     auxiliary: AuxiliaryTimers | None = None
     """None for a main child."""
@@ -155,7 +159,7 @@ class _Child(msgspec.Struct):
     once: bool = False
     unwanted_reason: str = "not started yet"
     starting: bool = False
-    """StartChild was emitted and neither ChildStarted nor StartFailed has come back."""
+    """True from a `StartChild` until its `ChildStarted` or `StartFailed` arrives."""
     failures: int = 0
     starts: int = 0
     up_since: float = 0.0

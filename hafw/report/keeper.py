@@ -1,6 +1,6 @@
-"""Start scheduled drills when they are due, and know the last one. Shell; hafwd's.
+"""Start scheduled drills when they are due, and report the last one. Shell; part of hafwd.
 
-While none is planned it sleeps until `hafwctl` says that the diary has changed.
+While no drill is planned, the component sleeps until hafwctl says that the drill log has changed.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
 
 LOOK_S = 30.0
-"""At the date, while a drill is planned: somebody may set the clock."""
+"""How often the date is checked while a drill is planned, because somebody may set the clock."""
 WORKER_S = 3600.0
 
 
 class DrillKeeper(Reconciler):
-    """`arguments` are ``--node`` and ``--config`` with their values."""
+    """The component that runs scheduled drills in a worker process.
+
+    `arguments` are ``--node`` and ``--config`` with their values.
+    """
 
     gateway_only = True
 
@@ -48,7 +51,9 @@ class DrillKeeper(Reconciler):
         self.summary: list[dict[str, str]] = []
 
     async def reload(self, ended: bytes) -> dict[str, Any]:
-        """Read the diary anew. `ended`: an entry for it, as JSON. Raises HafwError."""
+        """Read the drill log again, after adding the JSON entry `ended` if given. Raises
+        HafwError.
+        """
         if ended:
             try:
                 entry = msgspec.json.decode(ended, type=Entry)
@@ -75,6 +80,7 @@ class DrillKeeper(Reconciler):
         return NextPass(rest_s=LOOK_S if done.error else 0.0, poll_s=0.0)
 
     def _due_in_s(self) -> float | None:
+        """Return the seconds until the next drill, at most `LOOK_S`; None if none is planned."""
         if self._diary.entries("running"):
             return 0.0  # It was interrupted, and has no verdict yet.
         for entry in self._diary.entries("planned"):

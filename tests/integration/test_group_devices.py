@@ -39,7 +39,7 @@ def test_a_tunnel_that_is_missing_or_down_is_said(net):
             loop.run_until_complete(task)
 
     def says(what):
-        return [alarm.split(",")[0] for alarm in devices.alarms()] == ([what] if what else [])
+        return [at.text.split(",")[0] for at in devices.conditions()] == ([what] if what else [])
 
     thread = threading.Thread(target=run)
     thread.start()

@@ -1,1 +1,1 @@
-"""Make this machine fit to forward, and keep it so whoever changes it."""
+"""The components that set up a node's devices, routes and forwarding, and undo foreign changes."""

@@ -1,9 +1,11 @@
-"""Tell leased when somebody else's nftables chain lets no new flow through, so that a node without
-one takes over: Docker was started on one gateway, and its FORWARD drops. And tell people when one
-drops the other nodes' heartbeats. Shell; hafwd's.
+"""Watch for foreign nftables chains that drop all new flows, or the other nodes' heartbeats.
+Shell.
 
-To read others' rules may take long, which is why leased does not do it by itself
-(`hafw.kernel.nft_dead_ends`). The kernel tells of each change.
+If a chain drops all new flows, as Docker's FORWARD chain does, hafwd tells hafw-leased, so that
+another gateway takes over. If a chain drops heartbeats, hafwd raises an alarm.
+
+Reading foreign rules may take long, which is why hafw-leased does not do it itself
+(`hafw.kernel.nft_dead_ends`). The kernel reports each change.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from hafw.conditions import Condition, hafwd
+from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.nat_anchor import ANCHOR_TABLE
@@ -32,10 +34,12 @@ from hafw.node.runtime.component import (
 
 LOOK_S = 60.0
 REPEAT_S = 1.0
-"""A leased that has just started knows nothing of it."""
+"""How often the blocked groups are sent again, because a restarted hafw-leased has forgotten
+them.
+"""
 REST_S = 0.05
 RESTS = 5
-"""Between two looks: so many times what the last one took."""
+"""The pause after reading the chains, as a multiple of the time that the read took."""
 
 
 def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
@@ -55,7 +59,9 @@ def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
 def blocked_groups(
     config: ClusterConfig, node_name: str, found: Sequence[DeadEnd]
 ) -> dict[int, str]:
-    """Why, by group index, of those that need a family which is dropped. Pure."""
+    """Map the index of each group whose address family a foreign chain drops to the reason.
+    Pure.
+    """
     blocked = {}
     for group in config.groups.values():
         families = {vip.version for vips in group.vips.values() for vip in vips}
@@ -66,7 +72,11 @@ def blocked_groups(
 
 
 class OtherChains(Reconciler):
-    """Of one node. `find` may take long, and is called in a thread."""
+    """The component that tells hafw-leased which groups this node must not carry.
+
+    Those are the groups whose flows a foreign chain drops, and those given to `withhold`. `find`
+    may take long, and is called in a thread.
+    """
 
     def __init__(
         self,
@@ -87,8 +97,11 @@ class OtherChains(Reconciler):
         self._check_at = 0.0
 
     def withhold(self, reasons: dict[int, str]) -> None:
-        """More groups that this node is not to carry. From now on leased is told each second, also
-        of none: it may have them from a former hafwd."""
+        """Set further groups that this node must not carry, with a reason for each group index.
+
+        From the first call on, hafw-leased is told every second, even if there are none, because
+        it may have stale ones from an earlier hafwd.
+        """
         if reasons != self._withheld:
             if self._withheld is None:
                 self.wake()
@@ -125,20 +138,16 @@ class OtherChains(Reconciler):
         return NextPass(rest_s=rest_s, poll_s=REPEAT_S if due else LOOK_S)
 
     async def _read_chains(self) -> None:
+        """Read the foreign chains, and update the blocked groups and the heartbeat alarms."""
         try:
             found = await asyncio.to_thread(self._find)
-        except KernelError as error:  # E.g. somebody changed them meanwhile: asked again.
+        except KernelError as error:  # They may have just changed, which causes another read.
             self._log.debug("other_chains_unknown", error=str(error))
             return
         blocked = blocked_groups(self._config, self._node_name, found)
         if blocked != self._blocked:
             self._log.warning("others_chains_drop", blocked=list(blocked.values()))
         self._blocked = blocked
-        self._heartbeat_drops = [_heartbeat_drop(end) for end in found if end.ports]
-
-
-def _heartbeat_drop(end: DeadEnd) -> Condition:
-    """Return the failure for a chain that drops the other nodes' heartbeats."""
-    is_iptables = (end.table, end.chain) == ("filter", "INPUT")
-    kind = hafwd.IPTABLES_DROPS_HEARTBEATS if is_iptables else hafwd.CHAIN_DROPS_HEARTBEATS
-    return kind(chain=f"{end.family} {end.table} {end.chain}", ports=end.ports)
+        self._heartbeat_drops = [
+            end.condition.replace(isolated=True) for end in found if end.ports
+        ]

@@ -1,4 +1,4 @@
-"""The node's devices, gate and sysctls, kept as they should be. Shell over the set-up worker."""
+"""Check a node's devices, gate and sysctls, and repair them with the set-up worker. Shell."""
 
 from __future__ import annotations
 
@@ -37,12 +37,15 @@ CHECK_S_MAX = 60.0
 REST_S_MIN = 0.2
 """The shortest pause between two checks, however often the kernel reports changes."""
 FAILURES_MAX = 3
-"""So many failed repairs in a row, and the node counts as not prepared: another does better."""
+"""After this many failed repairs in a row the node counts as unprepared, so another takes over."""
 
 
 def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
-    """Those that this node forwards between: of its segments, the virtual MAC devices, and others
-    that have a group, as far as they are here now."""
+    """Return the interfaces that this node forwards between.
+
+    They are those of its segments, the virtual MAC devices, and the existing devices that belong
+    to a group.
+    """
     ports = config.nodes[node_name].segments.values()
     virtual = [device.name for device in virtual_devices(config, node_name)]
     others = [at.on(node_name) for at in config.devices.values() if at.group is not None]
@@ -52,7 +55,10 @@ def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
 
 
 class DeviceKeeper:
-    """`check` says what is wrong that `command`, the worker, makes right, and what else is."""
+    """The state of a node's devices, with the means to check and repair them.
+
+    `check` returns the faults that the worker `command` can repair, and the other faults.
+    """
 
     def __init__(
         self,
@@ -69,17 +75,20 @@ class DeviceKeeper:
         self._cluster = cluster
         self._failed_in_row = 0
         self.prepared = False
-        """The devices were right once, and repairs since did not fail for good."""
+        """True if the devices have been set up, and no repair has failed persistently since."""
         self.error = ""
         """Why the last repair failed; empty if it did not."""
         self.others: list[Condition] = []
-        """What is wrong now and not hafw's to mend."""
+        """The current faults that hafw cannot repair, such as an interface that is down."""
         self.setups = 0
         self.repairs = 0
 
     async def check_and_repair(self) -> str:
-        """Check, repair if needed; returns what was repaired ("" if nothing was, or on the first
-        set-up)."""
+        """Check the devices, and run the set-up worker if they have faults.
+
+        Return the faults that were repaired. The result is empty for the first set-up, or if the
+        repair failed.
+        """
         problems, others = await self._find_problems()
         if others != self.others:
             self._log.warning("interfaces_changed", problems=[str(one) for one in others])
@@ -112,11 +121,13 @@ class DeviceKeeper:
         return "; ".join(problems)
 
     def _mark_prepared(self) -> None:
+        """Record that the devices are ready, and clear the error."""
         self.prepared, self._failed_in_row, self.error = True, 0, ""
 
     async def _find_problems(self) -> tuple[list[str], list[Condition]]:
+        """Run `check` in a thread. An error of the check counts as a fault to repair."""
         try:
-            # In a thread: the kernel may take its time.
+            # The kernel may be slow to answer.
             return await asyncio.to_thread(self._check)
         except (HafwError, OSError) as error:
             return [str(error)], []

@@ -1,16 +1,13 @@
-"""Where the peers of WireGuard tunnels are: what the ACTIVE node leaves to the next one. Pure.
+"""Pass the addresses of WireGuard peers from the ACTIVE node to its successor. Pure.
 
-A roaming peer's address is known to the node that has heard it last, and to no file. A node that
-takes over would have to wait until the peer notices that its session is dead, which takes
-WireGuard 15 s (KEEPALIVE_TIMEOUT + REKEY_TIMEOUT, whitepaper 6.4). So the ACTIVE node tells the
-others each peer's last address in its reports, and the next one begins the handshake itself::
+A roaming peer's address is known only to the node that last received from it. A node that takes
+over would have to wait until the peer notices that its session is dead, which takes WireGuard 15 s
+(KEEPALIVE_TIMEOUT + REKEY_TIMEOUT, whitepaper 6.4). So the ACTIVE node puts each peer's last
+address into its reports, and its successor begins the handshake itself.
 
-    ACTIVE: `wg show` ─→ seen ─→ told ─→ report ─→ heard :BACKUP
-                                                     │ takes over
-                                `wg setconf` ←─ with_endpoints ←─ known
-
-A peer is named by its device's name in cluster.yaml and its public key: device names may differ on
-the nodes. What a report has no room for comes with the next ones; changes go first.
+A peer is identified by its public key and by its device's name in cluster.yaml, because interface
+names may differ between nodes. Peers that do not fit into one report follow in the next ones, and
+changed peers go first.
 """
 
 from __future__ import annotations
@@ -22,18 +19,21 @@ import msgspec
 from hafw.config.model import ClusterConfig
 
 PEERS_MAX = 4096
-"""Peers remembered; of more, those heard first are forgotten."""
+"""The most peers that are remembered. Beyond that, the least recently updated are forgotten."""
 TOLD_MAX = 40
-"""Peers in one report: some 3 kB."""
+"""The most peers in one report, which makes about 3 kB."""
 TOLD_TIMES = 3
-"""A report is not sent each time that it is made (`cluster.raft.reports`)."""
+"""How many reports repeat the same peers, as not every report is sent (`cluster.raft.reports`)."""
 SESSION_S = 180
 """REJECT_AFTER_TIME: an older session is dead, and nobody waits for a handshake."""
 
 
 class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
-    """`device` as in cluster.yaml, `key` as `wg` writes it, `endpoint` as ``address:port``;
-    `live`: it has a session."""
+    """The last known address of one WireGuard peer.
+
+    `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
+    is ``address:port``. `live` is True if the peer has a session.
+    """
 
     device: str
     key: str
@@ -45,8 +45,11 @@ Peers = dict[tuple[str, str], PeerEndpoint]
 
 
 def taken_over(before: frozenset[int] | None, now: frozenset[int]) -> frozenset[int]:
-    """Groups whose tunnels have no sessions here yet. `before` is None when hafwd has just begun:
-    what is ACTIVE then was so all the time, and its sessions would be cut."""
+    """Return the groups that have become ACTIVE since `before`.
+
+    `before` is None when hafwd has just started. Then no group counts, because resetting the
+    tunnels of a group that was ACTIVE all along would cut their sessions.
+    """
     return frozenset() if before is None else now - before
 
 
@@ -68,8 +71,11 @@ def from_holder(
 
 
 def read_peers(device: str, endpoints: str, handshakes: str, now_s: float) -> list[PeerEndpoint]:
-    """From ``wg show DEVICE endpoints`` and ``latest-handshakes``: a line a peer, key and value
-    (``(none)``, or seconds since 1970 and 0 for never)."""
+    """Parse the output of ``wg show DEVICE endpoints`` and ``latest-handshakes`` into peers.
+
+    Each line has a key and a value: an address or ``(none)``, and seconds since 1970 or 0 for
+    never. Peers without an address are left out.
+    """
     last = dict(line.split("\t", 1) for line in handshakes.splitlines() if "\t" in line)
     found = []
     for line in endpoints.splitlines():
@@ -82,57 +88,58 @@ def read_peers(device: str, endpoints: str, handshakes: str, now_s: float) -> li
 
 
 class EndpointMemory:
-    """Of one node, whatever its roles."""
+    """A node's table of WireGuard peer addresses, from its own tunnels and from reports."""
 
     def __init__(self) -> None:
         self._known: Peers = {}
-        self._to_tell: dict[tuple[str, str], None] = {}
-        """An order: changes first, then the others by turns."""
-        self._telling: list[tuple[str, str]] = []
-        self._told_times = TOLD_TIMES
+        self._queue: dict[tuple[str, str], None] = {}
+        """The queue of peers for the reports: changed ones first, then the others in rotation."""
+        self._reporting: list[tuple[str, str]] = []
+        self._reported_times = TOLD_TIMES
 
     @property
     def count(self) -> int:
-        """Of peers whose address is known."""
+        """The number of peers whose address is known."""
         return len(self._known)
 
     def seen(self, peers: Iterable[PeerEndpoint]) -> None:
-        """What this node's own devices say, while it is ACTIVE."""
+        """Store the peers of this node's own ACTIVE tunnels, and queue them for its reports."""
         news: dict[tuple[str, str], None] = {}
         for peer in peers:
             at = (peer.device, peer.key)
             if self._known.get(at) != peer:
                 news[at] = None
-            self._keep(peer)
-        self._to_tell = news | {at: None for at in self._to_tell if at not in news}
+            self._store(peer)
+        self._queue = news | {at: None for at in self._queue if at not in news}
         if news:
-            self._told_times = TOLD_TIMES
+            self._reported_times = TOLD_TIMES
 
     def told(self) -> list[PeerEndpoint]:
-        """For the next report: at most `TOLD_MAX`, the others by turns."""
-        if self._told_times >= TOLD_TIMES:
-            self._told_times = 0
-            self._telling = [at for at in self._to_tell if at in self._known][:TOLD_MAX]
-            for at in self._telling:
-                del self._to_tell[at]
-                self._to_tell[at] = None
-        self._told_times += 1
-        return [self._known[at] for at in sorted(self._telling) if at in self._known]
+        """Return the peers for the next report: at most `TOLD_MAX`, with the rest in rotation."""
+        if self._reported_times >= TOLD_TIMES:
+            self._reported_times = 0
+            self._reporting = [at for at in self._queue if at in self._known][:TOLD_MAX]
+            for at in self._reporting:
+                del self._queue[at]
+                self._queue[at] = None
+        self._reported_times += 1
+        return [self._known[at] for at in sorted(self._reporting) if at in self._known]
 
     def fall_silent(self) -> None:
-        """Not ACTIVE: what is known here is another node's to tell."""
-        self._to_tell, self._telling = {}, []
+        """Stop putting peers into reports, because this node is not ACTIVE."""
+        self._queue, self._reporting = {}, []
 
     def heard(self, peers: Iterable[PeerEndpoint]) -> None:
-        """From a report of the node that is ACTIVE."""
+        """Store the peers from a report of the ACTIVE node."""
         for peer in peers:
-            self._keep(peer)
+            self._store(peer)
 
     def known(self, device: str) -> dict[str, PeerEndpoint]:
-        """By public key."""
+        """Return the known peers of one device, by public key."""
         return {key: peer for (of, key), peer in self._known.items() if of == device}
 
-    def _keep(self, peer: PeerEndpoint) -> None:
+    def _store(self, peer: PeerEndpoint) -> None:
+        """Store a peer as the newest, and evict the oldest ones beyond `PEERS_MAX`."""
         at = (peer.device, peer.key)
         self._known.pop(at, None)
         self._known[at] = peer
@@ -141,8 +148,11 @@ class EndpointMemory:
 
 
 def with_endpoints(configuration: str, known: Mapping[str, PeerEndpoint]) -> tuple[str, list[str]]:
-    """``wg showconf`` with the peers' last endpoints, and the keys of peers that had a session and
-    have no keepalive of their own to begin a handshake with."""
+    """Insert the peers' last known endpoints into the output of ``wg showconf``.
+
+    Also return the keys of the peers that had a session, and have no persistent keepalive that
+    would begin a handshake.
+    """
     sections: list[list[str]] = [[]]
     for line in configuration.splitlines():
         if line.startswith("["):

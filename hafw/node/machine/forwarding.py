@@ -1,7 +1,8 @@
-"""Forwarding as this node's policy allows it, held against what the kernel says. Shell.
+"""Keep IP forwarding on while a policy is in force, and off otherwise. Shell.
 
-Somebody else may set it at any time: a package's file in sysctl.d, systemd-networkd, a playbook, a
-hand. Off, the node is a dead gateway that looks healthy; on without a policy, an open router.
+Somebody else may change it at any time: a package's file in sysctl.d, systemd-networkd, a playbook
+or an operator. With forwarding off, the node is a dead gateway that looks healthy. With forwarding
+on and no policy, it is an open router.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _FIND_CAUSE = (
 
 
 class ForwardingKeeper(Component):
-    """`put` switches it, and names the settings that said otherwise; raises HafwError."""
+    """The component that sets the forwarding sysctls, and reports when somebody else changes them.
+
+    `put` switches forwarding, returns the sysctls that it had to change, and raises HafwError.
+    """
 
     def __init__(
         self,
@@ -38,11 +42,11 @@ class ForwardingKeeper(Component):
         self._log = log
         self.on: bool | None = None
         self.error = ""
-        """Why it cannot be set; empty if it is as it must be."""
+        """Why forwarding cannot be set; empty if it is set correctly."""
         self.repairs = 0
 
     def enforce(self, on: bool) -> None:
-        """Look at the kernel, and put right what differs."""
+        """Switch forwarding on or off, and record a repair if somebody else had changed it."""
         try:
             changed = self._switch(on)
         except HafwError as error:
@@ -66,6 +70,7 @@ class ForwardingKeeper(Component):
         return {"forwarding_repaired": self.repairs}
 
     def _record_repair(self, on: bool, changed: list[str]) -> None:
+        """Raise a warning, and log, that somebody's change to these sysctls was undone."""
         text = "somebody switched forwarding " + (
             "off: it is on again" if on else "on without a policy in force: it is off again"
         )

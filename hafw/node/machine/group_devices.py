@@ -1,6 +1,7 @@
-"""Devices that hafw did not make and that forward for a group: have the gate judge them. Shell.
+"""Attach the gate to a group's devices that hafw did not create, such as tunnels and PPP. Shell.
 
-They come and go (PPP, tunnels), and a device is shut until the program is on it.
+These devices come and go. Nothing is forwarded from one until the gate's program is attached to
+it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from hafw.paths import NodePaths
 
 LOOK_S = 1.0
 REST_S = 0.05
-"""Between two looks, however often devices change."""
+"""The shortest pause between two checks, however often devices change."""
 
 
 class GroupDevices(Reconciler):
@@ -52,9 +53,9 @@ class GroupDevices(Reconciler):
         }
         self._paths, self._log = paths, log
         self.error = ""
-        """Why the last look failed; empty if it did not."""
+        """Why the last check failed; empty if it succeeded."""
         self._missing: dict[str, str] = {}
-        """Named devices by which nothing can pass, and why."""
+        """The configured devices that are missing or down, with the reason."""
         self._checked = False
 
     def on_event(self, event: NodeEvent) -> None:
@@ -83,6 +84,7 @@ class GroupDevices(Reconciler):
         return WHEN_WOKEN if self._is_done else NextPass(rest_s=REST_S, poll_s=LOOK_S)
 
     async def _check(self) -> None:
+        """Attach the gate to the group's devices, and record which of them are missing or down."""
         if not (self._paths.bpf / "gate").exists():
             return  # The node is not prepared yet.
         self._checked = True

@@ -1,6 +1,6 @@
-"""The interfaces that the system gives a node: that they are there, up and addressed. Pure.
+"""Check that the interfaces of a node's segments and links exist, are up and have addresses. Pure.
 
-hafw sets up devices on top of them, and never them.
+The operating system provides them. hafw creates devices on top of them, but never configures them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def require_interfaces(node_name: str, node: NodeConfig, devices: list[DeviceSta
 def require_free_names(
     node_name: str, wanted: list[VirtualDevice], devices: list[DeviceState]
 ) -> None:
-    """No other kind of device sits on the name of a virtual MAC device. StateError."""
+    """Raise StateError if a device that is no macvlan has the name of a virtual MAC device."""
     names = {device.name for device in wanted}
     for device in devices:
         if device.name in names and device.kind != "macvlan":
@@ -105,7 +105,7 @@ def renamed_interfaces(
 
 
 def uses_ipv6(config: ClusterConfig, node_name: str) -> bool:
-    """The file gives this node an IPv6 address, of its own or a VIP."""
+    """Return True if the configuration gives this node an IPv6 address, of its own or as a VIP."""
     node = config.nodes[node_name]
     own = [address for port in node.segments.values() for address in port.addresses]
     own += [link.address for link in node.links.values()]

@@ -1,8 +1,7 @@
-"""What hafwd put right again because somebody had changed it: said for a minute, logged once a
-minute, counted. Pure.
+"""Report what hafwd has repaired after somebody changed it: for a minute, with a count.
 
-A program that sets a value back each second would else fill the log, and an alarm that names the
-last time alone would hide it.
+A repair is logged at most once a minute. Otherwise a program that changes a value back every
+second would fill the log, and an alarm that named only the last time would hide the repetition.
 """
 
 from __future__ import annotations
@@ -20,6 +19,9 @@ SAID_S = 60.0
 
 
 class _Repair(msgspec.Struct):
+    """The latest repair of one kind: its text, when it was made and logged, and how often it
+    recurred.
+    """
     text: str
     last: float
     logged: float
@@ -33,7 +35,10 @@ class Mended(Component):
         self._kinds: dict[str, _Repair] = {}
 
     def add(self, kind: str, text: str, *, now: float) -> int:
-        """How often it was since a minute without it, if that is to be logged now; else 0."""
+        """Record a repair; return how often it has recurred if it should be logged now, else 0.
+
+        The count starts again after a minute without a repair of this kind.
+        """
         known = self._kinds.get(kind)
         if known is None or now - known.last >= SAID_S:
             self._kinds[kind] = _Repair(text, now, now)

@@ -1,7 +1,8 @@
-"""The lease loop's CPU and scheduling class, held against the kernel. Shell.
+"""Keep hafw-leased real-time and on its own CPU. Shell.
 
-hafw-leased takes them at its start (`cluster.leased.realtime`). tuned, tuna or a hand may move all
-processes later: then a policy load or a busy neighbour holds up heartbeats, and nothing shows it.
+hafw-leased sets both when it starts (`cluster.leased.realtime`). tuned, tuna or an operator may
+move all processes later. Then a policy load or a busy neighbour delays heartbeats, and nothing
+would show why.
 """
 
 from __future__ import annotations
@@ -22,8 +23,11 @@ from hafw.node.runtime.component import (
 
 
 def keep_punctual(leased: LeasedStatus, cpu: int) -> list[str]:
-    """Put right what is not as leased took it; returns what was not. Nothing for a leased that
-    was refused real time: it says so itself."""
+    """Restore hafw-leased's SCHED_FIFO class and CPU affinity; describe what had been changed.
+
+    A hafw-leased that was refused real-time scheduling is left alone, because it reports that
+    itself.
+    """
     if not leased.realtime:
         return []
     changed = []
@@ -35,7 +39,7 @@ def keep_punctual(leased: LeasedStatus, cpu: int) -> list[str]:
             os.sched_setaffinity(leased.pid, {cpu})
             changed.append(f"it was not bound to CPU {cpu}")
     except OSError:
-        pass  # It ended just now, or the CPU went: the next leased takes another.
+        pass  # The process or the CPU is gone. The next hafw-leased chooses again.
     return changed
 
 

@@ -1,10 +1,10 @@
-"""Take what hafw made out of the kernel, for good. Shell::
+"""Remove everything that hafw has created in the kernel. Shell::
 
     python -m hafw.node.machine.removal --node gw1 --config /etc/hafw/cluster.yaml
 
-Stops the node's daemons, also those that a dead hafwd left behind. Then forwarding goes off, and
-only then the rules: nothing passes unfiltered in between. Where hafw has no rules, on a witness,
-forwarding stays as it is. Files stay.
+The node's daemons are stopped first, including those that a dead hafwd left behind. Then
+forwarding is switched off, and only then are the rules removed, so that nothing passes unfiltered.
+Where hafw has no rules, as on a witness, forwarding stays as it is. No files are deleted.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from hafw.node.machine.uplinks import keep_routes
 from hafw.paths import NodePaths
 
 STOP_S = 10.0
-"""hafwd stops the others within half of it."""
+"""How long each daemon gets to stop. hafwd stops its main children within half of that."""
 
 
 def stop_daemons(paths: NodePaths) -> Iterator[str]:
-    """In hafwd's own order. What does not end is killed: its lease ends in the kernel."""
+    """Stop the node's daemons in hafwd's order, killing those that hang; yield a line for each."""
     for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled", "acctd"):
         pid = running_pid(paths, daemon)
         if pid is None:
@@ -53,7 +53,10 @@ def stop_daemons(paths: NodePaths) -> Iterator[str]:
 
 
 def remove_rules() -> Iterator[str]:
-    """Raises HafwError."""
+    """Switch forwarding off and delete hafw's nftables tables, yielding a line for each step.
+
+    Nothing is changed if there are no such tables. Raises HafwError.
+    """
     own = (*OWN_TABLES, SYNPROXY_TABLE)
     tables = [(INET, table) for table in own if inet_table_exists(table)] + file_tables()
     if not tables:
@@ -66,7 +69,7 @@ def remove_rules() -> Iterator[str]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """A line for each thing that was done. Exit code 1 if something is left, which is named."""
+    """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
     parser = argparse.ArgumentParser(prog="hafw.node.machine.removal")
     parser.add_argument("--node", required=True)
     parser.add_argument("--config", required=True, type=Path)

@@ -1,4 +1,4 @@
-"""Which sysctls a gateway's devices must have. Pure."""
+"""The sysctls that a gateway and its devices must have. Pure."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
 
 
 def virtual_sysctls(device: VirtualDevice) -> list[sysctl.Sysctl]:
-    """Of IPv6 more where it has IPv6 VIPs."""
+    """Return the settings of a virtual MAC device, with the IPv6 ones if it has IPv6 VIPs."""
     settings = sysctl.device_sysctls(sysctl.VIRTUAL, device.name)
     if any(vip.version == 6 for vip in device.vips):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device.name)

@@ -1,13 +1,13 @@
-"""Make a node's machine ready: sysctls, virtual MAC devices behind their gate, VIPs. Shell.
+"""Set up a node's sysctls, its virtual MAC devices behind their gate, and its VIPs. Shell.
 
-Runs in the node's network namespace and the machine's mount namespace, as a worker process of
+This runs in the node's network namespace and the machine's mount namespace, as a worker process of
 hafwd or by hand::
 
     python -m hafw.node.machine.setup --node gw1 --config cluster.yaml [--check | --teardown]
 
-Setting up is idempotent: what is right is left alone, so a running ACTIVE node loses no packet.
-What is not, `cluster.gate.vmac.plan` says in an order that never leaves a device up without its
-gate. Forwarding is not switched on here but after a policy is loaded (`enable_forwarding`).
+The set-up is idempotent: what is correct is left alone, so a running ACTIVE node loses no packet.
+`cluster.gate.vmac.plan` orders the changes so that no device is ever up without its gate.
+Forwarding is not switched on here, but after a policy is loaded.
 """
 
 from __future__ import annotations
@@ -79,11 +79,11 @@ class SegmentSetupError(StateError):
 def prepare_node(
     config: ClusterConfig, node_name: str, *, gate_always_pass: bool = False
 ) -> list[str]:
-    """Bring the node to what the configuration says; returns what was changed, in words.
+    """Set up a node's sysctls, gate, virtual MAC devices and VIPs; describe each change made.
 
     A segment whose interface is missing is skipped. `gate_always_pass` attaches programs that
-    never drop: for drills that must fail. Raises StateError (kernel feature, private mount
-    namespace) and KernelError; what was not reached then is down or missing, never open. If the
+    never drop, for drills that must fail. Raises StateError (missing kernel feature, private mount
+    namespace) and KernelError; what was not reached is then down or missing, never open. If the
     kernel refuses only some interfaces, the others are set up before SegmentSetupError is raised.
     """
     node = _node_config(config, node_name)
@@ -133,10 +133,10 @@ def prepare_node(
 
 
 def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
-    """Take away the virtual MAC devices, then the pins; returns what was removed, in words.
+    """Remove a node's virtual MAC devices, then its BPF pins; describe each thing removed.
 
-    Devices first: a device without its pins would be open. StateError while leased runs: it would
-    go on renewing a lease into a gate that nobody asks.
+    The devices go first, because a device without its pins would be open. Raises StateError while
+    hafw-leased runs, which would go on renewing a lease for a gate that no longer exists.
     """
     _node_config(config, node_name)
     paths = NodePaths(node_name)
@@ -172,9 +172,9 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
 def check_node(
     config: ClusterConfig, node_name: str, *, gate_always_pass: bool = False
 ) -> list[str]:
-    """What is not as it must be, one sentence each; empty if the node is right. Changes nothing.
+    """Return a sentence for each fault in a node's devices, gate and sysctls. Nothing is changed.
 
-    Raises StateError for a node that the file does not have.
+    Raises StateError for a node that the configuration does not have.
     """
     repairable, others = find_problems(config, node_name, gate_always_pass=gate_always_pass)
     return others + repairable
@@ -312,6 +312,7 @@ class _SegmentSetup:
 
 
 def _apply_sysctls(settings: Iterable[sysctl.Sysctl]) -> list[str]:
+    """Apply sysctls, and describe each one that had to be changed."""
     return [f"set {setting.key} = {setting.value}" for setting in sysctl.apply(settings)]
 
 
@@ -322,6 +323,7 @@ def _replaced(before: list[DeviceState], after: list[DeviceState]) -> set[str]:
 
 
 def _node_config(config: ClusterConfig, node_name: str) -> NodeConfig:
+    """Return the configuration of a node; raise StateError if there is no such node."""
     node = config.nodes.get(node_name)
     if node is None:
         known = ", ".join(sorted(config.nodes))
@@ -331,7 +333,7 @@ def _node_config(config: ClusterConfig, node_name: str) -> NodeConfig:
 
 @contextmanager
 def _lock(paths: NodePaths) -> Iterator[None]:
-    """One set-up of a node at a time; the second waits."""
+    """Hold the node's set-up lock during the block, waiting for another set-up to finish."""
     ensure_run_folder(paths)
     fd = os.open(paths.lock("setup"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with closing(fd):
@@ -340,8 +342,11 @@ def _lock(paths: NodePaths) -> Iterator[None]:
 
 
 def _defer_gate_writes(paths: NodePaths, steps: list[Step]) -> tuple[list[Step], list[Step]]:
-    """Steps for now, and those that leased leaves no room for: only the holder of its lock writes
-    the gate's page. The group's devices are gone either way."""
+    """Split the steps into those to carry out now and those to defer while hafw-leased runs.
+
+    Only the holder of hafw-leased's lock may write the gate's page. The group's devices are
+    removed either way.
+    """
     writes: list[Step] = [step for step in steps if isinstance(step, ForgetGroup)]
     if not writes or running_pid(paths, "leased") is None:
         return steps, []
@@ -349,6 +354,7 @@ def _defer_gate_writes(paths: NodePaths, steps: list[Step]) -> tuple[list[Step],
 
 
 def vips_of(config: ClusterConfig, node_name: str) -> Vips:
+    """Map each VIP of the groups that this node is a candidate for to its group's index."""
     return {
         vip: group.index
         for group in config.groups.values()
@@ -361,11 +367,12 @@ def vips_of(config: ClusterConfig, node_name: str) -> Vips:
 def _update_own_gate(
     config: ClusterConfig, node_name: str, paths: NodePaths, *, always_pass: bool
 ) -> list[str]:
+    """Attach the gate for locally sent packets, or remove it for a drill; describe the change."""
     if always_pass:
         remove_own_gate(paths)
         return []
     if why_no_own_gate() or not attach_own_gate(paths, vips_of(config, node_name)):
-        return []  # Without it the node is as good as a keepalived's: an alarm says so.
+        return []  # Without this gate the node behaves as with keepalived, and has an alarm.
     return ["gated what this node sends itself with a VIP's address"]
 
 
@@ -380,6 +387,7 @@ def _indexes_to_block(
 def _block_renamed(
     config: ClusterConfig, node_name: str, paths: NodePaths, devices: list[DeviceState]
 ) -> list[str]:
+    """Block forwarding through exactly the renamed interfaces, and describe the change, if any."""
     indexes = _indexes_to_block(config, node_name, devices)
     if not block_forwarding(paths, indexes):
         return []
@@ -393,6 +401,7 @@ def _observe(
     *,
     always_pass: bool,
 ) -> Found:
+    """Return the current devices, gate programs and pins, as the input of the set-up plan."""
     state = gate.HookState.ALWAYS_PASS if always_pass else gate.HookState.GATE
     current = {
         index: gate.programs_current(paths, index, always_pass=always_pass)
@@ -416,6 +425,7 @@ def _observe(
 
 
 def _carry_out(step: Step, links: Links, paths: NodePaths, always_pass: bool) -> str:
+    """Carry out one step of the set-up plan in the kernel, and describe what was done."""
     match step:
         case SetDown(name, reason):
             links.set_up(name, up=False)
@@ -457,7 +467,7 @@ def _carry_out(step: Step, links: Links, paths: NodePaths, always_pass: bool) ->
 
 
 def _describe_fault(step: Step) -> str:
-    """The step a repair would take, as a fault; empty if another step of the plan says it."""
+    """Return a sentence that names the fault which a step of the set-up plan would repair."""
     match step:
         case SetDown(name, reason) | Delete(name, reason):
             return f"{name}: {reason}"
@@ -482,8 +492,11 @@ def _describe_fault(step: Step) -> str:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """``python -m hafw.node.machine.setup``. One JSON object on stdout; exit 0, or 1 with one line
-    on stderr. After a SegmentSetupError, stdout has `PARTLY_PREPARED`."""
+    """Set up, check or tear down a node as the command line says, and return the exit code.
+
+    Success prints one JSON object. An error prints one line on stderr, and `PARTLY_PREPARED` on
+    stdout if it is a SegmentSetupError.
+    """
     parser = argparse.ArgumentParser(prog="hafw.node.machine.setup", description="Prepare a node.")
     parser.add_argument("--node", required=True)
     parser.add_argument("--config", required=True, type=Path)
@@ -512,6 +525,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _print_result(*, ok: bool, **fields: list[str]) -> int:
+    """Print the result as a JSON object, and return the exit code that goes with `ok`."""
     sys.stdout.write(json.dumps({"ok": ok, **fields}) + "\n")
     return 0 if ok else 1
 

@@ -1,6 +1,6 @@
-"""Cheap signs of those changes to a gateway's devices of which the kernel sends no event. Shell.
+"""Detect cheaply those changes to a gateway's devices for which the kernel sends no event. Shell.
 
-While they stay the same, the dear look of `hafw.node.machine.setup` would find nothing new.
+While nothing is detected, the costly check in `hafw.node.machine.setup` would find nothing new.
 """
 
 from __future__ import annotations
@@ -21,17 +21,20 @@ from hafw.node.machine.setup import vips_of
 from hafw.paths import NodePaths
 
 SETTINGS_EACH = 4
-"""Sysctls are read at every fourth glance; the gate's programs and pins at each."""
+"""Sysctls are read at every fourth poll; the gate's programs and pins are read at each."""
 OPEN_MAX = 100
-"""So many of them are kept open: to find one costs several times as much as to read it."""
+"""The most sysctl files that are kept open. Opening one costs several times as much as a read."""
 _HOOKS = [hook.value for hook in Hook]
 
 
 class Signs:
-    """To be made before a whole look, so that what changes meanwhile is seen."""
+    """A detector of changes to the gate's programs, its pins and the sysctls.
+
+    Create it before a full check of the devices, so that a change during that check is noticed.
+    """
 
     def __init__(self, config: ClusterConfig, node: str) -> None:
-        self._paths, self._glances = NodePaths(node), 0
+        self._paths, self._polls = NodePaths(node), 0
         self._is_gateway = config.nodes[node].role == "gateway"
         # The kernel sends an event when a missing interface returns.
         ports = config.nodes[node].segments.values()
@@ -51,26 +54,31 @@ class Signs:
                 self._open[fd] = f"{self._settings.pop().value}\n".encode()
 
     def changed(self) -> bool:
-        """Or cannot be read."""
-        self._glances += 1
+        """Return True if the gate or the sysctls have changed, or cannot be read."""
+        self._polls += 1
         try:
             return self._is_gateway and (
                 self._read_gate() != self._gate
-                or (self._glances % SETTINGS_EACH == 0 and not self._settings_are_right())
+                or (self._polls % SETTINGS_EACH == 0 and not self._settings_are_right())
             )
         except (HafwError, OSError):
             return True
 
     def _settings_are_right(self) -> bool:
+        """Return True if the sysctls and the gate for locally sent packets are as configured."""
         gated = self._vips is None or own_gate_is_right(self._paths, self._vips)
         kept = all(os.pread(fd, 32, 0) == value for fd, value in self._open.items())
         return gated and kept and not sysctl.differences(self._settings)
 
     def _read_gate(self) -> object:
+        """Return a comparable snapshot of the BPF programs on the virtual devices, and of the
+        pins.
+        """
         hooks = [bpf.query_tcx(index, hook, "") for index in self._indexes for hook in _HOOKS]
         return hooks, os.listdir(self._paths.bpf)
 
 
 def _close(descriptors: dict[int, bytes]) -> None:
+    """Close the file descriptors that are the keys of the mapping."""
     for fd in descriptors:
         os.close(fd)

@@ -1,15 +1,15 @@
-"""Find routers that answer ARP only to the VIP's network. Shell.
+"""Resolve routers that answer ARP only to addresses in the VIP's network. Shell.
 
 Where a provider gives one public address, the VIP has it, and the gateways' own addresses on the
-segment are private ones. The kernel asks ARP with an own address, because a VIP must never be
-named with a node's own MAC; and a strict router does not answer somebody it has no route to.
+segment are private. The kernel sends ARP requests from an own address, because a VIP must never
+appear with a node's own MAC. A strict router does not answer an address that it has no route to.
 
-So on such a segment the kernel asks user space first (`app_solicit`), and this is who answers. A
-question for somebody outside the own networks goes out by the virtual MAC device, from the VIP
-with the virtual MAC: its gate lets only the ACTIVE node ask, and what the router learns from it is
-true. The answer is written where the packets leave, at the physical device. Other questions are
-asked as the kernel would have asked them. While hafwd does not run the kernel asks by itself after
-a second.
+So on such a segment the kernel asks user space first (`app_solicit`), and this module answers. A
+request for a neighbour outside the node's own networks leaves by the virtual MAC device, from the
+VIP and the virtual MAC. The gate lets only the ACTIVE node send it, so what the router learns from
+it is true. The answer is stored for the physical interface, where the packets leave. Other
+requests are sent as the kernel would send them. While hafwd does not run, the kernel asks by
+itself after a second.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Port(msgspec.Struct, frozen=True):
 
 
 def strict_ports(config: ClusterConfig, node: str) -> list[Port]:
-    """One for each such segment. Pure."""
+    """Return a `Port` for each segment on which a VIP is outside the node's own networks. Pure."""
     found = []
     for segment, port in config.nodes[node].segments.items():
         own = [a for a in port.addresses if a.version == 4]
@@ -72,7 +72,7 @@ def strict_ports(config: ClusterConfig, node: str) -> list[Port]:
 
 
 def arp_request(mac: bytes, own: IPv4Address, wanted: IPv4Address) -> bytes:
-    """Who has `wanted`? Tell `own`. 42 bytes (RFC 826). Pure."""
+    """Build the 42-byte Ethernet frame of an ARP request for `wanted`, from `own` (RFC 826)."""
     head = _BROADCAST + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REQUEST)
     return head + mac + own.packed + bytes(6) + wanted.packed
 
@@ -92,21 +92,22 @@ class ArpResolver(Component):
 
 
 async def answer_questions(ports: list[Port]) -> None:
-    """Until cancelled."""
+    """Resolve the IPv4 neighbours that the kernel asks user space for, until cancelled."""
     with netlink.open_socket(uapi.NETLINK_ROUTE, [uapi.RTNLGRP_NEIGH], timeout_s=0) as questions:
         while True:
-            _enable_app_solicit(ports)  # Again and again: a device may have been made anew.
-            with suppress(OSError, TimeoutError):  # ENOBUFS: more than it could hold was said.
+            _enable_app_solicit(ports)  # Repeated, because an interface may have been recreated.
+            with suppress(OSError, TimeoutError):  # ENOBUFS means that requests were lost.
                 async with asyncio.timeout(AGAIN_S):
                     datagram = await asyncio.get_running_loop().sock_recv(questions, 65536)
                 for device, wanted in _solicitations(datagram):
                     for port in ports:
                         if port.device == device:
-                            with suppress(OSError, TimeoutError):  # It asks again.
+                            with suppress(OSError, TimeoutError):  # The kernel retries.
                                 await _resolve(port, wanted)
 
 
 def _enable_app_solicit(ports: list[Port]) -> None:
+    """Make the kernel ask user space first when it resolves a neighbour on these segments."""
     for port in ports:
         with suppress(KernelError):
             key = f"net/ipv4/neigh/{port.device}/app_solicit"
@@ -125,7 +126,11 @@ def _solicitations(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
 
 
 async def _resolve(port: Port, wanted: IPv4Address) -> None:
-    """Raises OSError or TimeoutError if there is no answer."""
+    """Send an ARP request for a neighbour, from the VIP if it is outside the own networks.
+
+    The reply to a request from the VIP is stored in the kernel. Raises OSError or TimeoutError if
+    none comes.
+    """
     ours = any(wanted in network for network in port.networks)
     device = port.device if ours else port.virtual
     with socket.socket(

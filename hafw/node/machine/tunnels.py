@@ -1,11 +1,11 @@
-"""Let WireGuard tunnels go on at the node that takes their group over. Shell; hafwd's.
+"""Continue WireGuard tunnels on the node that takes their group over. Shell.
 
-While a group is ACTIVE here, its tunnels are asked each second where their peers are
-(`hafw.node.machine.endpoints` has what becomes of it). When it becomes ACTIVE, each tunnel gets
-its own configuration again, with the last addresses: its peers are made anew, so that no handshake
-which a BACKUP tried in vain keeps the next one back (REKEY_TIMEOUT, 5 s), and those that had a
-session are called at once. On a gateway without such a device nothing runs. Without `wg` a tunnel
-cannot be taken over, and an alarm says so.
+While a group is ACTIVE here, the addresses of its tunnels' peers are read every second
+(`hafw.node.machine.endpoints` passes them on). When a group becomes ACTIVE, each tunnel's
+configuration is written back with the last known addresses. That recreates its peers, so that a
+handshake which the BACKUP tried in vain does not delay the next one (REKEY_TIMEOUT, 5 s). Peers
+that had a session are contacted at once. Without `wg` a tunnel cannot be taken over, and an alarm
+says so.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from hafw.node.runtime.component import (
 from hafw.paths import NodePaths
 
 LOOK_S = 0.1
-"""Between two looks at the gate: so much is added to the outage of a tunnel."""
+"""How often the gate is polled. This time is added to the outage of a tunnel."""
 PEERS_S = 1.0
-"""Between two looks at the peers of an ACTIVE node."""
+"""How often an ACTIVE node reads the addresses of its peers."""
 MISSING_S = 5.0
-"""Between two checks whether `wg` has been installed."""
+"""How often hafwd checks whether `wg` has been installed."""
 _USERSPACE_SOCKETS = Path("/run/wireguard")
 """wireguard-go and boringtun make a tun device, and a control socket of its name here."""
 COMMAND_S_MAX = 5.0
 CALLED_MAX = 200
-"""Peers called by one command."""
+"""The most peers that one `wg` command contacts."""
 
 
 class Tunnels(Reconciler):
@@ -104,7 +104,7 @@ class Tunnels(Reconciler):
         return {"tunnel_peers_known": self.memory.count}
 
     def _wireguard_devices(self) -> list[str]:
-        """Name the WireGuard devices. Other devices of a group, such as PPP, do not need `wg`."""
+        """Return the groups' WireGuard interfaces. Other devices, such as PPP, need no `wg`."""
         try:
             present = read_devices()
         except HafwError:
@@ -119,7 +119,7 @@ class Tunnels(Reconciler):
         )
 
     def _active_groups(self) -> frozenset[int]:
-        """By the kernel's gate: nobody needs to tell."""
+        """Return the indexes of the tunnels' groups whose gate is open in the kernel."""
         try:
             reader = GateReader.open(self._paths)
         except (HafwError, OSError):
@@ -132,7 +132,9 @@ class Tunnels(Reconciler):
             reader.close()
 
     async def _list_tunnels(self) -> list[tuple[str, str, int]]:
-        """WireGuard devices of this network namespace: name in cluster.yaml, device, group."""
+        """Return the configured name, interface and group index of each existing WireGuard
+        tunnel.
+        """
         here = {name for _, name in socket.if_nameindex()}
         tunnels = here & set((await self._wg("show", "interfaces") or "").split())
         return [
@@ -143,15 +145,17 @@ class Tunnels(Reconciler):
         ]
 
     async def _read_endpoints(self, name: str, device: str) -> None:
+        """Read the addresses of one tunnel's peers, and store them for the node's report."""
         endpoints = await self._wg("show", device, "endpoints")
         handshakes = await self._wg("show", device, "latest-handshakes")
         if endpoints is not None and handshakes is not None:
             self.memory.seen(read_peers(name, endpoints, handshakes, time.time()))
 
     async def _take_over(self, name: str, device: str) -> None:
+        """Rewrite a tunnel's configuration with the last known endpoints, and start handshakes."""
         configuration = await self._wg("showconf", device)
         if configuration is None or "[Peer]" not in configuration:
-            return  # Somebody may be about to configure it: what is written back would undo that.
+            return  # Somebody may be configuring it, and writing it back would undo that.
         wanted, silent = with_endpoints(configuration, self.memory.known(name))
         await self._wg("setconf", device, "/dev/stdin", given=wanted)
         for first in range(0, len(silent), CALLED_MAX):
@@ -166,7 +170,10 @@ class Tunnels(Reconciler):
         self._log.info("tunnel_taken_over", device=device, called=len(silent))
 
     async def _wg(self, *arguments: str, given: str = "") -> str | None:
-        """What `wg` says; None if it fails. Its words may hold keys and are not logged."""
+        """Run `wg` with `given` as its input; return its output, or None if it fails.
+
+        The output may contain keys, so it is never logged.
+        """
         process = await asyncio.create_subprocess_exec(
             "wg", *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
         )

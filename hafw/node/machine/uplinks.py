@@ -1,16 +1,16 @@
-"""The ip rules and routing tables of the policy's uplinks, kept as they should be. Shell; hafwd's.
+"""Maintain the ip rules and routing tables of the policy's uplinks. Shell.
 
-What is wanted is read from the ruleset in the kernel (`hafw.policy.tables.marks`), so it is that
-of the policy in force, however it got there. For packets that are marked with an uplink's id::
+The uplinks are read from the ruleset in the kernel (`hafw.policy.tables.marks`), so they are those
+of the policy in force, however it was loaded. A packet marked with an uplink's id meets::
 
     32000   the main table without its default route: inner networks and tunnels
     32001   table 74100 + id, which has the uplink's default route
-    32002   the same for the question whether it takes a new flow; not while it is down
-    32003   no route: with this uplink's address as their source, another way is of no use
+    32002   the same table, for the lookup whether the uplink takes a new flow; absent while down
+    32003   no route: with this uplink's address as the source, another uplink is of no use
 
-The question must not meet rule 32000: on Linux 7.3 nft's `fib` suppresses no IPv6 route.
-Until the rules are there, flows get no uplink and follow the main table.
-All stays when hafwd ends.
+The lookup for a new flow must not meet rule 32000, because on Linux 7.3 nft's `fib` suppresses no
+IPv6 route. Until the rules exist, flows get no uplink and follow the main table. Rules and routes
+stay when hafwd exits.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from hafw.policy.tables.names import POLICY_TABLE
 PRIORITY, TABLES_FROM = 32000, 74100
 LOOK_S = 1.0
 REST_S = 0.05
-"""Between two looks, however often devices change."""
+"""The shortest pause between two passes, however often devices change."""
 _REPAIRED = (
     "ip rules or routes of uplinks were gone or changed, and are back; systemd-networkd needs "
     "ManageForeignRoutes=no and ManageForeignRoutingPolicyRules=no"
@@ -66,7 +66,7 @@ _REPAIRED = (
 
 
 class Way(NamedTuple):
-    """An uplink in one family. `router` is empty on a tunnel."""
+    """One uplink of the policy in one address family. `router` is empty on a tunnel."""
 
     id: int
     family: int
@@ -74,6 +74,7 @@ class Way(NamedTuple):
     router: str
 
     def rules(self, *, down: bool) -> Iterator[UplinkRule]:
+        """Yield the uplink's ip rules, without the one for new flows if the uplink is `down`."""
         mark, table = uplink_mark(self.id), TABLES_FROM + self.id
         yield UplinkRule(PRIORITY, self.family, mark, UPLINK_BITS, MAIN, but_default=True)
         yield UplinkRule(PRIORITY + 1, self.family, mark, UPLINK_BITS, table)
@@ -83,12 +84,17 @@ class Way(NamedTuple):
 
 
 class Kept(NamedTuple):
+    """The result of updating the uplinks' routes: whether any changed, and the kernel's
+    refusals.
+    """
     changed: bool
     refusals: list[str]
 
 
 def loaded_uplinks() -> list[Way] | None:
-    """In the calling thread's network namespace; None without a policy. Raises KernelError."""
+    """Return the uplinks of the policy in the kernel; None without a policy. Raises
+    KernelError.
+    """
     found = []
     for family in (4, 6) if sysctl.has_ipv6() else (4,):
         try:
@@ -105,8 +111,11 @@ def loaded_uplinks() -> list[Way] | None:
 
 
 def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
-    """Make these the only uplinks of the calling thread's network namespace. Those by the devices
-    in `down` take no new flows. Raises KernelError; a route that is refused stops nothing else."""
+    """Install the ip rules and routes of exactly these uplinks, and remove those of all others.
+
+    Uplinks whose device is in `down` take no new flows. Raises KernelError, but a refused route is
+    only reported in the result.
+    """
     changed, refusals = False, []
     for way in ways:
         try:
@@ -119,7 +128,7 @@ def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
     for rule in sorted(wanted - found):
         set_uplink_rule(rule, present=True)
     for rule in sorted(found - wanted, reverse=True):
-        # The route first: once the rule is gone, nothing tells of its table.
+        # The route goes first: once its rule is gone, nothing points to its table.
         if rule.priority == PRIORITY + 1 and uplink_route(rule.family, rule.table):
             set_uplink_route(rule.family, rule.table, None)
         set_uplink_rule(rule, present=False)
@@ -127,6 +136,9 @@ def keep_routes(ways: Collection[Way], down: Collection[str] = ()) -> Kept:
 
 
 def _update_route(way: Way) -> bool:
+    """Set an uplink's default route, or remove it if its device is down; return True if it
+    changed.
+    """
     wanted = (index_of(way.device), way.router) if is_up(way.device) else None
     if wanted and way.family == 4:
         why = "the main table leads to the Internet by another device"
@@ -138,7 +150,10 @@ def _update_route(way: Way) -> bool:
 
 
 class Uplinks(Reconciler):
-    """Of one gateway. `leased` gives the last status, which tells of upstream checks."""
+    """The component that maintains the ip rules and routing tables of the policy's uplinks.
+
+    `leased` returns hafw-leased's latest status, which has the results of the upstream checks.
+    """
 
     gateway_only = True
 
@@ -153,7 +168,7 @@ class Uplinks(Reconciler):
         self._segments = {port.device: name for name, port in node.segments.items()}
         self._leased, self._repair_log, self._log = leased, mended, log
         self._uplinks: dict[Way, str] | None = None
-        """With why each is down, if it is."""
+        """Each uplink with the reason why it is down, or ""; None until a policy was seen."""
         self._failures: list[Condition] = []
         self._notes: list[Condition] = []
 
@@ -181,12 +196,16 @@ class Uplinks(Reconciler):
                 now, problems = sentences(self._notes), sentences(self._failures)
                 self._log.warning("uplinks_changed", now=now, problems=problems)
         elif changed and not self.woken:
-            if self._repair_log.add("uplinks", _REPAIRED, now=time.monotonic()):
+            times = self._repair_log.add("uplinks", _REPAIRED, now=time.monotonic())
+            if times:
                 self._log.warning("uplinks_repaired")
         polls = self._uplinks != {} or self._failures
         return NextPass(rest_s=REST_S, poll_s=LOOK_S if polls else None)
 
     def _update_routes(self) -> Kept:
+        """Read the uplinks from the loaded policy, check each, and update their rules and
+        routes.
+        """
         ways = loaded_uplinks()
         if ways is None:  # Somebody has flushed nftables, and the policy is about to be back.
             return Kept(changed=False, refusals=[])
@@ -194,6 +213,7 @@ class Uplinks(Reconciler):
         return keep_routes(ways, {way.device for way, why in self._uplinks.items() if why})
 
     def _why_down(self, device: str) -> str:
+        """Return why the uplink on a device takes no new flows, or "" if it is up."""
         if not has_carrier(device):
             return "no carrier"
         leased, fails = self._leased(), upstream_fails(self._segments.get(device, ""))
