@@ -68,7 +68,8 @@ def hafwd(arguments):
     def set_forwarding(on, _devices):
         file, wanted = STUBS / "forwarding", "1" if on else "0"
         was = file.read_text() if file.exists() else "0"
-        file.write_text(wanted)
+        if was != wanted or not file.exists():  # Else it could overwrite what a test just wrote.
+            file.write_text(wanted)
         return [] if was == wanted else ["net.ipv4.ip_forward"]
 
     parts = Parts(

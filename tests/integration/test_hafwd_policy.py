@@ -175,12 +175,12 @@ def test_what_set_up_cannot_mend_is_told_and_left_alone(world):
     world.start()
     pids = world.pids()
     (world.stubs / "down").touch()
-    wait_for("the alarm", lambda: "lan0 is down" in world.alarms())
+    wait_for("the alarm", lambda: "segment lan: lan0 is down" in world.alarms())
     time.sleep(2.5)  # Two looks.
     assert world.runs().count("setup") == 1
     assert world.pids() == pids
     (world.stubs / "down").unlink()
-    wait_for("the end of it", lambda: "lan0 is down" not in world.alarms())
+    wait_for("the end of it", lambda: "segment lan: lan0 is down" not in world.alarms())
     assert not [alarm for alarm in world.alarms() if "repaired" in alarm]
 
 

@@ -377,7 +377,7 @@ def test_without_hafwd_the_kernel_is_asked_for_the_policy(monkeypatch, there, st
     run.mkdir(parents=True)
     record = PolicyRecord("p.yaml", "s", "h", 7, 0.1, 3, "now")
     (run / "policy.json").write_bytes(msgspec.json.encode(record))
-    monkeypatch.setattr("hafw.node.status.gather.policy_in_kernel", lambda: there)
+    monkeypatch.setattr("hafw.node.status.gather.own_tables_exist", lambda: there)
     monkeypatch.setattr("hafw.node.status.gather.inside", lambda *_: nullcontext())
     (row,) = collect(Scope(["gw1"], ROOT / "hafw/lab/cluster.yaml"))["policy"]
     assert (row["state"], row["file"]) == (state, "p.yaml")
