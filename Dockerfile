@@ -3,7 +3,7 @@ ARG BASE=debian:12-slim
 
 FROM ${BASE} AS build
 RUN apt-get update && apt-get install -y --no-install-recommends \
-    ca-certificates gcc libc6-dev libnetfilter-queue-dev libnfnetlink-dev python3-dev python3-venv
+    ca-certificates clang gcc libbpf-dev libc6-dev libnetfilter-queue-dev libnfnetlink-dev python3-dev python3-venv
 WORKDIR /src
 COPY requirements*.txt ./
 RUN python3 -m venv /opt/hafw && /opt/hafw/bin/pip install --require-hashes -r requirements-run.txt -r requirements-classifier.txt \
@@ -16,7 +16,7 @@ RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /wheels 
 
 FROM ${BASE}
 RUN apt-get update && apt-get install -y --no-install-recommends \
-    conntrack ethtool iproute2 iputils-ping libnetfilter-queue1 netbase nftables procps python3 \
+    conntrack ethtool iproute2 iputils-ping libbpf1 libnetfilter-queue1 netbase nftables procps python3 \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/hafw /opt/hafw
 ENV PATH=/opt/hafw/bin:$PATH PYTHONUNBUFFERED=1

@@ -5,14 +5,14 @@ BIN := $(VENV)/bin
 # Debian's is built with all optimizations, what lies before it in PATH often is not.
 PYTHON ?= /usr/bin/python3
 DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping netbase conntrack kmod procps util-linux \
-  gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
+  clang libbpf-dev libbpf1 gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
   iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
 
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -26,19 +26,23 @@ debian:
 	  apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
 	fi
 
-$(VENV)/.installed: requirements.txt pyproject.toml
+$(VENV)/.installed: requirements.txt pyproject.toml | debian
 	$(PYTHON) -c 'import sys; sys.exit("hafw needs Python 3.11 or newer") if sys.version_info < (3, 11) else None'
 	$(PYTHON) -m venv --clear $(VENV)  # Another Python may have made it.
 	$(BIN)/pip install --quiet --disable-pip-version-check --require-hashes -r requirements.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
 	@touch $@
 
-install: debian $(VENV)/.installed $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(UNPACKED_WITH_LIBRARIES) ## Debian packages and the .venv
+install: debian $(VENV)/.installed bpf $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(UNPACKED_WITH_LIBRARIES) ## Debian packages and the .venv
 
 # Half of a daemon's start, where Python is told not to write it by itself (containers often do).
 $(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py')
 	$(BIN)/python -m compileall -q hafw cluster sync
 	@touch $@
+
+# The BPF objects, in place for the editable install. The script compiles only what is outdated.
+bpf: $(VENV)/.installed
+	@$(BIN)/python bpf/build.py
 
 # The native codec, in place for the editable install. Where it cannot be built, the reference runs.
 $(VENV)/.codec: $(VENV)/.installed setup.py sync/native/_codec.pyx $(shell find sync/native -name '*.pxi')
@@ -207,4 +211,4 @@ deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian an
 	$(BIN)/python debian/build.py build/deb/hafw-*.whl
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info sync/native/_codec.*.so .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) build dist *.egg-info sync/native/_codec.*.so hafw/kernel/bpf_objects .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,6 +1,7 @@
-"""What pyproject.toml cannot say: the version, which comes from git, and the native codec.
+"""The parts of the build that pyproject.toml cannot express: version, BPF programs, native codec.
 
-Without Cython or a C compiler the installation still succeeds, and syncd runs its reference codec.
+The BPF programs need clang, and the build fails without it. Without Cython or a C compiler the
+build still succeeds, and hafw-syncd uses its reference codec.
 """
 
 import os
@@ -10,22 +11,35 @@ from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
+ROOT = Path(__file__).resolve().parent
 SECURE = ["-U_FORTIFY_SOURCE", "-D_FORTIFY_SOURCE=3", "-fstack-protector-strong"]
 COMPILE = ["-std=gnu11", "-O2", "-fPIC", "-fvisibility=hidden", "-Wall", "-Wextra", *SECURE]
-# What Cython itself writes trips over these two.
+# The code that Cython generates triggers these two warnings.
 QUIET = ["-Wno-unused-parameter", "-Wno-missing-field-initializers"]
 LINK = ["-Wl,-z,relro,-z,now", "-Wl,-z,noexecstack"]
 SLOW = """
 ************************************************************************
 hafw is built WITHOUT THE NATIVE CODEC, because {}.
-Replication will cost several times the CPU. Debian has what is missing:
+Replication will cost several times the CPU. On Debian, run:
 apt-get install gcc libc6-dev python3-dev
 ************************************************************************
 """
 
 
+class BuildWithBpf(build_py):
+    """The build step that copies the Python packages and compiles the BPF programs into them."""
+
+    def run(self) -> None:
+        super().run()
+        build_bpf = runpy.run_path(str(ROOT / "bpf/build.py"))["build"]
+        build_bpf(ROOT if self.editable_mode else Path(self.build_lib), force=True)
+
+
 class BuildCodec(build_ext):
+    """The build step that compiles the native codec, and warns if that fails."""
+
     def run(self) -> None:
         super().run()
         for extension in self.extensions:
@@ -34,6 +48,7 @@ class BuildCodec(build_ext):
 
 
 def extensions() -> list[Extension]:
+    """Return the native codec as an optional extension, or none if Cython is missing."""
     try:
         from Cython.Build import cythonize
     except ImportError:
@@ -52,11 +67,14 @@ def extensions() -> list[Extension]:
 
 
 def version() -> str:
-    """Return HAFW_VERSION if it is set, as for a build without git history."""
+    """Return the version from git, or HAFW_VERSION if it is set for a build without history."""
     if given := os.environ.get("HAFW_VERSION"):
         return given
-    root = Path(__file__).resolve().parent
-    return str(runpy.run_path(str(root / "hafw/version.py"))["source_version"](root))
+    return str(runpy.run_path(str(ROOT / "hafw/version.py"))["source_version"](ROOT))
 
 
-setup(version=version(), ext_modules=extensions(), cmdclass={"build_ext": BuildCodec})
+setup(
+    version=version(),
+    ext_modules=extensions(),
+    cmdclass={"build_py": BuildWithBpf, "build_ext": BuildCodec},
+)

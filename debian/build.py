@@ -1,9 +1,8 @@
-"""``make deb``: dist/hafw_VERSION_ARCHITECTURE.deb, for the Debian release and architecture of
-this machine.
+"""Build dist/hafw_VERSION_ARCHITECTURE.deb for this machine's Debian release and architecture.
 
-All Python that hafw needs lies in /usr/lib/hafw, a virtual environment of the system's Python:
-what requirements-run.txt and requirements-classifier.txt pin, and hafw's wheel with its native
-codec. Run it by a Python that has hafw.
+The package has all the Python that hafw needs in /usr/lib/hafw, a virtual environment of the
+system's Python: the pinned requirements, and hafw's wheel with its native codec and BPF objects.
+``make deb`` runs this script with a Python that has hafw installed.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 HOME = "usr/lib/hafw"
-"""Where the scripts and the maintainer scripts expect it."""
+"""The virtual environment's path, which the units and maintainer scripts rely on."""
 FUTURE_RELEASES = {"forky": 14, "duke": 15}
 MAINTAINER = "hafw maintainers <maintainers@hafw.invalid>"
 SCRIPT = """\
@@ -53,8 +52,8 @@ Suggests: wireguard-tools
 Section: net
 Priority: optional
 Description: {summary}
- If a gateway dies, another carries its connections on, the translated ones
- too, after about a tenth of a second. hafw replaces keepalived, conntrackd and
+ If a gateway dies, another takes over its connections, including translated
+ ones, in about a tenth of a second. hafw replaces keepalived, conntrackd and
  the scripts between them.
  .
  Installing starts nothing: hafwctl setup makes a cluster.
@@ -63,13 +62,14 @@ Description: {summary}
 CHANGELOG = """\
 hafw ({}) stable; urgency=medium
 
-  * Release {}. What is new: the commits of the source.
+  * Release {}. See the git history for the changes.
 
  -- {}  {}
 """
 
 
 def run(*command: object, **more: str) -> str:
+    """Run a command with additional environment variables, and return its output."""
     done = subprocess.run(
         [str(part) for part in command],
         stdout=subprocess.PIPE,
@@ -81,8 +81,9 @@ def run(*command: object, **more: str) -> str:
 
 
 def main() -> None:
+    """Build the package from the wheel that the command line names."""
     parser = argparse.ArgumentParser(description="Build the Debian package.")
-    parser.add_argument("wheel", type=Path, help="hafw's, built on this machine")
+    parser.add_argument("wheel", type=Path, help="hafw's wheel, built on this machine")
     parser.add_argument("--into", type=Path, default=ROOT / "dist")
     options = parser.parse_args()
     os.umask(0o022)
@@ -90,12 +91,12 @@ def main() -> None:
         stage = Path(name, "stage")
         stage.mkdir()
         python = system_python()
-        environment(stage, options.wheel, python)
+        create_environment(stage, options.wheel, python)
         upstream = options.wheel.name.split("-")[1]
         version = f"{upstream}{release(platform.freedesktop_os_release())}"
-        files(stage, upstream, version)
+        add_files(stage, upstream, version)
         compile_all(stage, python)
-        control(stage, version, python)
+        write_control_files(stage, version, python)
         options.into.mkdir(exist_ok=True)
         sys.stdout.write(
             run("dpkg-deb", "--build", "--root-owner-group", "-z1", stage, options.into) + "\n"
@@ -103,13 +104,17 @@ def main() -> None:
 
 
 def system_python() -> tuple[int, int]:
+    """Return the major and minor version of /usr/bin/python3."""
     found = run("/usr/bin/python3", "-c", "import sys; print(*sys.version_info[:2])").split()
     return int(found[0]), int(found[1])
 
 
 def release(facts: dict[str, str]) -> str:
-    """Return a suffix like ``+deb12`` for this os-release(5), so that the package for the next
-    release of Debian is newer. Debian testing has a code name but no number yet."""
+    """Return the version suffix for the system that an os-release(5) describes, like ``+deb12``.
+
+    With it, the package for the next Debian release is newer. Debian testing has a code name but
+    no number yet.
+    """
     if facts["ID"] != "debian":
         return f"+{facts['ID']}"
     if "VERSION_ID" in facts:
@@ -121,12 +126,15 @@ def release(facts: dict[str, str]) -> str:
 # ---- the environment ----------------------------------------------------------------------------
 
 
-def environment(stage: Path, wheel: Path, python: tuple[int, int]) -> None:
+def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> None:
+    """Create the virtual environment under `stage`, with the wheel, its requirements and
+    scripts.
+    """
     home = stage / HOME
     (home / "bin").mkdir(parents=True)
     number = f"{python[0]}.{python[1]}"
     (home / "bin/python3").symlink_to(f"/usr/bin/python{number}")
-    # What makes a folder a virtual environment (the documentation of `site`).
+    # This file makes a directory a virtual environment (see the documentation of `site`).
     (home / "pyvenv.cfg").write_text(
         f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {number}\n"
     )
@@ -158,19 +166,23 @@ def environment(stage: Path, wheel: Path, python: tuple[int, int]) -> None:
     for library in packages.glob("*.libs/*"):
         library.chmod(0o644)
     for record in packages.glob("*.dist-info/*"):
-        # They name files of this machine, or are for pip.
+        # These name paths of the build machine, or only pip needs them.
         if record.name in ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json"):
             record.unlink()
 
 
 def compile_all(stage: Path, python: tuple[int, int]) -> None:
-    """Half of a daemon's start. Bytecode holds the time of its source, which dpkg keeps."""
+    """Compile the packaged Python to bytecode, which halves the start time of a daemon.
+
+    Bytecode records the modification time of its source, so that is fixed first. dpkg preserves
+    it.
+    """
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run(
         "git", "-C", ROOT, "log", "-1", "--format=%ct"
     )
-    for folder, _, names in os.walk(stage):
+    for directory, _, names in os.walk(stage):
         for name in names:
-            os.utime(Path(folder, name), (int(epoch), int(epoch)), follow_symlinks=False)
+            os.utime(Path(directory, name), (int(epoch), int(epoch)), follow_symlinks=False)
     packages = stage / HOME / f"lib/python{python[0]}.{python[1]}/site-packages"
     run(
         f"/usr/bin/python{python[0]}.{python[1]}", "-m", "compileall", "-q", "-j0",
@@ -181,18 +193,19 @@ def compile_all(stage: Path, python: tuple[int, int]) -> None:
 # ---- everything else ----------------------------------------------------------------------------
 
 
-def files(stage: Path, upstream: str, version: str) -> None:
+def add_files(stage: Path, upstream: str, version: str) -> None:
+    """Add the systemd units, shell completions, man pages and documentation to `stage`."""
     for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
-        put(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
-    put(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
+        write_text(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
+    write_text(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
     (stage / "etc/hafw").mkdir()
     share = stage / "usr/share"
-    put(share / "bash-completion/completions/hafwctl", completion.bash())
-    put(share / "zsh/vendor-completions/_hafwctl", completion.zsh())
-    put(share / "fish/vendor_completions.d/hafwctl.fish", completion.fish())
+    write_text(share / "bash-completion/completions/hafwctl", completion.bash())
+    write_text(share / "zsh/vendor-completions/_hafwctl", completion.zsh())
+    write_text(share / "fish/vendor_completions.d/hafwctl.fish", completion.fish())
     hafwd = Path(sys.executable).parent / "hafwd"
     for name, page in manual.pages(hafwd, upstream).items():
-        put_zipped(share / f"man/man8/{name}.gz", page)
+        write_gzipped(share / f"man/man8/{name}.gz", page)
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
     docs = share / "doc/hafw"
@@ -203,43 +216,47 @@ def files(stage: Path, upstream: str, version: str) -> None:
         re.MULTILINE | re.DOTALL,
     )
     for name, example in zip(("cluster.yaml", "policy.yaml"), examples, strict=True):
-        put(docs / "examples" / name, example)
-    put(docs / "copyright", copyright_text(stage))
+        write_text(docs / "examples" / name, example)
+    write_text(docs / "copyright", copyright_text(stage))
     date = run("git", "-C", ROOT, "log", "-1", "--format=%cD")
     changes = CHANGELOG.format(version, upstream, MAINTAINER, date)
-    put_zipped(docs / "changelog.gz", changes)
-    put(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
+    write_gzipped(docs / "changelog.gz", changes)
+    write_text(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
 
 
-def put(file: Path, text: str) -> None:
+def write_text(file: Path, text: str) -> None:
+    """Write a text file, and create its directory if necessary."""
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(text)
 
 
-def put_zipped(file: Path, text: str) -> None:
+def write_gzipped(file: Path, text: str) -> None:
+    """Write a text file compressed with gzip, reproducibly, and create its directory if
+    necessary.
+    """
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
 def copyright_text(stage: Path) -> str:
-    """hafw's own, and of each Python package what it says of itself."""
+    """Return the package's copyright file: hafw's own text and each bundled package's licence."""
     lines = [(HERE / "copyright").read_text().rstrip()]
     for file in sorted((stage / HOME).glob("lib/*/site-packages/*.dist-info/METADATA")):
-        said = message_from_string(file.read_text())
-        if said["Name"] == "hafw":
+        metadata = message_from_string(file.read_text())
+        if metadata["Name"] == "hafw":
             continue
         classifiers = [
             c.rpartition(" :: ")[2]
-            for c in said.get_all("Classifier", [])
+            for c in metadata.get_all("Classifier", [])
             if c.startswith("License")
         ]
         license_ = (
-            said["License-Expression"]
+            metadata["License-Expression"]
             or ", ".join(classifiers)
-            or said["License"]
+            or metadata["License"]
             or "see its files"
         )
-        lines += ["", f"{said['Name']} {said['Version']}: {license_.splitlines()[0]}"]
+        lines += ["", f"{metadata['Name']} {metadata['Version']}: {license_.splitlines()[0]}"]
         texts = [
             p
             for p in file.parent.rglob("*")
@@ -265,13 +282,14 @@ def components(dist_info: Path) -> list[str]:
 
 
 def depends(python: tuple[int, int]) -> list[str]:
-    """Besides what every Debian has. The codec was linked with this machine's C library."""
+    """Return the package's Debian dependencies, apart from essential packages."""
+    # The codec was linked against this machine's C library.
     libc = run("dpkg-query", "-W", "-f", "${Version}", "libc6").partition("-")[0]
     time64 = "t64" if python >= (3, 12) else ""  # From Debian 13 on.
     major, minor = python
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
-        *("ethtool", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
+        *("ethtool", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
         f"libc6 (>= {libc})",
         # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old
         # interpreter stays installed beside the new one for as long as a package depends on it.
@@ -279,14 +297,15 @@ def depends(python: tuple[int, int]) -> list[str]:
     ]
 
 
-def control(stage: Path, version: str, python: tuple[int, int]) -> None:
+def write_control_files(stage: Path, version: str, python: tuple[int, int]) -> None:
+    """Write the DEBIAN directory: the control file, maintainer scripts and checksums."""
     inside = [p for p in sorted(stage.rglob("*")) if p.is_file() and not p.is_symlink()]
-    folder = stage / "DEBIAN"
-    folder.mkdir()
+    directory = stage / "DEBIAN"
+    directory.mkdir()
     for script in ("postinst", "prerm", "postrm"):
-        shutil.copyfile(HERE / script, folder / script)
-        (folder / script).chmod(0o755)
-    (folder / "conffiles").write_text("/etc/default/hafw\n")
+        shutil.copyfile(HERE / script, directory / script)
+        (directory / script).chmod(0o755)
+    (directory / "conffiles").write_text("/etc/default/hafw\n")
     text = CONTROL.format(
         version=version,
         architecture=run("dpkg", "--print-architecture"),
@@ -295,9 +314,9 @@ def control(stage: Path, version: str, python: tuple[int, int]) -> None:
         depends=", ".join(depends(python)),
         summary=PROJECT["description"],
     )
-    (folder / "control").write_text(text)
+    (directory / "control").write_text(text)
     sums = [f"{hashlib.md5(p.read_bytes()).hexdigest()}  {p.relative_to(stage)}\n" for p in inside]
-    (folder / "md5sums").write_text("".join(sums))
+    (directory / "md5sums").write_text("".join(sums))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,7 @@
-"""What the shells complete of `hafwctl`, from its parser. The scripts hold every word, so that a
-press of TAB starts no Python."""
+"""Generate hafwctl's completion scripts for bash, zsh and fish from its parser.
+
+The scripts contain every word, so pressing TAB starts no Python.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +14,17 @@ import click
 from hafw.cli.main import cli
 
 FILES = ("<files>",)
-"""In place of the words that a value may be."""
+"""The marker that stands for file names in a list of allowed values."""
 
 
 @dataclass
 class Command:
-    """`words` with what they mean: commands below it, and options. `values`: by option, what may
-    follow it; nothing is known of a name or a number. `arguments`: what else may stand there."""
+    """The words that may follow one hafwctl command.
+
+    `below` and `options` map subcommands and options to their help. `values` has the allowed
+    values of each option that takes one, and is empty for free text. `arguments` has the allowed
+    positional words.
+    """
 
     path: str
     below: dict[str, str] = field(default_factory=dict)
@@ -28,10 +34,12 @@ class Command:
 
 
 def commands() -> Iterator[Command]:
+    """Yield hafwctl itself and all its subcommands."""
     yield from _walk(cli, click.Context(cli, info_name="hafwctl", **cli.context_settings), "")
 
 
 def _walk(command: click.Command, ctx: click.Context, path: str) -> Iterator[Command]:
+    """Yield the completion data of a click command and of all commands below it."""
     found = Command(path)
     for parameter in command.get_params(ctx):
         if isinstance(parameter, click.Option):
@@ -58,13 +66,16 @@ def _walk(command: click.Command, ctx: click.Context, path: str) -> Iterator[Com
 
 
 def _values(kind: click.ParamType) -> Sequence[str]:
+    """Return the words that a parameter type allows: its choices, `FILES`, or none for free
+    text.
+    """
     if isinstance(kind, click.Choice):
         return [str(choice) for choice in kind.choices]
     return FILES if isinstance(kind, click.Path | click.File) else ()
 
 
 BASH = """\
-# Made from hafwctl's parser.
+# Generated from hafwctl's parser.
 _hafwctl() {
   local at= word words= files= options= i
   local current=${COMP_WORDS[COMP_CWORD]} before=${COMP_WORDS[COMP_CWORD-1]}
@@ -102,28 +113,30 @@ complete -F _hafwctl hafwctl
 
 
 def bash() -> str:
+    """Return the completion script for bash."""
     found = list(commands())
-    return _filled(
+    return _fill_template(
         BASH,
-        BELOW=_below(found),
+        BELOW=_subcommand_pattern(found),
         VALUES="\n".join(
-            f'    "{place}") {_offered(words)} ;;' for place, words in _places(found)
+            f'    "{place}") {_bash_offer(words)} ;;' for place, words in _option_values(found)
         ),
         COMMANDS="\n".join(
-            f'        "{c.path}") {_offered([*c.below, *c.arguments])} '
+            f'        "{c.path}") {_bash_offer([*c.below, *c.arguments])} '
             f'options="{" ".join(c.options)}" ;;'
             for c in found
         ),
     )
 
 
-def _offered(words: Sequence[str]) -> str:
+def _bash_offer(words: Sequence[str]) -> str:
+    """Return the bash assignments that offer these words, or file names, as completions."""
     return f'words="{" ".join(_words(words))}" files={"1" if FILES[0] in words else ""}'
 
 
 ZSH = """\
 #compdef hafwctl
-# Made from hafwctl's parser.
+# Generated from hafwctl's parser.
 local at= word files=
 local -a offered options
 for word in ${words[2,CURRENT-1]}; do
@@ -148,16 +161,17 @@ fi
 
 
 def zsh() -> str:
+    """Return the completion script for zsh."""
     found = list(commands())
-    return _filled(
+    return _fill_template(
         ZSH,
-        BELOW=_below(found),
+        BELOW=_subcommand_pattern(found),
         VALUES="\n".join(
             f'  ("{place}") {"_files" if allowed == FILES else _zsh_words(allowed)}; return ;;'
-            for place, allowed in _places(found)
+            for place, allowed in _option_values(found)
         ),
         COMMANDS="\n".join(
-            f'  ("{c.path}") offered=({_described(c.below or _bare(c.arguments))})'
+            f'  ("{c.path}") offered=({_described(c.below or _without_help(c.arguments))})'
             f" options=({_described(c.options)}) files={1 if FILES[0] in c.arguments else ''} ;;"
             for c in found
         ),
@@ -165,15 +179,17 @@ def zsh() -> str:
 
 
 def _zsh_words(words: Sequence[str]) -> str:
+    """Return the zsh command that offers these words as an option's value."""
     return f"compadd -- {' '.join(words)}" if words else "_message value"
 
 
 def _described(words: dict[str, str]) -> str:
+    """Format words with their help as quoted arguments for zsh's _describe."""
     return " ".join(_quoted(f"{word}:{text}" if text else word) for word, text in words.items())
 
 
 FISH = """\
-# Made from hafwctl's parser.
+# Generated from hafwctl's parser.
 function __hafwctl_at
   set -l at
   for word in (commandline -opc)[2..]
@@ -189,6 +205,7 @@ complete -c hafwctl -f
 
 
 def fish() -> str:
+    """Return the completion script for fish."""
     found = list(commands())
     lines = []
     for command in found:
@@ -205,29 +222,34 @@ def fish() -> str:
                 f"{start} -l {option[2:]}{'' if allowed is None else value} -d {_quoted(text)}"
             )
     below = [f'"{c.path}/{name}"' for c in found for name in c.below]
-    return _filled(FISH, BELOW=" ".join(below), COMMANDS="\n".join(lines))
+    return _fill_template(FISH, BELOW=" ".join(below), COMMANDS="\n".join(lines))
 
 
-def _below(found: Sequence[Command]) -> str:
+def _subcommand_pattern(found: Sequence[Command]) -> str:
+    """Return a shell case pattern that matches every "command/subcommand" pair."""
     return "|".join(f'"{command.path}/{name}"' for command in found for name in command.below)
 
 
-def _places(found: Sequence[Command]) -> list[tuple[str, Sequence[str]]]:
-    """Each option that takes a value, below its command, and the values."""
+def _option_values(found: Sequence[Command]) -> list[tuple[str, Sequence[str]]]:
+    """Return "command/option" and the allowed values for each option that takes a value."""
     return [(f"{c.path}/{option}", allowed) for c in found for option, allowed in c.values.items()]
 
 
-def _bare(allowed: Sequence[str]) -> dict[str, str]:
+def _without_help(allowed: Sequence[str]) -> dict[str, str]:
+    """Map each allowed word to an empty help text."""
     return dict.fromkeys(_words(allowed), "")
 
 
 def _words(allowed: Sequence[str]) -> list[str]:
+    """Return the allowed values without the marker for file names."""
     return [word for word in allowed if word != FILES[0]]
 
 
 def _quoted(text: str) -> str:
+    """Quote a text for the shell, in single quotes."""
     return "'" + text.replace("'", "'\\''") + "'"
 
 
-def _filled(template: str, **parts: str) -> str:
+def _fill_template(template: str, **parts: str) -> str:
+    """Replace each @NAME@ in a template with the part of that name."""
     return re.sub(r"@([A-Z]+)@", lambda match: parts[match[1]], template)

@@ -1,5 +1,4 @@
-"""The package's man pages: hafwctl(8) of the same texts as docs/reference/commands.md, hafwd(8) of
-its parser's."""
+"""Generate the man pages hafwctl(8) and hafwd(8) from the commands' help texts."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from hafw.cli.reference import texts
 
 WIDTH = 78
 HAFWCTL = """\
-Asks and steers a cluster of Linux gateways that behave as one stateful firewall.
-Run it as root, on any node. Results go to standard output, words to standard error."""
-CODES = "0 fine, 1 refused or unhealthy, 2 wrong usage, 3 not to be known (status)."
+Inspects and controls a cluster of Linux gateways that behave as one stateful firewall.
+Run it as root, on any node. Results go to standard output, messages to standard error."""
+CODES = "0 success, 1 refused or unhealthy, 2 wrong usage, 3 state unknown (status)."
 HAFWD = """\
 hafwd prepares the machine, loads the policy and starts the other daemons of a node:
-hafw-leased, which decides who is ACTIVE and opens and shuts the gate; hafw-syncd, which copies
-connections to the other gateways; hafw-raftd, which keeps what the cluster agrees on. Nobody else
-starts them. If hafwd dies they go on, and the next hafwd takes them over."""
+hafw-leased, which decides who is ACTIVE and opens and closes the gate; hafw-syncd, which copies
+connections to the other gateways; hafw-raftd, which stores the state that the cluster agrees on.
+Only hafwd starts them. If hafwd dies they keep running, and the next hafwd adopts them."""
 SIGNALS = """\
 SIGTERM stops all daemons: leases are handed over first. SIGHUP loads the policy file again.
 SIGUSR1 stops hafwd alone."""
@@ -31,16 +30,16 @@ FILES = """\
 
 
 def pages(hafwd: Path, version: str) -> dict[str, str]:
-    """File names to contents. `hafwd` is run for its help."""
+    """Return the roff source of each man page by file name. `hafwd` is run for its help."""
     common, commands = texts(WIDTH)
     parts = [
-        _head("hafwctl", "see and steer a firewall cluster", version),
+        _head("hafwctl", "inspect and control a firewall cluster", version),
         ".SH SYNOPSIS\n.B hafwctl\n.I COMMAND\n[\\fIOPTIONS\\fR]",
-        f".SH DESCRIPTION\n{_text(HAFWCTL)}",
-        f".SH COMMON OPTIONS\n{_as_it_is(common)}",
+        f".SH DESCRIPTION\n{_escape(HAFWCTL)}",
+        f".SH COMMON OPTIONS\n{_verbatim(common)}",
         ".SH COMMANDS",
-        *(f".SS {_text(name)}\n{_as_it_is(help_text)}" for name, _, help_text in commands),
-        f".SH EXIT STATUS\n{_text(CODES)}",
+        *(f".SS {_escape(name)}\n{_verbatim(help_text)}" for name, _, help_text in commands),
+        f".SH EXIT STATUS\n{_escape(CODES)}",
         ".SH SEE ALSO\n.BR hafwd (8),\n/usr/share/doc/hafw",
     ]
     done = subprocess.run(
@@ -50,25 +49,28 @@ def pages(hafwd: Path, version: str) -> dict[str, str]:
         _head(
             "hafwd, hafw-leased, hafw-syncd, hafw-raftd", "a node of a firewall cluster", version
         ),
-        f".SH SYNOPSIS\n{_as_it_is(done.stdout.rstrip())}",
-        f".SH DESCRIPTION\n{_text(HAFWD)}",
-        f".SH SIGNALS\n{_text(SIGNALS)}",
-        f".SH FILES\n{_as_it_is(FILES)}",
+        f".SH SYNOPSIS\n{_verbatim(done.stdout.rstrip())}",
+        f".SH DESCRIPTION\n{_escape(HAFWD)}",
+        f".SH SIGNALS\n{_escape(SIGNALS)}",
+        f".SH FILES\n{_verbatim(FILES)}",
         ".SH SEE ALSO\n.BR hafwctl (8),\n/usr/share/doc/hafw",
     ]
     return {"hafwctl.8": "\n".join(parts) + "\n", "hafwd.8": "\n".join(daemon) + "\n"}
 
 
 def _head(names: str, what: str, version: str) -> str:
+    """Return the title line and the NAME section of a man page."""
     first = names.partition(",")[0]
     title = f'.TH {first.upper()} 8 "" "hafw {version}"'
-    return f"{title}\n.SH NAME\n{_text(names)} \\- {_text(what)}"
+    return f"{title}\n.SH NAME\n{_escape(names)} \\- {_escape(what)}"
 
 
-def _text(text: str) -> str:
+def _escape(text: str) -> str:
+    """Escape plain text for roff."""
     escaped = text.replace("\\", "\\e").replace("-", "\\-")
     return re.sub(r"^(?=[.'])", r"\\&", escaped, flags=re.MULTILINE)
 
 
-def _as_it_is(text: str) -> str:
-    return f".EX\n{_text(text)}\n.EE"
+def _verbatim(text: str) -> str:
+    """Format text as a roff example block, which keeps its line breaks and spaces."""
+    return f".EX\n{_escape(text)}\n.EE"

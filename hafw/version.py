@@ -17,8 +17,8 @@ from functools import cache
 from pathlib import Path
 
 RELEASE = "0.1.0"
-_PACKAGES = ("cluster", "hafw", "sync")
-_SOURCES = (".py", ".pyx", ".pxi")
+_PACKAGES = ("bpf", "cluster", "hafw", "sync")
+_SOURCES = (".py", ".pyx", ".pxi", ".c", ".h")
 
 
 @cache

@@ -1,15 +1,14 @@
-"""The page of deadlines that gates read, and the folder of pins that keeps it. Shell.
+"""Read and write the gate's deadlines, and manage the bpffs directory that pins them. Shell.
 
-A folder of one bpffs per node (`NodePaths.bpf`) keeps the gate alive beyond every daemon; a mount
-namespace of one's own would let it die with its process, so it is refused. The page is written by
-one `GateWriter`, the lease loop's, and read by anybody. Deadlines are absolute CLOCK_BOOTTIME
-nanoseconds; `cluster.gate.program` has the layout.
+Each node has a directory in a bpffs (`NodePaths.bpf`), so that the gate outlives every daemon. A
+private mount namespace is refused, because pins in it would vanish with its process. Only the
+lease loop's `GateWriter` writes the map, and any process may read it. Deadlines are absolute times
+in nanoseconds on CLOCK_BOOTTIME. `cluster.gate.program` has the layout.
 """
 
 from __future__ import annotations
 
 import ctypes
-import errno
 import fcntl
 import mmap
 import os
@@ -50,12 +49,15 @@ _DEADLINE_AHEAD_MS_MAX = LEASE_MS_MAX * 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-# ---- the folder ---------------------------------------------------------------------------------
+# ---- the bpffs directory ------------------------------------------------------------------------
 
 
 def _is_bpffs(path: Path) -> bool:
-    """statfs(2): f_type is the first machine word (linux/magic.h, BPF_FS_MAGIC), but an unsigned
-    int on s390x (glibc, sysdeps/unix/sysv/linux/s390/bits/statfs.h)."""
+    """Return True if a path is on a BPF file system.
+
+    In statfs(2), f_type is the first machine word, except on s390x, where it is an unsigned int
+    (glibc, sysdeps/unix/sysv/linux/s390/bits/statfs.h).
+    """
     buffer = ctypes.create_string_buffer(256)
     if _libc.statfs(os.fsencode(path), buffer) != 0:
         return False
@@ -64,16 +66,16 @@ def _is_bpffs(path: Path) -> bool:
 
 
 def _mounts(process: str) -> set[tuple[str, str]]:
-    """(mount id, mount point) of a process (proc(5), mountinfo)."""
+    """Return the mount id and mount point of each mount in /proc/PROCESS/mountinfo."""
     lines = Path("/proc", process, "mountinfo").read_text().splitlines()
     return {(fields[0], fields[4]) for fields in map(str.split, lines)}
 
 
-@cache  # A process stays in its own, and a machine with containers has thousands of mounts.
+@cache  # The answer never changes, and a machine with containers has thousands of mounts.
 def in_private_mount_namespace() -> bool:
-    """This process shares no mount with process 1. StateError if that cannot be told."""
-    # A mount belongs to one namespace and its id is unique while it lives, so one in common is
-    # proof. /proc/1/ns/mnt would say it more plainly, but may not be readable even for root.
+    """Return True if this process shares no mount with process 1. Raises StateError if unknown."""
+    # A mount belongs to one namespace and has a unique id, so one shared mount is proof.
+    # /proc/1/ns/mnt would be more direct, but even root may be unable to read it.
     try:
         return not _mounts("self") & _mounts("1")
     except OSError as error:
@@ -83,6 +85,9 @@ def in_private_mount_namespace() -> bool:
 
 
 def _check_mount_namespace(paths: NodePaths) -> None:
+    """Raise StateError if this process is in a private mount namespace, where pins would
+    vanish.
+    """
     if in_private_mount_namespace():
         raise StateError(
             f"{paths.bpf}: this process has a mount namespace of its own, so gates pinned here "
@@ -92,7 +97,9 @@ def _check_mount_namespace(paths: NodePaths) -> None:
 
 
 def check_bpffs(paths: NodePaths) -> None:
-    """The node's gate folder is there, is bpffs, and is the one everybody sees. StateError."""
+    """Raise StateError unless the node's pin directory exists on a bpffs that all processes
+    see.
+    """
     _check_mount_namespace(paths)
     if not paths.bpf.is_dir():
         raise StateError(
@@ -106,7 +113,7 @@ def check_bpffs(paths: NodePaths) -> None:
 
 
 def ensure_bpffs(paths: NodePaths) -> None:
-    """Mount bpffs at /sys/fs/bpf if nobody has, and make the node's folder. StateError."""
+    """Create the node's pin directory, after mounting bpffs if necessary. Raises StateError."""
     _check_mount_namespace(paths)
     if not _is_bpffs(_existing_parent(paths.bpf)):
         if not paths.bpf.is_relative_to(_BPFFS_MOUNT):
@@ -117,9 +124,11 @@ def ensure_bpffs(paths: NodePaths) -> None:
 
 
 def mount_bpffs() -> bool:
-    """Mount a bpffs at /sys/fs/bpf if there is none; whether it had to. It is never unmounted:
-    others may pin there too, and systemd mounts it at every boot anyway. KernelError."""
-    # Two mounts on one place would hide the pins below the second: look under a lock.
+    """Mount a bpffs at /sys/fs/bpf unless there is one. Return True if this call mounted it.
+
+    It is never unmounted, because other programs may pin objects there too. Raises KernelError.
+    """
+    # A second mount would hide the pins in the first, so check and mount under a lock.
     with _locked("/run/lock/hafw-bpffs.lock"):
         if _is_bpffs(_BPFFS_MOUNT):
             return False
@@ -135,11 +144,13 @@ def mount_bpffs() -> bool:
 
 
 def _existing_parent(path: Path) -> Path:
-    return next(folder for folder in (path, *path.parents) if folder.is_dir())
+    """Return the path itself if it is a directory, or else its nearest existing ancestor."""
+    return next(parent for parent in (path, *path.parents) if parent.is_dir())
 
 
 @contextmanager
 def _locked(path: str) -> Iterator[None]:
+    """Hold an exclusive flock on a file for the duration of a with block."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with bpf.closing(fd):
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -150,18 +161,23 @@ def _locked(path: str) -> Iterator[None]:
 
 
 class Deadlines(NamedTuple):
-    """Until when a group's virtual MACs may speak and listen; 0 or the past: shut."""
+    """The times until which a group's virtual MAC devices may send (announce) and receive
+    (accept).
+
+    A time in the past, or 0, means that the gate is closed in that direction.
+    """
 
     announce_ns: int
     accept_ns: int
 
 
 def _now_ns() -> int:
+    """Return the time on CLOCK_BOOTTIME, the clock of the deadlines."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 class _Page:
-    """The map's page in our memory. A 64-bit cell is one load or one store of the machine."""
+    """The gate's map, mapped into this process. Each 64-bit cell is read or written atomically."""
 
     def __init__(self, fd: int, access: int) -> None:
         self._map_id = bpf.map_id(fd)
@@ -177,49 +193,51 @@ class _Page:
 
     @classmethod
     def _open(cls, paths: NodePaths, access: int) -> Self:
+        """Open and map the node's pinned gate map. Raises StateError if there is none."""
         check_bpffs(paths)
-        try:
-            # A read-only descriptor cannot be mapped shared (kernel/bpf/syscall.c,
-            # bpf_map_mmap); the mapping itself is read-only.
-            fd = bpf.open_pin(paths.bpf / "gate")
-        except KernelError as error:
-            if error.errno == errno.ENOENT:
-                raise StateError(f"{paths.bpf}/gate: no gate is pinned here") from None
-            raise
+        # A read-only descriptor cannot be mapped shared (kernel/bpf/syscall.c, bpf_map_mmap), so
+        # only the mapping itself is read-only.
+        if (fd := bpf.open_pin_if_present(paths.bpf / "gate")) is None:
+            raise StateError(f"{paths.bpf}/gate: no gate is pinned here")
         with bpf.closing(fd):
             return cls(fd, access)
 
     @property
     def map_id(self) -> int:
-        """The kernel's number of this map: another one pinned in its place has another."""
+        """The kernel's id of this map, which tells it from another one pinned in its place."""
         return self._map_id
 
     @staticmethod
     def _cell(group_index: int, field: int) -> int:
+        """Return the index of the 64-bit cell that holds one field of a group's slot."""
         assert 1 <= group_index <= GROUP_INDEX_MAX, group_index
         return (group_index * SLOT_BYTES + field) // 8
 
     def read(self, group_index: int) -> Deadlines:
+        """Return a group's announce and accept deadlines."""
         cells = self._cells
         return Deadlines(
             cells[self._cell(group_index, ANNOUNCE)], cells[self._cell(group_index, ACCEPT)]
         )
 
     def left_s(self, group_index: int) -> float:
-        """Until the node may no longer speak for the group; 0: it may not."""
-        # The clock first: who is held up in between must not take a renewed lease for over.
+        """Return the seconds until a group's announce deadline, or 0 if it has passed."""
+        # Read the clock first, so that a delay here cannot make a renewed lease appear expired.
         now_ns = _now_ns()
         return max(0, self._cells[self._cell(group_index, ANNOUNCE)] - now_ns) / 1e9
 
     def term(self, group_index: int) -> int:
-        """The epoch since which the node is ACTIVE without a break; 0 while the gate is shut."""
+        """Return the epoch in which the node last became ACTIVE, or 0 while the gate is closed."""
         return self._cells[self._cell(group_index, TERM)] if self.left_s(group_index) else 0
 
     def epoch(self, group_index: int) -> int:
+        """Return the newest epoch of a group that hafw-leased has stored."""
         return self._cells[self._cell(group_index, EPOCH)]
 
     def dropped(self, group_index: int) -> tuple[int, int]:
-        """Frames dropped at ingress and egress since the map was made."""
+        """Return how many frames the gate has dropped at ingress and at egress since its
+        creation.
+        """
         cells = self._cells
         return (
             cells[self._cell(group_index, DROPPED_IN)],
@@ -227,42 +245,45 @@ class _Page:
         )
 
     def handed_over(self, group_index: int) -> int:
-        """Frames that came in while accept was open and announce was not."""
+        """Return how many frames came in after the announce deadline, during planned handovers."""
         return self._cells[self._cell(group_index, HANDOVER)]
 
     @property
     def always_pass(self) -> bool:
-        """A drill runs this node with programs that never drop."""
+        """Whether a drill has attached programs that never drop."""
         return bool(self._cells[FLAGS // 8] & FLAG_ALWAYS_PASS)
 
     def close(self) -> None:
+        """Unmap the page."""
         self._cells.release()
         self._memory.close()
 
 
 class GateReader(_Page):
-    """Look at a node's deadlines, from any process of the machine."""
+    """A read-only view of a node's gate deadlines and counters, for any process on the machine."""
 
     @classmethod
     def open(cls, paths: NodePaths) -> Self:
-        """StateError if there is no gate."""
+        """Map a node's gate for reading. Raises StateError if there is no gate."""
         return cls._open(paths, mmap.ACCESS_READ)
 
 
 class GateWriter(_Page):
-    """The lease loop's hand on the gate. One a node, held under leased's lock."""
+    """A writable view of a node's gate deadlines. Only the holder of hafw-leased's lock may use
+    it.
+    """
 
     @classmethod
     def open(cls, paths: NodePaths) -> Self:
-        """StateError if there is no gate."""
+        """Map a node's gate for writing. Raises StateError if there is no gate."""
         return cls._open(paths, mmap.ACCESS_WRITE)
 
     def store(self, group_index: int, *, announce_ns: int, accept_ns: int) -> None:
-        """Set a group's deadlines: two stores of 8 bytes, no system call.
+        """Set a group's deadlines, with two 8-byte stores and no system call.
 
-        Opening stores accept first, closing stores announce first: at no moment between does the
-        node speak without listening. No lease lasts longer than a second, so a deadline further
-        ahead than two is a mistake of ours and not stored.
+        Opening stores accept first, and closing stores announce first, so the node never sends
+        without also receiving. No lease lasts longer than a second, so a deadline more than two
+        seconds ahead is a bug, and is refused.
         """
         latest_ns = _now_ns() + _DEADLINE_AHEAD_MS_MAX * 1_000_000
         assert 0 <= announce_ns <= latest_ns, announce_ns
@@ -277,41 +298,43 @@ class GateWriter(_Page):
             cells[announce] = announce_ns
 
     def store_term(self, group_index: int, *, term: int, epoch: int) -> None:
+        """Store the epoch in which the node became ACTIVE and the newest epoch, for other
+        daemons.
+        """
         self._cells[self._cell(group_index, EPOCH)] = epoch
         self._cells[self._cell(group_index, TERM)] = term
 
 
 def ensure_map(paths: NodePaths) -> bool:
-    """Make and pin the map if there is none. True if it was made. StateError, KernelError."""
+    """Create and pin a closed gate map unless there is one. Return True if it was created.
+
+    Raises StateError and KernelError.
+    """
     ensure_bpffs(paths)
     target = paths.bpf / "gate"
-    made = not target.exists()
-    if made:
+    created = not target.exists()
+    if created:
         with bpf.closing(bpf.create_array("hafw_gate", MAP_BYTES)) as fd:
             with mmap.mmap(fd, MAP_BYTES, access=mmap.ACCESS_WRITE) as memory:
                 struct.pack_into("=QQ", memory, 0, MAGIC, VERSION)
             bpf.pin(fd, target)
     GateReader.open(paths).close()
-    return made
+    return created
 
 
 def pinned_map_id(paths: NodePaths) -> int | None:
-    """Of the map that is pinned now; None if there is none. KernelError."""
-    try:
-        fd = bpf.open_pin(paths.bpf / "gate")
-    except KernelError as error:
-        if error.errno == errno.ENOENT:
-            return None
-        raise
+    """Return the id of the gate map that is pinned now, or None if there is none."""
+    if (fd := bpf.open_pin_if_present(paths.bpf / "gate")) is None:
+        return None
     with bpf.closing(fd):
         return bpf.map_id(fd)
 
 
 def set_always_pass(paths: NodePaths, always_pass: bool) -> bool:
-    """Say in the page whether a drill runs programs that never drop. True if that is new.
+    """Record in the map whether a drill uses programs that never drop. Return True on a change.
 
-    Set before the first such program is attached, cleared after the last is gone. StateError if
-    it must be changed while leased runs.
+    Set the flag before the first such program is attached, and clear it after the last is gone.
+    Raises StateError if it would have to change while hafw-leased is running.
     """
     reader = GateReader.open(paths)
     same = reader.always_pass == always_pass
@@ -329,8 +352,10 @@ def set_always_pass(paths: NodePaths, always_pass: bool) -> bool:
 
 @contextmanager
 def leased_kept_out(paths: NodePaths) -> Iterator[None]:
-    """For a write of somebody else's: the page belongs to who holds leased's lock. StateError if
-    leased has it."""
+    """Hold hafw-leased's lock, so that another process may write the gate's map.
+
+    Raises StateError if hafw-leased is running.
+    """
     with daemon_kept_out(paths, "leased") as free:
         if not free:
             raise StateError(

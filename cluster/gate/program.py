@@ -1,11 +1,11 @@
-"""The gate: what its kernel map holds and the two BPF programs that read it. Pure.
+"""The layout of the gate's map, and how the gate's programs are named, loaded and recognised.
 
-Theory of operation. Every virtual MAC device has one program on tc ingress and one on tc egress.
-Both compare the kernel's CLOCK_BOOTTIME with a deadline of the device's group, an absolute time,
-in a one-page array that the lease loop has mapped. A renewal is one 8-byte store; a deadline that
-passes shuts the gate with nobody's help; a store that comes late stores a time that has passed.
+Every virtual MAC device has one program on tc ingress and one on tc egress (``bpf/gate.bpf.c``).
+Both compare the kernel's CLOCK_BOOTTIME with an absolute deadline of the device's group, in a
+one-page array that the lease loop has mapped. A renewal is an 8-byte store. When a deadline
+passes, the gate closes although no process runs, and a late store only stores a past time.
 
-The map is an ARRAY of one value of `MAP_BYTES`, in the machine's byte order:
+The map is an ARRAY with one value of `MAP_BYTES`, in the machine's byte order (``bpf/gate.h``):
 
 ====== ============= =====================================================================
 offset field         meaning
@@ -13,45 +13,35 @@ offset field         meaning
 0      u64 magic     `MAGIC`, "hafwgate"
 8      u64 version   `VERSION`
 16     u64 flags     bit 0 `FLAG_ALWAYS_PASS`: a drill attached programs that never drop
-g*64   u64 announce  group g (1..15): egress is open before this, CLOCK_BOOTTIME ns; 0 = shut
-+8     u64 accept    ingress is open before this
-+16    u64 drops in  frames dropped at ingress since the map was made
+g*64   u64 announce  group g (1..15): egress is open until this time in ns; 0 closes it
++8     u64 accept    ingress is open until this time
++16    u64 drops in  frames dropped at ingress since the map was created
 +24    u64 drops out frames dropped at egress
-+32    u64 handover  frames that came in while accept was open and announce was not
-+40    u64 own       packets of the node itself, from a VIP, dropped by `cluster.gate.own_packets`
-+48    u64 term      first epoch of this node's time as ACTIVE, else 0 (`cluster.leased.terms`)
-+56    u64 epoch     the newest that is known; no program reads these two
++32    u64 handover  frames that came in after announce and before accept
++40    u64 own       the node's own packets from a VIP, dropped by `cluster.gate.own_packets`
++48    u64 term      the epoch in which this node became ACTIVE, or 0 (`cluster.leased.terms`)
++56    u64 epoch     the newest known epoch; no program reads term or epoch
 ====== ============= =====================================================================
 
-Invariant: a frame goes out only if ``now < announce``; it comes in only if ``now < accept``. What
-comes in while announce is shut (a planned hand-over) carries `GATE_HANDOVER_MARK`, and a rule in
-the cluster table drops new connections that carry it, so that two nodes never allocate NAT ports
-at once.
+Invariant: a frame goes out only if ``now < announce``, and comes in only if ``now < accept``. A
+frame that comes in after the announce deadline, during a planned handover, gets
+`GATE_HANDOVER_MARK`. A rule in the cluster table drops new connections with that mark, so that two
+nodes never allocate NAT ports at the same time.
 """
 
 from __future__ import annotations
 
+import struct
 from enum import Enum
 
 from hafw.flow import HANDOVER_MARK
-from hafw.kernel.bpf_assembler import (
-    Insn,
-    Label,
-    assemble,
-    atomic_add64,
-    call,
-    exit_,
-    jump_ge,
-    jump_lt,
-    load64,
-    load_map_value,
-    mov_imm,
-    mov_reg,
-    store32,
-)
+from hafw.kernel.bpf import ProgramInfo
+from hafw.kernel.bpf_loader import load_compiled
 
 GATE_HANDOVER_MARK = HANDOVER_MARK
-"""skb mark ("HA") of what comes in while accept is open and announce is not."""
+"""The mark of a packet that came in after the announce deadline and before the accept deadline."""
+GATE_OPEN_MARK = 0x4843
+"""The mark of a packet that came in on an interface such as a tunnel while the gate was open."""
 MAGIC = 0x6574_6167_7766_6168
 VERSION = 1
 FLAG_ALWAYS_PASS = 1
@@ -70,76 +60,76 @@ TERM, EPOCH = 48, 56
 
 TCX_NEXT = -1
 TCX_DROP = 2
-KTIME_GET_BOOT_NS = 125
-_SKB_MARK = 8  # struct __sk_buff: len, pkt_type, mark.
 
-_R0, _R1, _R6, _R7 = 0, 1, 6, 7
+OPEN_MARK_PREFIX = "hafw_open_"
+
+RELEASED_TAGS = {
+    "hafw_gate_in": ("28baeaed74f73a72", "5d268e4668601b88"),
+    "hafw_gate_out": ("471865aed7f0f070", "13afe86886c89c11"),
+    "hafw_open": ("0727975e66635011", "9f9b33ae2d01cc88"),
+}
+"""The kernel's tags of the programs that earlier releases assembled, by name without the group.
+
+They do the same as the programs in ``bpf/``, so they may stay attached, and a rollback then finds
+its own. Remove an entry when its program's behaviour changes. The first tag is from SHA-1, and the
+second from SHA-256, which newer kernels use."""
 
 
 class Hook(Enum):
-    """Where a program sits; the value is the bpf attach type (linux/bpf.h, since 6.6)."""
+    """The ingress or egress tcx hook of a device. The value is the attach type in linux/bpf.h."""
 
     IN = 46
     OUT = 47
 
     @property
     def word(self) -> str:
+        """The hook as it appears in the names of programs and pins: "in" or "out"."""
         return self.name.lower()
 
 
 def program_name(hook: Hook, group_index: int, *, always_pass: bool) -> str:
-    """Name the kernel shows for the program, e.g. ``hafw_gate_in_1``; at most 15 characters."""
+    """Return the name that the kernel shows for a gate program, such as ``hafw_gate_in_1``."""
     kind = "pass" if always_pass else "gate"
     return f"hafw_{kind}_{hook.word}_{group_index:x}"
 
 
-def program_bytes(hook: Hook, group_index: int, map_fd: int, *, always_pass: bool) -> bytes:
-    """The program for one hook of the devices of one group."""
+def open_mark_name(group_index: int) -> str:
+    """Return the name that the kernel shows for a group's open-mark program."""
+    return f"{OPEN_MARK_PREFIX}{group_index:x}"
+
+
+def load_gate_program(hook: Hook, group_index: int, gate_fd: int, *, always_pass: bool) -> int:
+    """Load the program for one hook of a group's virtual MAC devices. Return its descriptor.
+
+    `gate_fd` is the gate's map. With `always_pass`, load the drills' variant that never drops."""
+    enforcing = "hafw_gate_ingress" if hook is Hook.IN else "hafw_gate_egress"
+    function = "hafw_always_pass" if always_pass else enforcing
+    name = program_name(hook, group_index, always_pass=always_pass)
+    return load_compiled(
+        "gate", function, name, page=gate_fd, constants=_pack_group_index(group_index)
+    )
+
+
+def load_open_mark_program(group_index: int, gate_fd: int) -> int:
+    """Load the program that marks packets while a group's gate is open. Return its descriptor."""
+    name, constants = open_mark_name(group_index), _pack_group_index(group_index)
+    return load_compiled("open_mark", "hafw_open_mark", name, page=gate_fd, constants=constants)
+
+
+def _pack_group_index(group_index: int) -> bytes:
+    """Encode a group index as the constant of a gate program."""
     assert 1 <= group_index <= GROUP_INDEX_MAX, group_index
-    slot = load_map_value(_R7, map_fd, group_index * SLOT_BYTES)
-    if always_pass:
-        # Refers to the map all the same, so that it is recognised as ours.
-        return assemble([*slot, mov_imm(_R0, TCX_NEXT), exit_()])
-    match hook:
-        case Hook.IN:
-            return assemble(
-                [
-                    mov_reg(_R6, _R1),
-                    call(KTIME_GET_BOOT_NS),
-                    *slot,
-                    load64(_R1, _R7, ACCEPT),
-                    jump_ge(_R0, _R1, "drop"),
-                    load64(_R1, _R7, ANNOUNCE),
-                    jump_lt(_R0, _R1, "pass"),
-                    mov_imm(_R1, GATE_HANDOVER_MARK),
-                    store32(_R6, _SKB_MARK, _R1),
-                    mov_imm(_R1, 1),
-                    atomic_add64(_R7, HANDOVER, _R1),
-                    Label("pass"),
-                    mov_imm(_R0, TCX_NEXT),
-                    exit_(),
-                    *_drop(DROPPED_IN),
-                ]
-            )
-        case Hook.OUT:
-            return assemble(
-                [
-                    call(KTIME_GET_BOOT_NS),
-                    *slot,
-                    load64(_R1, _R7, ANNOUNCE),
-                    jump_ge(_R0, _R1, "drop"),
-                    mov_imm(_R0, TCX_NEXT),
-                    exit_(),
-                    *_drop(DROPPED_OUT),
-                ]
-            )
+    return struct.pack("=I", group_index)
 
 
-def _drop(counter: int) -> list[Insn | Label]:
-    return [
-        Label("drop"),
-        mov_imm(_R1, 1),
-        atomic_add64(_R7, counter, _R1),
-        mov_imm(_R0, TCX_DROP),
-        exit_(),
-    ]
+def is_equivalent(existing: ProgramInfo, fresh: ProgramInfo, gate_id: int | None) -> bool:
+    """Return True if an existing program does the same as a freshly loaded one, and may stay.
+
+    It must have the same name, use the map `gate_id`, and have the same instructions or those of
+    an earlier release. The same source from another compiler counts as different."""
+    released = RELEASED_TAGS.get(fresh.name.rpartition("_")[0], ())
+    return (
+        existing.name == fresh.name
+        and gate_id in existing.map_ids
+        and existing.tag.hex() in (fresh.tag.hex(), *released)
+    )

@@ -12,29 +12,18 @@ interface. All functions work in the caller's network namespace and may raise Ke
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Collection
 from pathlib import Path
 
-from cluster.gate.own_packets import kernel_offsets
 from hafw.kernel import bpf
-from hafw.kernel.bpf_assembler import (
-    Insn,
-    Label,
-    assemble,
-    exit_,
-    jump_equal,
-    load32,
-    load64,
-    mov_imm,
-)
+from hafw.kernel.bpf_loader import load_compiled
 from hafw.paths import NodePaths
 
 _PINS = {2: "renamed-4", 10: "renamed-6"}
 """By NFPROTO_IPV4 and NFPROTO_IPV6."""
 _FORWARD = 2
 _PRIORITIES = range(-398, -300)
-_ACCEPT, _DROP = 1, 0
-_R0, _R1, _R6 = 0, 1, 6
 
 
 def blocks_exactly(paths: NodePaths, indexes: Collection[int]) -> bool:
@@ -52,14 +41,21 @@ def block_forwarding(paths: NodePaths, indexes: Collection[int]) -> bool:
         if not indexes:
             pin.unlink(missing_ok=True)
             continue
-        with bpf.closing(
-            bpf.load_program(_name(indexes), _program(indexes), netfilter=True)
-        ) as fd:
+        with bpf.closing(load_blocking_program(indexes)) as fd:
             link_fd = bpf.netfilter_attach_free(fd, family, _FORWARD, _PRIORITIES)
         with bpf.closing(link_fd):
             pin.unlink(missing_ok=True)
             bpf.pin(link_fd, pin)
     return True
+
+
+def load_blocking_program(indexes: Collection[int]) -> int:
+    """Load the program that drops packets from or to these interfaces. Return its descriptor."""
+    entries = {struct.pack("=I", index): b"\0" for index in indexes}
+    with bpf.closing(bpf.create_hash("hafw_renamed", entries)) as fd:
+        return load_compiled(
+            "renamed", "hafw_block_renamed", _name(indexes), maps={"blocked": fd}, netfilter=True
+        )
 
 
 def _name(indexes: Collection[int]) -> str:
@@ -74,14 +70,3 @@ def _attached_name(pin: Path) -> str | None:
     with bpf.closing(bpf.open_pin(pin)) as link_fd:
         program = bpf.program_by_id(bpf.link_info(link_fd).program_id)
     return "" if program is None else program.name
-
-
-def _program(indexes: Collection[int]) -> bytes:
-    at = kernel_offsets()
-    code: list[Insn | Label] = [load64(_R6, _R1, 0)]  # struct bpf_nf_ctx: state, skb.
-    for side in ("in", "out"):
-        code.append(load64(_R1, _R6, at["nf_hook_state", side]))
-        code.append(load32(_R1, _R1, at["net_device", "ifindex"]))
-        code += [jump_equal(_R1, index, "drop") for index in sorted(indexes)]
-    code += [mov_imm(_R0, _ACCEPT), exit_(), Label("drop"), mov_imm(_R0, _DROP), exit_()]
-    return assemble(code)

@@ -1,8 +1,8 @@
-"""bpf(2) by ctypes: maps, programs, tcx links, pins, and reading them back.
+"""The bpf(2) system call through ctypes: maps, links, pins, queries and test runs.
 
-A file descriptor is the only handle; the caller closes it (`fd` as a context). Attributes are
-packed by hand after ``union bpf_attr`` (linux/bpf.h); fields left out are zero, which every
-kernel takes. Raises `KernelError` with the request in words.
+`hafw.kernel.bpf_loader` loads programs. An object's only handle is a file descriptor, which the
+caller closes, for example with `closing`. Attributes are packed as in ``union bpf_attr``
+(linux/bpf.h), and omitted fields are zero. All functions raise `KernelError`.
 """
 
 from __future__ import annotations
@@ -20,34 +20,35 @@ from typing import Literal
 
 from hafw.errors import KernelError
 
-_MAP_CREATE, _MAP_UPDATE, _PROG_LOAD, _OBJ_PIN, _OBJ_GET = 0, 2, 5, 6, 7
+_MAP_CREATE, _MAP_UPDATE, _OBJ_PIN, _OBJ_GET = 0, 2, 6, 7
 _MAP_LOOKUP, _MAP_DELETE, _MAP_POP = 1, 3, 21
-_PROG_ATTACH, _PROG_DETACH = 8, 9
+_PROG_ATTACH, _PROG_DETACH, _PROG_TEST_RUN = 8, 9, 10
 _OBJ_GET_INFO, _PROG_QUERY, _LINK_CREATE = 15, 16, 28
-_PROG_BY_ID, _LINK_DETACH = 13, 34
+_PROG_BY_ID, _LINK_UPDATE, _LINK_DETACH = 13, 29, 34
 
 _MAP_TYPE_HASH, _MAP_TYPE_ARRAY = 1, 2
-_PROG_TYPE_SCHED_CLS, _PROG_TYPE_NETFILTER = 3, 32
-_ATTACH_NETFILTER = 45
+ATTACH_NETFILTER = 45
 _LINK_TYPE_TCX = 11
 _F_MMAPABLE = 1 << 10
+_F_REPLACE = 1 << 2
 _F_BEFORE = 1 << 3
 """Attach in front of every program that is there (kernel/bpf/mprog.c)."""
 
 _MAP_KINDS = {"hash": (_MAP_TYPE_HASH, 1), "lru": (9, 0), "queue": (22, 0)}
-"""Type and flags. A hash takes memory as it fills (BPF_F_NO_PREALLOC)."""
+"""The type and flags of each kind of map. A hash allocates as it fills (BPF_F_NO_PREALLOC)."""
 TCX_INGRESS = 46
 ADMIT_NAME = "hafw_admit_"
-"""So begin the names of the programs that hafw-syncd leaves on links."""
+"""The prefix of the names of the admit programs, which hafw-syncd leaves attached to links."""
 
-_LOG_BYTES = 65536
+NAME_LENGTH_MAX = 15
+_TEST_OUTPUT_BYTES = 4096
 _PROGRAMS_MAX = 64
 _MAPS_MAX = 8
 
 _SYSCALL = {"x86_64": 321, "aarch64": 280, "riscv64": 280, "s390x": 351, "ppc64le": 361}
 _libc = ctypes.CDLL(None, use_errno=True)
 
-_HINTS = {
+HINTS = {
     errno.EPERM: "root, or CAP_BPF with CAP_NET_ADMIN, is needed",
     errno.ENOSYS: "the kernel needs CONFIG_BPF_SYSCALL",
 }
@@ -59,7 +60,7 @@ _NETFILTER_HINTS = {
 
 @dataclass(frozen=True, slots=True)
 class ProgramInfo:
-    """What the kernel says of a loaded program. `tag` is its hash of the instructions."""
+    """The kernel's description of a loaded program. `tag` is a hash of its instructions."""
 
     id: int
     name: str
@@ -69,7 +70,11 @@ class ProgramInfo:
 
 @dataclass(frozen=True, slots=True)
 class LinkInfo:
-    """A tcx link. `ifindex` is 0 once its device is gone; `attach_type` 46 in, 47 out."""
+    """The kernel's description of a BPF link.
+
+    `ifindex` and `attach_type` are set only for a tcx link. `ifindex` is 0 once its device is
+    gone.
+    """
 
     id: int
     program_id: int
@@ -77,9 +82,20 @@ class LinkInfo:
     attach_type: int
 
 
+@dataclass(frozen=True, slots=True)
+class RunResult:
+    """The outcome of a test run: the verdict, the frame and context afterwards, and the time."""
+
+    verdict: int
+    frame: bytes
+    context: bytes
+    duration_ns: int
+    """The mean duration of one run."""
+
+
 @contextmanager
 def closing(fd: int) -> Iterator[int]:
-    """Close the descriptor at the end."""
+    """Close a file descriptor at the end of a with block."""
     try:
         yield fd
     finally:
@@ -89,7 +105,10 @@ def closing(fd: int) -> Iterator[int]:
 def _bpf(
     command: int, attr: bytes | bytearray, request: str, target: str, hint: str | None = None
 ) -> int:
-    """One call; what the kernel writes back into the attributes lands in a bytearray `attr`."""
+    """Make one bpf(2) call and return its result, or raise KernelError about `request`.
+
+    If `attr` is a bytearray, it receives what the kernel writes back.
+    """
     number = _SYSCALL.get(platform.machine())
     if number is None:
         known = ", ".join(_SYSCALL)
@@ -103,16 +122,19 @@ def _bpf(
     result: int = _libc.syscall(number, command, ctypes.byref(buffer), len(attr))
     if result < 0:
         code = ctypes.get_errno()
-        raise KernelError(code, request, target, _HINTS.get(code) or hint)
+        raise KernelError(code, request, target, HINTS.get(code) or hint)
     return result
 
 
 def _address(buffer: ctypes.Array[ctypes.c_char]) -> int:
+    """Return the memory address of a ctypes buffer."""
     return ctypes.addressof(buffer)
 
 
 def create_array(name: str, value_bytes: int) -> int:
-    """An array of one entry whose memory can be mapped (mmap(2))."""
+    """Create an array map with one value that can be mapped with mmap(2). Return its
+    descriptor.
+    """
     attr = struct.pack(
         "=IIIIIII16s", _MAP_TYPE_ARRAY, 4, value_bytes, 1, _F_MMAPABLE, 0, 0, name.encode()
     )
@@ -121,16 +143,19 @@ def create_array(name: str, value_bytes: int) -> int:
 
 
 def create_hash(name: str, entries: Mapping[bytes, bytes]) -> int:
-    """A hash with these entries; keys are of one size, and so are values."""
+    """Create a hash map with these entries, and return its descriptor.
+
+    All keys must have the same size, and so must all values.
+    """
     key, value = next(iter(entries.items()), (bytes(4), bytes(4)))
-    made = Map(name, "hash", len(key), len(value), max(1, len(entries)))
+    table = Map(name, "hash", len(key), len(value), max(1, len(entries)))
     for key, value in entries.items():
-        made.put(key, value)
-    return made.fd
+        table.put(key, value)
+    return table.fd
 
 
 class Map:
-    """A new hash, one that forgets its least used entries, or a queue, which has no keys."""
+    """A newly created BPF map: a hash, an LRU hash, or a queue, which has no keys."""
 
     def __init__(
         self,
@@ -140,32 +165,36 @@ class Map:
         value_bytes: int,
         entries: int,
     ) -> None:
-        of, flags = _MAP_KINDS[kind]
+        map_type, flags = _MAP_KINDS[kind]
         attr = struct.pack(
-            "=7I16s", of, key_bytes, value_bytes, entries, flags, 0, 0, name.encode()
+            "=7I16s", map_type, key_bytes, value_bytes, entries, flags, 0, 0, name.encode()
         )
         self.fd = _bpf(_MAP_CREATE, attr, "the creation of a BPF map", name)
         self._name = name
         self._key = ctypes.create_string_buffer(key_bytes)
         self._value = ctypes.create_string_buffer(value_bytes)
-        self._of_key = struct.pack("=IIQ", self.fd, 0, _address(self._key) if key_bytes else 0)
-        self._of_both = self._of_key + struct.pack("=Q", _address(self._value))
+        self._key_attr = struct.pack("=IIQ", self.fd, 0, _address(self._key) if key_bytes else 0)
+        self._entry_attr = self._key_attr + struct.pack("=Q", _address(self._value))
 
     def get(self, key: bytes) -> bytes | None:
-        return self._value.raw if self._ask(_MAP_LOOKUP, key, self._of_both) else None
+        """Return the value of a key, or None if there is no such entry."""
+        return self._value.raw if self._access(_MAP_LOOKUP, key, self._entry_attr) else None
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Create or overwrite an entry."""
         self._value.raw = value
-        self._ask(_MAP_UPDATE, key, self._of_both)
+        self._access(_MAP_UPDATE, key, self._entry_attr)
 
     def delete(self, key: bytes) -> None:
-        self._ask(_MAP_DELETE, key, self._of_key)
+        """Delete an entry if it exists."""
+        self._access(_MAP_DELETE, key, self._key_attr)
 
     def pop(self) -> bytes | None:
-        return self._value.raw if self._ask(_MAP_POP, b"", self._of_both) else None
+        """Remove and return the oldest value of a queue, or None if it is empty."""
+        return self._value.raw if self._access(_MAP_POP, b"", self._entry_attr) else None
 
-    def _ask(self, command: int, key: bytes, attr: bytes) -> bool:
-        """False: there is no such entry."""
+    def _access(self, command: int, key: bytes, attr: bytes) -> bool:
+        """Run one map command for a key. Return False if there is no such entry."""
         assert len(key) == len(self._key), key
         self._key.raw = key
         try:
@@ -177,53 +206,37 @@ class Map:
         return True
 
 
-def load_program(name: str, code: bytes, *, netfilter: bool = False) -> int:
-    """Load a tc classifier, or a program for a netfilter hook; the verifier's last words are in
-    the error."""
-    insns = ctypes.create_string_buffer(code, len(code))
-    licence = ctypes.create_string_buffer(b"Dual BSD/GPL")
-    log = ctypes.create_string_buffer(_LOG_BYTES)
-    attr = struct.pack(
-        "=IIQQIIQII16sII",
-        _PROG_TYPE_NETFILTER if netfilter else _PROG_TYPE_SCHED_CLS,
-        len(code) // 8,
-        _address(insns),
-        _address(licence),
-        1,
-        _LOG_BYTES,
-        _address(log),
-        0,
-        0,
-        name.encode(),
-        0,
-        _ATTACH_NETFILTER if netfilter else 0,
-    )
-    try:
-        return _bpf(_PROG_LOAD, attr, "a BPF program", name)
-    except KernelError as error:
-        words = log.value.decode(errors="replace").strip().splitlines()[-3:]
-        hint = f"verifier: {' | '.join(words)}" if words else _HINTS.get(error.errno)
-        raise KernelError(error.errno, error.request, error.target, hint) from None
-
-
 def pin(fd: int, path: Path) -> None:
-    """Give an object a name in a bpffs. The name must be free."""
+    """Pin a BPF object at a path in a bpffs, which keeps it alive. The path must not exist."""
     name = ctypes.create_string_buffer(os.fsencode(path))
     attr = struct.pack("=QII", _address(name), fd, 0)
     _bpf(_OBJ_PIN, attr, "a BPF pin", str(path))
 
 
 def open_pin(path: Path) -> int:
-    """Open a pinned object. KernelError with ENOENT if there is none."""
+    """Return a descriptor of a pinned object. Raises KernelError with ENOENT if there is none."""
     name = ctypes.create_string_buffer(os.fsencode(path))
     attr = struct.pack("=QII", _address(name), 0, 0)
     return _bpf(_OBJ_GET, attr, "opening a BPF pin", str(path))
 
 
+def open_pin_if_present(path: Path) -> int | None:
+    """Open a pinned object, or return None if nothing is pinned at this path."""
+    try:
+        return open_pin(path)
+    except KernelError as error:
+        if error.errno == errno.ENOENT:
+            return None
+        raise
+
+
 def tcx_attach(
     program_fd: int, ifindex: int, attach_type: int, device: str, *, first: bool = True
 ) -> int:
-    """Attach by link, in front of any other program of that hook, or behind. Returns the link."""
+    """Attach a program to a tcx hook through a link, and return the link's descriptor.
+
+    The program runs before all others on the hook, or after them if `first` is false.
+    """
     flags = _F_BEFORE if first else 0
     attr = struct.pack("=IIIIIIQ", program_fd, ifindex, attach_type, flags, 0, 0, 0)
     hint = "tcx needs Linux 6.6 or newer with CONFIG_NET_XGRESS" if not probe_tcx() else None
@@ -231,19 +244,20 @@ def tcx_attach(
 
 
 def netfilter_attach(program_fd: int, family: int, hook: int, priority: int) -> int:
-    """Run the program at a hook of the caller's network namespace. Returns the link, which holds
-    it there (kernel 6.4, net/netfilter/nf_bpf_link.c). KernelError with EBUSY if any other
-    hook has that priority."""
-    attr = struct.pack("=IIIIIIiI", program_fd, 0, _ATTACH_NETFILTER, 0, family, hook, priority, 0)
+    """Attach a program to a netfilter hook of the caller's network namespace. Return the link.
+
+    This needs Linux 6.4. Raises KernelError with EBUSY if any other hook has that priority.
+    """
+    attr = struct.pack("=IIIIIIiI", program_fd, 0, ATTACH_NETFILTER, 0, family, hook, priority, 0)
     try:
         return _bpf(_LINK_CREATE, attr, "a netfilter attachment", f"family {family}")
     except KernelError as error:
-        hint = _NETFILTER_HINTS.get(error.errno) or _HINTS.get(error.errno)
+        hint = _NETFILTER_HINTS.get(error.errno) or HINTS.get(error.errno)
         raise KernelError(error.errno, error.request, error.target, hint) from None
 
 
 def netfilter_attach_free(program_fd: int, family: int, hook: int, priorities: range) -> int:
-    """Attach like `netfilter_attach`, at the first of `priorities` that no other hook has."""
+    """Attach a program to a netfilter hook at the first free priority, and return the link."""
     for priority in priorities[:-1]:
         try:
             return netfilter_attach(program_fd, family, hook, priority)
@@ -254,39 +268,55 @@ def netfilter_attach_free(program_fd: int, family: int, hook: int, priorities: r
 
 
 def tcx_add(program_fd: int, ifindex: int, attach_type: int, device: str) -> None:
-    """Attach without a link, behind other programs: it stays until it is removed or its device
-    goes, whoever attached it."""
+    """Attach a program to a tcx hook without a link, after the other programs.
+
+    It stays attached until it is removed or the device is deleted, even if this process ends.
+    """
     attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, 0, 0, 0, 0)
     _bpf(_PROG_ATTACH, attr, "a tcx attachment", device)
 
 
+def tcx_replace(old_fd: int, new_fd: int, ifindex: int, attach_type: int, device: str) -> None:
+    """Atomically replace a program that `tcx_add` attached with another one."""
+    attr = struct.pack("=IIIIIIQ", ifindex, new_fd, attach_type, _F_REPLACE, old_fd, 0, 0)
+    _bpf(_PROG_ATTACH, attr, "the replacement of a tcx program", device)
+
+
 def tcx_remove(program_fd: int, ifindex: int, attach_type: int, device: str) -> None:
-    """Take off what `tcx_add` attached."""
+    """Detach a program that was attached to a tcx hook without a link."""
     attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, 0, 0, 0, 0)
     _bpf(_PROG_DETACH, attr, "the removal of a tcx program", device)
 
 
 def tcx_remove_named(beginning: str, ifindex: int, device: str) -> None:
-    """The same of all programs at a device's ingress whose names begin so."""
+    """Detach the linkless programs on a device's ingress whose names start with `beginning`."""
     for program_id, link_id in query_tcx(ifindex, TCX_INGRESS, device):
         with closing(open_program(program_id)) as fd:
             if not link_id and program_info(fd).name.startswith(beginning):
                 tcx_remove(fd, ifindex, TCX_INGRESS, device)
 
 
+def update_link(link_fd: int, program_fd: int, device: str) -> None:
+    """Atomically replace the program of a tcx link. Each frame meets the old or the new one."""
+    attr = struct.pack("=IIII", link_fd, program_fd, 0, 0)
+    _bpf(_LINK_UPDATE, attr, "the replacement of a tcx program", device)
+
+
 def detach_link(link_fd: int) -> None:
-    """Take a link off its device at once, whoever else holds it."""
+    """Detach a link from its device at once, even if other processes or pins hold it."""
     _bpf(_LINK_DETACH, struct.pack("=I", link_fd), "detaching a BPF link", f"fd {link_fd}")
 
 
 def _object_info(fd: int, info: ctypes.Array[ctypes.c_char], what: str) -> bytes:
+    """Let the kernel fill `info` with its description of a BPF object, and return the bytes."""
     attr = struct.pack("=IIQ", fd, len(info), _address(info))
     _bpf(_OBJ_GET_INFO, attr, f"reading back a {what}", f"fd {fd}")
     return info.raw
 
 
 def program_info(fd: int) -> ProgramInfo:
-    """struct bpf_prog_info: id at 4, tag at 8, nr_map_ids at 52, map_ids at 56, name at 64."""
+    """Return the id, name, tag and map ids of a loaded program."""
+    # struct bpf_prog_info: id at 4, tag at 8, nr_map_ids at 52, map_ids at 56, name at 64.
     maps = ctypes.create_string_buffer(4 * _MAPS_MAX)
     info = ctypes.create_string_buffer(80)
     struct.pack_into("=IQ", info, 52, _MAPS_MAX, _address(maps))
@@ -298,13 +328,15 @@ def program_info(fd: int) -> ProgramInfo:
 
 
 def open_program(program_id: int) -> int:
-    """KernelError with ENOENT if it is gone."""
+    """Return a descriptor of the program with this id. Raises KernelError (ENOENT) if it is
+    gone.
+    """
     attr = struct.pack("=III", program_id, 0, 0)
     return _bpf(_PROG_BY_ID, attr, "opening a BPF program", f"id {program_id}")
 
 
 def program_by_id(program_id: int) -> ProgramInfo | None:
-    """None if it is gone."""
+    """Return the description of the program with this id, or None if it is gone."""
     try:
         fd = open_program(program_id)
     except KernelError as error:
@@ -316,14 +348,15 @@ def program_by_id(program_id: int) -> ProgramInfo | None:
 
 
 def map_id(fd: int) -> int:
-    """struct bpf_map_info: id at 4."""
+    """Return the kernel's id of a map."""
     raw = _object_info(fd, ctypes.create_string_buffer(80), "BPF map")
-    value: int = struct.unpack_from("=I", raw, 4)[0]
+    value: int = struct.unpack_from("=I", raw, 4)[0]  # struct bpf_map_info: type, id.
     return value
 
 
 def link_info(fd: int) -> LinkInfo:
-    """struct bpf_link_info: type, id, prog_id; tcx.ifindex at 16, tcx.attach_type at 20."""
+    """Return the description of a link: its id, its program, and for tcx its device and hook."""
+    # struct bpf_link_info: type, id, prog_id; tcx.ifindex at 16, tcx.attach_type at 20.
     raw = _object_info(fd, ctypes.create_string_buffer(64), "BPF link")
     kind, link_id, program_id = struct.unpack_from("=III", raw)
     if kind != _LINK_TYPE_TCX:
@@ -333,9 +366,9 @@ def link_info(fd: int) -> LinkInfo:
 
 
 def query_tcx(ifindex: int, attach_type: int, device: str) -> list[tuple[int, int]]:
-    """(program id, link id) of a hook, in the order they run; link id 0 without a link.
+    """Return the program id and link id of each program on a tcx hook, in the order they run.
 
-    The device is looked up in the caller's network namespace.
+    The link id is 0 for a program without a link. The device is in the caller's network namespace.
     """
     programs = ctypes.create_string_buffer(4 * _PROGRAMS_MAX)
     links = ctypes.create_string_buffer(4 * _PROGRAMS_MAX)
@@ -362,11 +395,35 @@ def query_tcx(ifindex: int, attach_type: int, device: str) -> list[tuple[int, in
     return list(zip(program_ids, link_ids, strict=True))
 
 
+def run_program(fd: int, frame: bytes, *, context: bytes = b"", repeat: int = 1) -> RunResult:
+    """Run a program on a frame without sending it (BPF_PROG_TEST_RUN). Its maps do change.
+
+    `context` is a ``struct __sk_buff``, or for a netfilter program a ``struct nf_hook_state``.
+    """
+    frame_in = ctypes.create_string_buffer(frame, len(frame))
+    context_in = ctypes.create_string_buffer(context, len(context))
+    frame_out = ctypes.create_string_buffer(_TEST_OUTPUT_BYTES)
+    context_out = ctypes.create_string_buffer(_TEST_OUTPUT_BYTES)
+    layout = struct.Struct("=IiIIQQIIIIQQ")
+    contexts = (len(context_out), _address(context_in), _address(context_out))
+    attr = bytearray(
+        layout.pack(
+            *(fd, 0, len(frame), len(frame_out), _address(frame_in), _address(frame_out)),
+            *(repeat, 0, len(context), *(contexts if context else (0, 0, 0))),
+        )
+    )
+    _bpf(_PROG_TEST_RUN, attr, "a test run of a BPF program", f"fd {fd}")
+    _, verdict, _, frame_bytes, _, _, _, duration_ns, _, context_bytes, _, _ = layout.unpack(attr)
+    return RunResult(
+        verdict, frame_out.raw[:frame_bytes], context_out.raw[:context_bytes], duration_ns
+    )
+
+
 def probe_tcx() -> bool:
-    """Whether the kernel knows tcx: a query of the loopback device is answered."""
+    """Return True if the kernel supports tcx hooks."""
     try:
-        query_tcx(1, 46, "lo")
+        query_tcx(1, TCX_INGRESS, "lo")
     except KernelError as error:
-        # Before 6.6 the attach type is unknown (EINVAL). Without the right to ask: not known.
+        # Before Linux 6.6 the attach type is unknown (EINVAL). EPERM proves nothing.
         return error.errno not in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
     return True

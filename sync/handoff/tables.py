@@ -1,7 +1,8 @@
-"""The maps and programs of `sync.handoff.programs` in the kernel. Shell; raises KernelError.
+"""Create the BPF maps of a balanced group, and load and attach its programs. Shell.
 
-The director's programs end with this process: then all packets go up its own stack. The owner's
-stay until their deadline, so that its restart costs no packet.
+The director's programs end with this process, and then all packets go through its own network
+stack. The owner's program stays attached and works until its deadline, so that restarting the
+owner's hafw-syncd loses no packet. All classes may raise KernelError.
 """
 
 from __future__ import annotations
@@ -12,27 +13,48 @@ import struct
 import sys
 from collections.abc import Sequence
 
-from hafw.flow import AF_INET6, HANDOVER_MARK, Tuple
+from hafw.flow import AF_INET, AF_INET6, HANDOVER_MARK, Tuple
 from hafw.kernel import bpf
+from hafw.kernel.bpf_loader import load_compiled, preload
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
 from sync.handoff.site import Site
 
 YOUNG_MAX = 1 << 17
-"""Tuples that are counted at a time; the longest silent make room."""
+"""The most unknown tuples that are counted at a time. The least recently used are evicted."""
 REPORTS_MAX = 1 << 15
-"""A report that finds no room comes again with later packets."""
-_WHOLE = p.TUPLE_BYTES[AF_INET6]
+"""The length of the report queue. A tuple that finds it full is reported again later."""
+_PADDED_TUPLE_BYTES = p.TUPLE_BYTES[AF_INET6]
 
 
 def mac_bytes(device: str) -> bytes:
-    """Zeros if there is no such device."""
+    """Return an interface's MAC address as six bytes, which are zero if it does not exist."""
     return bytes.fromhex((mac_of(device) or "00" * 6).replace(":", ""))
 
 
+def load_dispatch_program(name: str, maps: p.Maps, address: bytes, *, ipv4: bool) -> int:
+    """Load the dispatch program for one virtual MAC device, and return its descriptor.
+
+    `address` is the device's dispatch address. Without `ipv4`, only IPv6 is dispatched."""
+    named = {"known4": maps.known[AF_INET], "known6": maps.known[AF_INET6]}
+    named |= {"young": maps.young, "reports": maps.reports}
+    device = struct.pack("=4sB?xx", address[2:], address[5], ipv4)
+    return load_compiled(
+        "dispatch", "hafw_dispatch_frame", name, page=maps.page, maps=named, constants=device
+    )
+
+
+def load_admit_program(name: str, page: int, tag: bytes) -> int:
+    """Load the admit program for the group with this tag, and return its descriptor."""
+    address = p.dispatch_address(tag, 0)
+    return load_compiled("admit", "hafw_admit_frame", name, page=page, constants=address)
+
+
 class _Page:
-    """A cell is written by one store of the machine."""
+    """A BPF array that is mapped into this process, with views for atomic 8, 32 and 64-bit
+    access.
+    """
 
     def __init__(self, name: str, size: int) -> None:
         self.fd = bpf.create_array(name, size)
@@ -41,17 +63,18 @@ class _Page:
 
 
 class DispatchTable:
-    """The director's."""
+    """The director's BPF maps and dispatch programs: which flows are sent to which owner."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
+        preload("dispatch")
         self._page = _Page("hafw_dispatch", p.DIRECTOR_PAGE_BYTES)
         self._known = {
             family: bpf.Map("hafw_known", "hash", size, 4, 2 * p.FLOWS_MAX)
             for family, size in p.TUPLE_BYTES.items()
         }
-        self._young = bpf.Map("hafw_young", "lru", _WHOLE, 12, YOUNG_MAX)
-        self._reports = bpf.Map("hafw_reports", "queue", 0, _WHOLE, REPORTS_MAX)
+        self._young = bpf.Map("hafw_young", "lru", _PADDED_TUPLE_BYTES, p.COUNTER_BYTES, YOUNG_MAX)
+        self._reports = bpf.Map("hafw_reports", "queue", 0, _PADDED_TUPLE_BYTES, REPORTS_MAX)
         known = {family: one.fd for family, one in self._known.items()}
         self._maps = p.Maps(self._page.fd, known, self._young.fd, self._reports.fd)
         self._links: dict[str, int] = {}
@@ -60,103 +83,130 @@ class DispatchTable:
         self.report_from(site.handoff_packets)
 
     def attach_next(self) -> bool:
-        """To one virtual MAC device that lacks the program, as each takes the kernel some
-        milliseconds. False if there is none."""
+        """Attach the dispatch program to one virtual MAC device that lacks it.
+
+        Each takes the kernel some milliseconds, hence one per call. Return False if none lacks it.
+        The links' interface indexes are refreshed too.
+        """
         site = self._site
-        for place, device in enumerate(site.links.values()):
-            self._page.u32[p.LINKS // 4 + place] = index_of(device)
-        for place, segment in enumerate(site.segments):
+        for number, device in enumerate(site.links.values()):
+            self._page.u32[p.LINKS // 4 + number] = index_of(device)
+        for number, segment in enumerate(site.segments):
             name, index = segment.virtual, index_of(segment.virtual)
             link = self._links.get(name)
             if not index or (link is not None and bpf.link_info(link).ifindex == index):
                 continue
-            self._links[name] = self._attach(place)
+            self._links[name] = self._attach(number)
             if link is not None:
                 os.close(link)
             return True
         return False
 
-    def _load_and_attach(self, place: int) -> Descriptor:
+    def _load_and_attach(self, number: int) -> Descriptor:
         """Attach a new program to a segment's virtual MAC device, and return its link."""
         site = self._site
-        segment = site.segments[place]
+        segment = site.segments[number]
         name, index = segment.virtual, index_of(segment.virtual)
-        address = p.dispatch_address(site.tag, site.node, segment=place)
-        code = p.dispatch_program(self._maps, address, ipv4=segment.ipv4)
-        with bpf.closing(bpf.load_program(f"hafw_dispatch_{site.group:x}", code)) as fd:
+        address = p.dispatch_address(site.tag, site.node, segment=number)
+        fd = load_dispatch_program(
+            f"hafw_dispatch_{site.group:x}", self._maps, address, ipv4=segment.ipv4
+        )
+        with bpf.closing(fd):
             return Descriptor(bpf.tcx_attach(fd, index, bpf.TCX_INGRESS, name, first=False))
 
-    # -- young flows
+    # -- unknown tuples
 
     def report_from(self, packets: int) -> None:
-        """Of both directions together."""
+        """Set the number of packets, in both directions together, from which a flow is
+        reported.
+        """
         self._page.u32[p.REPORT_FROM // 4] = (packets + 1) // 2
 
     def next_report(self) -> Tuple | None:
+        """Return the next busy unknown tuple that the program has reported, or None."""
         packed = self._reports.pop()
         return None if packed is None else p.unpack_tuple(packed)
 
     def counted(self, one: Tuple) -> int:
+        """Return how many packets of an unknown tuple the program has counted."""
         return self.seen(one)[0]
 
     def seen(self, one: Tuple) -> tuple[int, int]:
-        """Return the tuple's packets, and the place of the segment where the last one came in."""
-        value = self._young.get(p.pack_tuple(one).ljust(_WHOLE, b"\0"))
-        return (0, 0) if value is None else (int.from_bytes(value[:4], sys.byteorder), value[8])
+        """Return an unknown tuple's packet count, and the segment on which the last one came
+        in.
+        """
+        value = self._young.get(p.pack_tuple(one).ljust(_PADDED_TUPLE_BYTES, b"\0"))
+        if value is None:
+            return 0, 0
+        return int.from_bytes(value[:4], sys.byteorder), value[p.COUNTER_SEGMENT]
 
     # -- known flows
 
     def add(self, slot: int, tuples: Sequence[Tuple]) -> None:
+        """Make a flow known in a cleared slot, by the tuples of its directions."""
         self._page.u64[p.SLOTS // 8 + slot] = 0
         for one in tuples:
             packed = p.pack_tuple(one)
             self._known[one.family].put(packed, slot.to_bytes(4, sys.byteorder))
-            self._young.delete(packed.ljust(_WHOLE, b"\0"))
+            self._young.delete(packed.ljust(_PADDED_TUPLE_BYTES, b"\0"))
 
     def remove(self, tuples: Sequence[Tuple]) -> None:
+        """Remove a flow's tuples from the known ones."""
         for one in tuples:
             self._known[one.family].delete(p.pack_tuple(one))
 
     def set_owner(self, slot: int, owner: int) -> None:
-        """Of both directions at once; 0: it stays here."""
+        """Set the node that gets both directions of a flow. With 0 the director forwards it."""
         self._page.u8[p.SLOTS + slot * p.SLOT_BYTES + p.SLOT_OWNER] = owner
 
     def packets(self, slot: int) -> int:
-        """Modulo 2^32."""
+        """Return how many packets of a known flow have been counted, modulo 2^32."""
         return self._page.u32[(p.SLOTS + slot * p.SLOT_BYTES) // 4]
 
     def stopped(self, slot: int) -> int:
+        """Return why the program has stopped dispatching a flow (`STOP_SYN`, `STOP_UNUSUAL`), or
+        0.
+        """
         return self._page.u8[p.SLOTS + slot * p.SLOT_BYTES + p.SLOT_STOP]
 
     # -- owners
 
     def open(self, owner: int, until: float) -> None:
+        """Allow dispatching to an owner until a time in seconds on the monotonic clock."""
         self._page.u64[(p.OWNERS + owner * p.OWNER_BYTES) // 8] = int(until * 1e9)
 
     def set_lanes(self, owner: int, headers: Sequence[bytes]) -> None:
-        """For each lane, how its frames begin."""
+        """Set the start of the Ethernet header for each lane to an owner, which selects its
+        link.
+        """
         first = (p.OWNERS + owner * p.OWNER_BYTES + p.OWNER_LANES) // 8
         for lane, header in enumerate(headers):
             self._page.u64[first + lane] = int.from_bytes(header[:8], sys.byteorder)
 
 
 class AdmitTable:
-    """The owner's."""
+    """The owner's BPF map and admit program, which accept the frames that a director
+    dispatches.
+    """
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self._page = _Page("hafw_admit", p.OWNER_PAGE_BYTES)
         self._name = f"{bpf.ADMIT_NAME}{site.group:x}"
-        self._fd = bpf.load_program(self._name, p.admit_program(self._page.fd, site.tag))
+        self._fd = load_admit_program(self._name, self._page.fd, site.tag)
         self._id = bpf.program_info(self._fd).id
         self._replace = AsRoot(self._replace_program, uses=[self._fd])
 
     def keep(self) -> None:
-        """As the devices are now; in place of the program of an earlier process."""
-        for place, segment in enumerate(self._site.segments):
+        """Refresh the segments' interfaces in the map, and attach the program to links that lack
+        it.
+
+        It replaces the program of an earlier hafw-syncd.
+        """
+        for number, segment in enumerate(self._site.segments):
             mark = HANDOVER_MARK if segment.judged else 0
             row = struct.pack("=6sxxII", mac_bytes(segment.device), index_of(segment.device), mark)
-            at = p.SEGMENTS + place * p.SEGMENT_BYTES
+            at = p.SEGMENTS + number * p.SEGMENT_BYTES
             self._page.u8[at : at + p.SEGMENT_BYTES] = row
         for link, device in self._site.links.items():
             index = index_of(device)
@@ -164,11 +214,15 @@ class AdmitTable:
                 self._replace(link)
 
     def _replace_program(self, link: str) -> None:
+        """Remove the group's earlier admit programs from a link, and attach this one. Needs
+        root.
+        """
         device = self._site.links[link]
         index = index_of(device)
         bpf.tcx_remove_named(self._name, index, device)
         bpf.tcx_add(self._fd, index, bpf.TCX_INGRESS, device)
 
     def admit(self, director: int, until: float) -> None:
+        """Accept dispatched frames from this director until a time on the monotonic clock."""
         self._page.u32[p.DIRECTOR // 4] = director
         self._page.u64[0] = int(until * 1e9)

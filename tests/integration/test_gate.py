@@ -15,7 +15,7 @@ from cluster.gate.announce import Announcer, announced_ports, arp_frames
 from cluster.gate.attach import HookState, hook_state
 from cluster.gate.attach import attached as gate_attached
 from cluster.gate.deadlines import GateReader, GateWriter
-from cluster.gate.program import GATE_HANDOVER_MARK, Hook, program_bytes
+from cluster.gate.program import GATE_HANDOVER_MARK, Hook, load_gate_program
 from hafw.kernel import bpf
 from hafw.node.machine.setup import check_node, prepare_node
 from tests.integration.gate_env import (
@@ -270,7 +270,7 @@ def test_a_program_in_front_of_ours_is_seen_and_ours_put_in_front_again(gate):
     paths = gate.paths("gw1")
     with gate.inside("gw1"):
         array = bpf.create_array("foreign", 4096)
-        program = bpf.load_program("foreign", program_bytes(Hook.IN, 1, array, always_pass=True))
+        program = load_gate_program(Hook.IN, 1, array, always_pass=True)
         ifindex = socket.if_nametoindex(DEVICE)
         link = bpf.tcx_attach(program, ifindex, Hook.IN.value, DEVICE)
         try:

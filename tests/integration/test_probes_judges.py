@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.gate.program import Hook, program_bytes, program_name
+from cluster.gate.program import Hook, program_name
+from hafw._compat.gate_programs import load_program, program_bytes
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.kernel import bpf
 from hafw.lab.judges.forwarding import TEST_MAC
@@ -132,7 +133,7 @@ def test_a_program_that_only_has_the_gates_name_is_no_gate(nodes, judge):
         name = program_name(Hook.IN, GROUP, always_pass=False)
         pin = paths.bpf / f"prog-{GROUP}-in"
         pin.unlink()
-        with bpf.closing(bpf.load_program(name, code)) as program:
+        with bpf.closing(load_program(name, code)) as program:
             bpf.pin(program, pin)
             for device in ("hv7-lan", DEVICE):
                 link_pin = paths.bpf / f"link-{device}-in"

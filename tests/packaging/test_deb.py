@@ -8,6 +8,7 @@ from itertools import pairwise
 
 import pytest
 
+from cluster.gate.program import RELEASED_TAGS
 from tests.integration.waiting import wait_for
 from tests.packaging.building import ROOT, run
 
@@ -32,6 +33,12 @@ groups:
       lan: [192.0.2.254]
 """
 POLICY = "zones: {lan: [lan], wan: [wan]}\nrules:\n  - {from: lan, to: wan, action: accept}\n"
+PRINT_GATE_TAG = """
+from pathlib import Path
+from hafw.kernel import bpf
+(pin,) = Path("/sys/fs/bpf").rglob("prog-*-in")
+print(bpf.program_info(bpf.open_pin(pin)).tag.hex())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +55,7 @@ def field(deb, name):
 def test_it_depends_on_netbase_and_does_not_block_a_newer_default_python(deb):
     """apt removes a package that blocks a release upgrade, and with hafw all filtering."""
     depends = field(deb, "Depends").split(", ")
-    assert "netbase" in depends
+    assert {"libbpf1", "netbase"} <= set(depends)
     assert [one for one in depends if re.fullmatch(r"python3\.\d+", one)]
     assert not [one for one in depends if re.search(r"\((<|=)", one)]
 
@@ -181,6 +188,12 @@ def test_what_it_does_to_a_machine(deb, machine):
     assert hafwd.poll() is None
     assert machine.sh(pid) == leased
     assert machine.run(*forwarding) == "1\n"
+
+    # Only a downgrade attaches the gate of the first releases.
+    tag = ("/usr/lib/hafw/bin/python3", "-c", PRINT_GATE_TAG)
+    assert machine.run(*tag).strip() not in RELEASED_TAGS["hafw_gate_in"]
+    assert machine.run("/var/lib/dpkg/info/hafw.prerm", "upgrade", "0.1.0+deb12") == ""
+    assert machine.run(*tag).strip() in RELEASED_TAGS["hafw_gate_in"]
 
     enabled = "/etc/systemd/system/multi-user.target.wants/hafwd.service"
     machine.sh(f"""

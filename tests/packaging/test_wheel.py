@@ -56,6 +56,9 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
     modules = {name for name in tracked("hafw", "cluster", "sync") if name.endswith(".py")}
     assert "hafw/paths.py" in modules
     assert modules <= set(names)
+    programs = {name[4:-2] for name in tracked("bpf") if name.endswith(".bpf.c")}
+    assert "gate.bpf" in programs
+    assert {f"hafw/kernel/bpf_objects/{name}.o" for name in programs} <= set(names)
     assert "sync/native/_codec.pyi" in names
     assert [
         name for name in names if name.startswith("sync/native/_codec.") and name.endswith(".so")
@@ -71,6 +74,11 @@ def test_without_a_compiler_the_wheel_is_whole_but_for_the_native_codec(wheel, t
     assert {name for name in names if ".dist-info" not in name} == {
         name for name in whole if ".dist-info" not in name and not name.endswith(".so")
     }
+
+
+def test_without_clang_there_is_no_wheel_and_the_message_says_what_to_install(tmp_path):
+    with pytest.raises(AssertionError, match="apt-get install clang libbpf-dev"):
+        build_wheel(copy_tree(tmp_path / "tree"), tmp_path, "CLANG=no-such-clang")
 
 
 def test_the_installed_codec_loads_and_can_be_switched_off(gateway):

@@ -7,8 +7,8 @@ on stdin (`{"op": "report"}` gives what was recorded and forgets it) and stdout;
 two CPUs: what the kernel does without letting go of a CPU (an nft load, the end of a namespace)
 would hide a tenth of a second from whoever waits for that one, however urgent.
 `devices` looks every 100 ms, in each gateway's namespace, for virtual MAC devices that are up
-without *our gate* first on both hooks. "Our gate" is decided by the kernel's tag of the program's
-instructions, compared with that of a program assembled afresh: no name and no flag is believed.
+without a gate first on both hooks. A program counts as a gate only if it drops a test frame after
+its deadline. Its name is not enough, and its instructions depend on the release and the compiler.
 
 A node without pins has no open gate of its own: its devices, if it had any, are unguarded then,
 and the second process says so.
@@ -25,17 +25,17 @@ import struct
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
 
 from cluster.gate.deadlines import Deadlines, GateReader
-from cluster.gate.program import MAP_BYTES, Hook, program_bytes, program_name
+from cluster.gate.program import TCX_DROP, Hook, program_name
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, KernelError
+from hafw.errors import HafwError
 from hafw.kernel import bpf
 from hafw.lab.judges.overlap import Change, Span
 from hafw.lab.namespaces import enter
@@ -162,7 +162,8 @@ class DeviceWatch(threading.Thread):
         self._segments = tuple(config.nodes[node].segments)
         self._groups = config.groups
         self._lock = threading.Lock()
-        self._tags = {group.index: fresh_tags(group.index) for group in config.groups.values()}
+        self._proven: set[int] = set()
+        """The ids of the programs that have dropped a test frame."""
         self._spans: dict[str, list[Span]] = {name: [] for name in self._groups}
         self._was_open: set[str] = set()
         self.reason = ""
@@ -222,22 +223,10 @@ class DeviceWatch(threading.Thread):
         for _ in range(2):
             if not _is_up(probe, device):
                 return ""
-            why = _hooks_problem(self._paths, group_index, device, self._tags[group_index])
+            why = _hooks_problem(self._paths, group_index, device, self._proven)
             if not why:
                 return ""
         return f"{self._paths.node} {device}: {why}"
-
-
-def fresh_tags(group_index: int) -> dict[Hook, bytes]:
-    """The kernel's tags of this release's gate, from programs loaded for that and dropped."""
-    tags = {}
-    with bpf.closing(bpf.create_array("hafw_judge", MAP_BYTES)) as map_fd:
-        for hook in Hook:
-            code = program_bytes(hook, group_index, map_fd, always_pass=False)
-            name = program_name(hook, group_index, always_pass=False)
-            with bpf.closing(bpf.load_program(name, code)) as fd:
-                tags[hook] = bpf.program_info(fd).tag
-    return tags
 
 
 def _is_up(probe: socket.socket, device: str) -> bool:
@@ -250,10 +239,8 @@ def _is_up(probe: socket.socket, device: str) -> bool:
     return bool(flags & _IFF_UP)
 
 
-def _hooks_problem(
-    paths: NodePaths, group_index: int, device: str, tags: dict[Hook, bytes]
-) -> str:
-    """What is wrong with the hooks of a device of this thread's namespace; empty if nothing."""
+def _hooks_problem(paths: NodePaths, group_index: int, device: str, proven: set[int]) -> str:
+    """Return why a device of this thread's namespace is not gated, or an empty string."""
     try:
         ifindex = socket.if_nametoindex(device)
     except OSError:
@@ -265,16 +252,34 @@ def _hooks_problem(
             chain = bpf.query_tcx(ifindex, hook.value, device)
             if not chain:
                 return f"no program on hook {hook.word}"
-            pin = paths.bpf / f"prog-{group_index}-{hook.word}"
-            with bpf.closing(bpf.open_pin(pin)) as fd:
+            with bpf.closing(bpf.open_program(chain[0][0])) as fd:
                 program = bpf.program_info(fd)
-            if chain[0][0] != program.id:
-                return f"another program runs first on hook {hook.word}"
-            if program.tag != tags[hook] or page_id not in program.map_ids:
+                if page_id not in program.map_ids:
+                    return f"another program runs first on hook {hook.word}"
+                named = program.name == program_name(hook, group_index, always_pass=False)
+                if named and program.id in proven:
+                    continue
+                drops = named and _drops_when_closed(paths, group_index, hook, fd)
+            if drops:
+                proven.add(program.id)
+            elif drops is not None:
                 return f"the program on hook {hook.word} is not the gate"
-    except KernelError as error:
+    except HafwError as error:
         return str(error)
     return ""
+
+
+def _drops_when_closed(paths: NodePaths, group_index: int, hook: Hook, fd: int) -> bool | None:
+    """Test whether a program drops a frame. Return None if the gate is open, so that it may pass.
+
+    The gate counts the test frame among its drops."""
+    with closing(GateReader.open(paths)) as gate:
+        deadlines = gate.read(group_index)
+        if now_ns() < (deadlines.accept_ns if hook is Hook.IN else deadlines.announce_ns):
+            return None
+        if bpf.run_program(fd, bytes(64)).verdict == TCX_DROP:
+            return True
+        return False if gate.read(group_index) == deadlines else None
 
 
 def main() -> None:

@@ -2,7 +2,7 @@
 
 On a virtual MAC interface the gate drops packets itself. On other interfaces, such as tunnels, it
 cannot, because some packets are for the node itself. There the gate marks the packets that it
-would let in (`cluster.gate.open_mark_program`), and these rules give all others `SHUT_MARK`. A
+would let in (`cluster.gate.open_mark`), and these rules give all others `SHUT_MARK`. A
 packet with that mark is not forwarded and reaches no VIP. An interface without the gate program,
 such as one just created, is therefore closed.
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.gate.open_mark_program import GATE_OPEN_MARK as OPEN_MARK
 from cluster.gate.program import GATE_HANDOVER_MARK as GATE_MARK
+from cluster.gate.program import GATE_OPEN_MARK as OPEN_MARK
 from hafw.config.document import parse_document, validate
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig

@@ -1,0 +1,33 @@
+// The kernel's structures that programs on netfilter hooks read.
+//
+// Only the members in use are declared. libbpf looks up their offsets in the running kernel's BTF
+// when it loads a program (CO-RE).
+#pragma once
+
+#include "common.h"
+
+#define KERNEL_STRUCT __attribute__((preserve_access_index))
+
+// From linux/netfilter.h.
+#define NF_DROP      0
+#define NF_ACCEPT    1
+#define NFPROTO_IPV4 2
+
+struct net_device {
+	int ifindex;
+} KERNEL_STRUCT;
+
+struct nf_hook_state {
+	struct net_device *in;
+	struct net_device *out;
+} KERNEL_STRUCT;
+
+struct sk_buff {
+	unsigned char *head;
+	__u16 network_header;
+} KERNEL_STRUCT;
+
+struct bpf_nf_ctx {
+	const struct nf_hook_state *state;
+	struct sk_buff *skb;
+};
