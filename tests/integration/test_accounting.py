@@ -22,6 +22,7 @@ from hafw.accounting.flows import FlowReader
 from hafw.accounting.listening import Ends, LogGroup, take_counts
 from hafw.accounting.names import RuleNames
 from hafw.accounting.terms import SYSCTLS, read_report
+from hafw.conditions.services import COLLECTOR_UNREACHABLE
 from hafw.config.accounting import AccountingConfig
 from hafw.config.load import load_cluster
 from hafw.flow import SYNCD_PORT
@@ -299,7 +300,9 @@ def test_logs_filters_interim_records_and_a_dead_collector(site, tmp_path):
         assert site.ping(site.client, 6, SERVER[6], 5)
         wait_20s("an interim record", lambda: sum(f["reply_packets"] for f in lines(tmp_path)))
         wait_20s("a loss", lambda: report().counters["ipfix_left_out"])
-        assert report().alarms == ["collector ::1 port 4739: connection refused"]
+        assert report().conditions == [
+            COLLECTOR_UNREACHABLE(address="::1", port=4739, error="connection refused")
+        ]
         with site.socket(site.gateway, 6, socket.SOCK_DGRAM, "::1", 4739) as collector:
             wait_20s("the collector", lambda: not report().alarms)
             end_all(site)
@@ -386,7 +389,7 @@ def test_a_full_disk_keeps_a_reserve_and_the_file_says_what_it_lacks(tmp_path):
         with closing(LineFile(tmp_path / "f", "gw1", 1 << 30, 2)) as file:
             (tmp_path / "other").write_bytes(bytes(500_000))
             lost = sum(file.write(["x" * 1000] * 10) for _ in range(100))
-            assert "nearly full" in file.problem
+            assert "nearly full" in str(file.problem)
             (tmp_path / "era").write_bytes(bytes(90_000))
             (tmp_path / "other").unlink()
         found = [json.loads(line) for line in (tmp_path / "f").read_text().splitlines()]

@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from hafw.conditions.fitness import NO_CARRIER
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
 from tests.integration.running import Running, boottime_ns
@@ -41,8 +42,9 @@ def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):
         before, begun_ns = probes.snapshot(), boottime_ns()
         ip("hafw-sw", f"link set {node}-lan0 down")
         wait_for("the other is ACTIVE", lambda: cluster.holders() == [other], 1.0)
-        why = f"segment lan: no carrier on {lab.config.nodes[node].segments['lan'].device}"
-        assert any(why in alarm for alarm in cluster.leased(node).alarms)
+        dead = NO_CARRIER(segment="lan", interface=lab.config.nodes[node].segments["lan"].device)
+        assert dead in cluster.leased(node).conditions
+        why = dead.text
         wait_for(  # Its next heartbeat.
             "the other knows why",
             lambda: any(why in peer.reasons.values() for peer in cluster.leased(other).peers),

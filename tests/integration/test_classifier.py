@@ -345,7 +345,7 @@ def test_a_first_packet_that_is_merged_from_segments_is_judged_once(gateway, fam
 
 def test_the_old_code_answers_while_the_new_cannot_start(gateway):
     def alarms():
-        return [alarm for alarm in gateway.report().alarms if "previous code" in alarm]
+        return [at for at in gateway.report().conditions if at.code == "classifier_outdated"]
 
     def passes():
         server = gateway.server(4, CLOSED)

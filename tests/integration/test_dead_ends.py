@@ -79,7 +79,7 @@ def found(ruleset):
         ),
         (
             REJECT % "",
-            "ip filter FORWARD drops all new flows: take that rule out: nft -a list chain ip",
+            "ip filter FORWARD drops all new flows: nft -a list chain ip",
             (4,),
         ),
         (BARE % 'iifname "docker*" accept', "inet x f drops all new flows: nft 'add c", (4, 6)),

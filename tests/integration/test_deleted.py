@@ -10,6 +10,7 @@ from tests.integration.ct_traffic import both_ways
 from tests.integration.helper_world import OUTSIDE, dial, helper_world, listener
 from tests.integration.syncd_flows import mixed
 from tests.integration.waiting import wait_for
+from tests.support.conditions import codes
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +43,7 @@ def test_connections_survive_a_flush_of_the_table(carrying):
         assert second.counter("destroy_unknown") == 0
         status = first.status()
         assert status is not None
-        assert any("flushed" in alarm for alarm in status.alarms)
+        assert "conntrack_flushed" in codes(status)
         wait_for("a line in the log", lambda: "table_flushed" in first.log.read_text())
 
 

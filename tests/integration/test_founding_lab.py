@@ -1,5 +1,6 @@
 """A cluster is founded without a node that did not come, and the node is added when it does."""
 
+import json
 import re
 import shutil
 
@@ -42,8 +43,13 @@ def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
         wait_for(
             f"{node} says who is missing and what to do",
             lambda node=node: (  # type: ignore[misc]
-                "(missing: wit). If one cannot come, take it out of cluster.yaml"
-                in " ".join(hafwctl("status", "--node", node).stdout.split())
+                ("voters_unknown", {"peers": ["wit"]})
+                in [
+                    (row["code"], row["fields"])
+                    for row in json.loads(hafwctl("status", "--json", "--node", node).stdout)[
+                        "problems"
+                    ]
+                ]
             ),
         )
     assert cluster.holders() == []

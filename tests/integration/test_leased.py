@@ -24,12 +24,14 @@ from cluster.lease.events import VoterRecord
 from cluster.lease.wire import Codec, Envelope, Heard, Prepare, Promise, derive_key
 from cluster.leased.voters_file import write_voters
 from cluster.refusals import LEASED
+from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
 from hafw.config.load import load_cluster
 from hafw.human import make_epoch
 from hafw.kernel.netns import entered
 from hafw.lab.patience import Patience
 from hafw.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from tests.integration.given import start_given
+from tests.support.conditions import codes
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 CONFIG = """
@@ -335,8 +337,8 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
     for reason in ("truncated", "bad_magic", "wrong_version", "oversize", "wrong_cluster"):
         assert daemon.counter(reason, 20) == 20, reason
     assert daemon.counter("bad_tag", 40) == 40
-    newer = "gw1 runs a newer hafw, whose heartbeats this one cannot read (version 7, here 2)"
-    assert any(alarm.startswith(newer) for alarm in daemon.status().alarms)
+    newer = HEARTBEAT_VERSION_DIFFERS(peer="gw1", newer=True, version=7, own_version=2)
+    assert newer in daemon.status().conditions
 
     # Now with the key: a node of no cluster, this node's own id, and an old session of gw1.
     for sender, session in ((33, 5), (9, 6)):
@@ -345,7 +347,7 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
         for seq in range(20):
             daemon.send(as_other.seal(msgspec.structs.replace(envelope, session=session, seq=seq)))
     assert daemon.counter("unknown_sender", 20) == daemon.counter("own_id_heard", 20) == 20
-    assert "duplicate_node" in [at.code for at in daemon.status().conditions]
+    assert "duplicate_node" in codes(daemon.status())
     daemon.prove()
     daemon.send(replay := daemon.envelope(heard=[]))
     for _ in range(300):  # More than are told apart by their bytes alone.
@@ -393,8 +395,7 @@ def test_two_machines_with_one_id_have_an_alarm_each(bed):
         for daemon in both:
             daemon.wait_socket()
             assert daemon.counter("own_id_heard", 5) >= 5
-            (alarm,) = [a for a in daemon.status().alarms if "machine runs as node" in a]
-            assert "both may be ACTIVE" in alarm
+            assert codes(daemon.status()).count("duplicate_node") == 1
             assert daemon.refusals() == {"own_id_heard": 1}
     finally:
         for daemon in both:
@@ -443,7 +444,7 @@ def test_node_that_cannot_write_its_era_runs_and_does_not_vote(bed):
         time.sleep(RESTART_WAIT_S + 0.3)
         status = daemon.status()
         assert not status.may_vote
-        assert "does not vote" in status.alarms[0]
+        assert codes(status)[0] == "era_file_unwritable"
         assert status.counters["era_write_failed"] >= 1
     finally:
         daemon.end(signal.SIGKILL)
@@ -458,7 +459,7 @@ def test_state_that_is_removed_under_it_is_there_for_the_next_start(daemon):
         assert not patience.is_over, daemon.log_file.read_text()
         time.sleep(0.01)
     assert {name: (folder / name).read_bytes() for name in was} == was
-    while not any("somebody removed" in alarm for alarm in daemon.status().alarms):
+    while "state_files_restored" not in codes(daemon.status()):
         assert not patience.is_over
         time.sleep(0.01)
 
@@ -504,7 +505,7 @@ def test_voters_file_that_is_missing_is_lost_only_if_there_has_been_one(bed, era
             assert (folder / "era").read_text() == f"{turn} voters\n"
             status = running.status()
             assert (status.voters_lost, status.voters_id) == (lost, int(lost))
-            assert any("lost its voters file" in alarm for alarm in status.alarms) is lost
+            assert ("voters_file_lost" in codes(status)) is lost
         finally:
             running.end(signal.SIGKILL)
 

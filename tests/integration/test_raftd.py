@@ -18,11 +18,13 @@ import pytest
 from cluster.raft.journal import parse
 from cluster.raft.state import AddToken, Join, Leave, Move, RecordMove, SetMemberState, hash_token
 from cluster.raft.wire import Part, Wire, encode_message
+from hafw.conditions.keys import OTHER_KEYS
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.messages import ProposeReply, RaftStatus
 from tests.integration.raft_world import KEY, Member, World, raft_world
 from tests.integration.waiting import wait_15s as wait_for
+from tests.support.conditions import codes
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -147,7 +149,7 @@ def test_without_a_quorum_it_is_read_only_and_says_so(world):
     world["wit"].stop(signal.SIGKILL)
     gw1 = world["gw1"]
     wait_for("no leader", lambda: gw1.must().read_only)
-    wait_for("the alarm", lambda: any("read-only" in alarm for alarm in gw1.must().alarms))
+    wait_for("the alarm", lambda: "raft_no_leader" in codes(gw1.must()))
     assert has(gw1, command), "what was agreed can still be read"
     reply = gw1.propose(move(epoch(world)))
     refused = "there is no Raft leader: everything is read-only"
@@ -212,8 +214,8 @@ def test_a_removed_folder_is_an_alarm_and_what_it_says_mends_it(world):
     command = record(world, world["gw1"])
     wait_for("gw2 goes on in memory", lambda: has(gw2, command))
     time.sleep(1.5)  # It would have written by now that this is committed.
-    alarm = f"somebody removed the journal in {gw2.folder}"
-    assert [alarm in text for text in gw2.must().alarms] == [True]
+    [alarm] = gw2.must().conditions
+    assert (alarm.code, alarm.fields["directory"]) == ("raft_journal_removed", str(gw2.folder))
     gw2.stop()
     gw2.start()
     wait_for("gw2 has fetched it", lambda: gw2.status() is not None and has(gw2, command))
@@ -231,9 +233,9 @@ def test_a_wrong_key_is_a_stranger(world):
     wait_for("it has no leader", lambda: wit.status() is not None and wit.must().read_only)
     assert not any(peer.connected for peer in wit.must().peers)
     assert world.leader([world["gw1"], world["gw2"]]) is not None
-    said = "witness wit has other keys than the other nodes"
+    wrong = OTHER_KEYS(peer="wit", witness=True, daemon="raftd")
     wait_for("all say whose key is wrong", lambda: all(
-        any(alarm.startswith(said) for alarm in member.must().alarms)
+        wrong in member.must().conditions
         for member in world.members.values()
     ))  # fmt: skip
     wit.stop()

@@ -7,13 +7,14 @@ import pytest
 from cluster.raft.daemon import DIFFERS_ALARM_S, DUTY_S
 from tests.integration.raft_world import CONFIG, raft_world
 from tests.integration.waiting import wait_15s as wait_for
+from tests.support.conditions import codes
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 def differs(member):
     status = member.status()
-    return status is not None and any("differs" in alarm for alarm in status.alarms)
+    return "raft_config_differs" in codes(status)
 
 
 def test_not_of_a_node_that_waited_for_the_others_but_of_one_with_another_file(tmp_path):

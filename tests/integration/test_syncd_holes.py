@@ -1,6 +1,5 @@
 """Flows that come and go when nobody speaks for them, and replicas that a kernel drops itself."""
 
-import re
 import signal
 import time
 from functools import partial
@@ -47,8 +46,8 @@ def test_flows_that_lose_their_mark_to_somebody_else_are_told_of(tmp_path):
         assert not any(gw1.kernel.execute(unmarked))
         (alarm,) = wait_for("an alarm", lambda: alarms(gw1))  # Until the next refresh.
         # (Fewer if a refresh was under way.)
-        assert re.match("group main: [1-3] flows left it unheard", alarm)
-        assert "without a mask" in alarm
+        assert (alarm.code, alarm.fields["group"]) == ("flows_lost_mark", "main")
+        assert 1 <= alarm.fields["count"] <= 3
         wait_for("no alarm", lambda: not alarms(gw1))
 
 
@@ -77,7 +76,7 @@ def test_a_refresh_of_a_large_table_is_through_in_a_third_of_the_hold(tmp_path):
 def alarms(gateway):
     status = gateway.status()
     assert status is not None
-    return status.alarms
+    return status.conditions
 
 
 def test_replicas_that_the_kernel_drops_by_itself_come_back(pair):

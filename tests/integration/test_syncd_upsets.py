@@ -24,9 +24,11 @@ def clear_marks(gateway, flows):
     assert not any(gateway.kernel.execute(updates))
 
 
-def alarmed(pair, number, part):
+def alarmed(pair, number, code, **fields):
     status = pair[number].status()
-    return status is not None and any(part in alarm for alarm in status.alarms)
+    return status is not None and any(
+        at.code == code and fields.items() <= at.fields.items() for at in status.conditions
+    )
 
 
 def test_a_leased_that_was_silent_for_a_moment_costs_what_happened_meanwhile(pair):
@@ -61,7 +63,7 @@ def test_a_replica_whose_mark_is_cleared_has_it_again_and_it_is_said(pair):
     clear_marks(gw2, 8)
     wait_for("the marks are there again", lambda: set(groups(pair, 2).values()) == {1})
     assert gw2.counter("replica_marks_restored") > 0
-    assert alarmed(pair, 2, "the ct mark of")
+    assert alarmed(pair, 2, "replica_marks_restored")
     pair.lead(2, 2)
     gw2.wait_synced()
     gw1.wait_synced()
@@ -81,7 +83,7 @@ def test_a_mark_that_was_cleared_unheard_is_set_again_by_the_takeover(pair):
     gw2.signal(signal.SIGCONT)
     gw2.wait_synced()
     wait_for("the marks are there again", lambda: set(groups(pair, 2).values()) == {1})
-    assert alarmed(pair, 2, "8 flows had lost their ct mark before this node took over")
+    assert alarmed(pair, 2, "flow_marks_restored", count=8)
     gw1.wait_synced()
     pair.wait_equal(2, 1)
     assert len(gw1.table()) == 8

@@ -73,7 +73,7 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
         row = members(active)[backup]
         assert (row["state"], row["votes"], row["voting"]) == ("left", False, "")
         notes = json.loads(hafwctl("status", "--node", backup, "--json").stdout)["notes"]
-        assert any("this node does not vote" in note["note"] for note in notes)
+        assert "not_a_voter" in [note["code"] for note in notes]
 
         token = hafwctl("cluster", "token", "--node", active).stdout.strip()
         said = told("node", "join", "--node", backup, token).splitlines()
