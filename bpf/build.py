@@ -6,9 +6,9 @@ place. The environment variable CLANG names another compiler.
 
 from __future__ import annotations
 
-import os  # noqa: TID251
+import os
 import shutil
-import subprocess  # noqa: TID251
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path

@@ -37,7 +37,9 @@
 #define IP6_OFFSET          0xfff8
 #define IPV4_PLAIN          0x45 // The first byte of a header: version 4, no options.
 
-// The key of a flow in one direction. An IPv4 tuple uses the first 16 bytes, and the rest is zero.
+#define IPV4_TUPLE_BYTES 16
+
+// The key of a flow in one direction. An IPv4 tuple is padded with zeros.
 struct tuple {
 	// The bytes protocol, family, 0, 0. They are stored as one word because the hash function
 	// reads them as one, and a load that spans several recent stores stalls the CPU.
@@ -96,7 +98,7 @@ _Static_assert(sizeof(struct tuple_counter) == 12, "COUNTER_BYTES");
 // The known tuples of each family, with the index of their flow in page.flows.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(key_size, offsetof(struct tuple, ip4.zero));
+	__uint(key_size, IPV4_TUPLE_BYTES);
 	__type(value, __u32);
 } known4 SEC(".maps");
 

@@ -104,6 +104,8 @@ def prepare_node(
             changes.append("pinned a shut gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
             changes.append("UNSAFE: the gate never drops from now on (drill)")
+        if gate.upgrade_programs(paths):
+            changes.append("replaced the gate's programs")
         changes += _update_own_gate(config, node_name, paths, always_pass=gate_always_pass)
         changes += _block_renamed(config, node_name, paths, devices)
         found = _observe(paths, wanted, devices, always_pass=gate_always_pass)
