@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, assert_never
 from msgspec.structs import replace
 
 from cluster.errands import Errands
-from cluster.gate.announce import Announcer, announced_ports
 from cluster.gate.attach import attached
 from cluster.gate.deadlines import GateWriter
 from cluster.gate.watch import GateWatch
@@ -66,7 +65,7 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.realtime import Collector, Punctuality, be_helper, make_realtime, read_clocks
-from cluster.leased.sockets import LinkSockets, Recent
+from cluster.leased.sockets import AnnouncementSender, LinkSockets, Recent
 from cluster.leased.standing_file import read_standing
 from cluster.leased.status import GateFacts, in_words, leased_status
 from cluster.leased.terms import Terms
@@ -75,6 +74,7 @@ from cluster.machine.upstream import plan_checks
 from cluster.machine.upstream_io import UpstreamSockets
 from cluster.machine.watch import MachineWatch
 from cluster.refusals import LEASED, Refusals
+from hafw.attraction import group_interfaces, node_methods
 from hafw.conditions import Condition
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
 from hafw.conditions.model import accept
@@ -194,15 +194,14 @@ class Leased:
             self._gate = self._open_gate(node_name)
             followed = [group.index for group in config.followed_groups(node_name).values()]
             self._roles = Terms(self._gate, self._paths, followed)
-            devices = [
-                (group.index, port.ifname)
-                for name, group in config.groups.items()
-                for port in announced_ports(config, name, node_name)
-            ]
+            devices = [(at.group_index, at.name) for at in group_interfaces(config, node_name)]
             self._gate_watch = GateWatch(self._paths, self._gate, devices, self._executor)
             self._machine = MachineWatch(Needs.from_config(config, node_name), self._executor)
+        frames = {
+            name: at.announcements(node) for name, at in node_methods(config, node_name).items()
+        }
         self._announcers = {
-            group.index: Announcer(announced_ports(config, name, node_name))
+            group.index: AnnouncementSender(frames.get(name, {}))
             for name, group in config.groups.items()
         }
         self._balanced = {g.index: g for g in config.groups.values() if g.is_balanced}
@@ -248,14 +247,13 @@ class Leased:
     def _open_gate(self, node_name: str) -> GateWriter:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
         gate = GateWriter.open(self._paths)  # StateError: no bpffs, private mount, no map.
-        for name, group in self._config.groups.items():
-            for port in announced_ports(self._config, name, node_name):
-                # A device that is missing or down lets nothing in: its segment is dead.
-                if is_up(port.ifname) and not attached(self._paths, port.ifname):
-                    raise StateError(
-                        f"{port.ifname} of group {name} (index {group.index}) is up, but its "
-                        f"gate is not attached; prepare the node first (hafwd does it at start)"
-                    )
+        for device in group_interfaces(self._config, node_name):
+            # A device that is missing or down lets nothing in: its segment is dead.
+            if is_up(device.name) and not attached(self._paths, device.name):
+                raise StateError(
+                    f"{device.name} of group {device.group} (index {device.group_index}) is up, "
+                    "but its gate is not attached; prepare the node first (hafwd does it at start)"
+                )
         return gate
 
     def _make_core(self, node_name: str) -> LeaseCore:

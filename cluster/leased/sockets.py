@@ -1,6 +1,6 @@
-"""The UDP sockets of the lease loop. Shell.
+"""The sockets of the lease loop: UDP for heartbeats, packet sockets for announcements. Shell.
 
-Each link and segment has its own socket, bound to its device, so that the routing table cannot
+Each link and segment has its own UDP socket, bound to its device, so that the routing table cannot
 move a heartbeat to another path. A datagram for all nodes is sent by multicast (switches always
 flood 224.0.0.0/24) and by unicast to each peer (some networks drop multicast). A datagram for one
 peer is sent by unicast. `cluster.leased.heartbeat_paths` chooses the paths.
@@ -12,6 +12,7 @@ recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
 from __future__ import annotations
 
 import ctypes
+import errno
 import ipaddress
 import socket
 import struct
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 
 from cluster.errands import Errands
+from cluster.lease.group import AnnounceQueue
 from cluster.lease.wire import DATAGRAM_BYTES_MAX
 from cluster.leased.heartbeat_paths import PathPlan, Turns
 from cluster.leased.meters import FirstCopy
@@ -221,3 +223,67 @@ class Recent:
         self._order.append(datagram)
         if len(self._order) > RECENT_MAX:
             self._known.pop(self._order.popleft(), None)
+
+
+class AnnouncementSender:
+    """A sender of one group's announcements, in batches. `frames` has them by interface.
+
+    Sending a frame takes about 10 us. The gate drops the frames after the announce deadline, so a
+    late announcement from a node that has lost its lease does no harm.
+    """
+
+    def __init__(self, frames: dict[str, list[bytes]]) -> None:
+        self._queue = AnnounceQueue(frames)
+        self._sockets: dict[str, socket.socket] = {}
+        self._bound: set[str] = set()
+        self.refused = 0
+        """The number of frames that the kernel refused, because of a closed gate or a missing
+        device.
+        """
+
+    @property
+    def pending(self) -> bool:
+        """Whether some frames of the current announcement have not been sent yet."""
+        return self._queue.pending
+
+    def announce(self) -> int:
+        """Start an announcement of all frames, and send its first batch unless one is in progress.
+
+        Return the number of frames that were sent. This never blocks and never raises.
+        """
+        begun = self.pending
+        self._queue.start()
+        return 0 if begun else self.go_on()
+
+    def go_on(self) -> int:
+        """Send the next batch of frames, and return how many of them the kernel accepted."""
+        sent = 0
+        for ifname, frame in self._queue.take():
+            try:
+                self._socket(ifname).send(frame)
+                sent += 1
+            except OSError as error:
+                self.refused += 1
+                if error.errno not in (errno.ENOBUFS, errno.EAGAIN, errno.ENETDOWN):
+                    # The device was recreated, so bind again. Closing the socket would wait for an
+                    # RCU grace period.
+                    self._bound.discard(ifname)
+        return sent
+
+    def close(self) -> None:
+        """Close the packet sockets."""
+        self._bound.clear()
+        while self._sockets:
+            self._sockets.popitem()[1].close()
+
+    def _socket(self, ifname: str) -> socket.socket:
+        """Return the packet socket for a device, after creating and binding it if necessary."""
+        if ifname not in self._bound:
+            if not index_of(ifname):
+                raise OSError(errno.ENODEV, ifname)
+            if ifname not in self._sockets:
+                kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+                self._sockets[ifname] = socket.socket(socket.AF_PACKET, kind, 0)
+            self._sockets[ifname].bind((ifname, 0))  # With protocol 0 it never receives.
+            self._bound.add(ifname)
+        return self._sockets[ifname]

@@ -1,9 +1,10 @@
 """What a gateway needs in order to forward, and the check of what is missing. Pure.
 
-For each group that the node is a candidate for, it needs the interfaces of the segments with its
-own addresses, the virtual MAC interfaces with their VIPs, and forwarding for the IP versions of
-the VIPs. The input is a dump of rtnetlink, then each notification. hafwd repairs the virtual MAC
-interfaces (`hafw.node.machine.devices`); the system or an operator must repair the rest.
+For each group that the node is a candidate for, it needs forwarding for the IP versions of the
+VIPs, and what the group's method asks for (`hafw.attraction`): the segments' interfaces with the
+node's own addresses, and the group's interfaces with their VIPs. The input is a dump of rtnetlink,
+then each notification. hafwd repairs the group's interfaces (`hafw.node.machine.devices`); the
+system or an operator must repair the rest.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import msgspec
 
+from hafw.attraction import group_interfaces, node_methods
+from hafw.attraction.model import eui64_link_local
 from hafw.conditions import Condition, fitness
 from hafw.config.model import ClusterConfig
-from hafw.config.virtual_devices import virtual_devices, virtual_link_local
 from hafw.kernel.rtnetlink import (
     ALL_DEVICES,
     AddressMessage,
@@ -84,25 +86,22 @@ class Needs(msgspec.Struct, frozen=True):
         node = config.nodes[node_name]
         segments = {name: port.device for name, port in node.segments.items()}
         groups = [group for group in config.groups.values() if node_name in group.order]
-        ports = []
-        for group in groups:
-            for name in group.segments:
-                # An IP version without a VIP needs no address, and IPv6 addresses are easily lost.
-                next_hop = name in group.own_next_hop
-                used = group.families if next_hop else {vip.version for vip in group.vips[name]}
-                own = _addresses(
-                    str(at) for at in node.segments[name].addresses if at.version in used
-                )
-                ports.append(
-                    Port(
-                        segments[name],
-                        group.index,
-                        own,
-                        virtual=False,
-                        next_hop=next_hop,
-                        segment=name,
-                    )
-                )
+        ports = [
+            Port(
+                ingress.own_interface,
+                config.groups[name].index,
+                _addresses(
+                    str(at)
+                    for at in node.segments[segment].addresses
+                    if at.version in ingress.required_families
+                ),
+                virtual=False,
+                next_hop=ingress.next_hop,
+                segment=segment,
+            )
+            for name, method in node_methods(config, node_name).items()
+            for segment, ingress in method.ingress(node).items()
+        ]
         ports += [
             Port(
                 device.name,
@@ -112,7 +111,7 @@ class Needs(msgspec.Struct, frozen=True):
                 mac=bytes.fromhex(device.mac.replace(":", "")),
                 parent=device.parent,
             )
-            for device in virtual_devices(config, node_name)
+            for device in group_interfaces(config, node_name)
         ]
         by_role = frozenset(
             route.to.version
@@ -233,7 +232,7 @@ class Machine:
         ]
         for port in self._needs.ports:
             if port.parent and port.parent not in links:
-                continue  # The segment is dead, and hafwd cannot make the virtual MAC device.
+                continue  # The segment is dead, and hafwd cannot make the group's interface.
             found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
         return tuple(found)
 
@@ -280,5 +279,5 @@ class Machine:
             return  # A missing address is reported already, and IPv6 may be off altogether.
         wanted = any(len(octets) == 16 for octets, _ in port.addresses)
         if wanted and not any(octets.startswith(_LINK_LOCAL) for octets, _ in held):
-            at = f"{virtual_link_local(link.mac.hex(':'))}/64"
+            at = f"{eui64_link_local(link.mac.hex(':'))}/64"
             yield fitness.LINK_LOCAL_MISSING(interface=port.device, address=at)

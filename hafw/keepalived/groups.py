@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from hafw.config.virtual_devices import virtual_link_local
+from hafw.attraction.model import eui64_link_local
 from hafw.keepalived.members import Member
 from hafw.keepalived.names import NAME_LENGTH_MAX, group_name, unused
 from hafw.keepalived.plan import Group
@@ -199,7 +199,7 @@ class _Vips:
         return False
 
     def leave_link_locals(self, bundle: _Bundle, vrid: int) -> None:
-        made = virtual_link_local(f"00:00:5e:00:01:{vrid:02x}")
+        made = eui64_link_local(f"00:00:5e:00:01:{vrid:02x}")
         why = "hafw makes the link-local address"
         for vip in self._link_locals[bundle]:
             what = f"VIP {vip.address}"

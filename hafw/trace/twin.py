@@ -18,9 +18,8 @@ from ipaddress import ip_interface
 from itertools import pairwise
 from pathlib import Path
 
-from hafw.config.gated_devices import judged_devices
+from hafw.attraction import gated_device_groups, group_interfaces
 from hafw.config.model import ClusterConfig
-from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
@@ -120,7 +119,7 @@ class Twin:
         self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
         _rename_fallback_devices(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
-        self.virtual = {device.name: device for device in virtual_devices(cluster, node)}
+        self.virtual = {device.name: device for device in group_interfaces(cluster, node)}
         self.devices: dict[str, DeviceState] = {}
         self.names: dict[int, str] = {}
         self._macs: dict[str, bytes] = {}
@@ -175,7 +174,7 @@ class Twin:
             code = ask(self._netlink, _LINK, link_header(1, uapi.IFF_UP))
         elif name in self.virtual:
             parent = u32(uapi.IFLA_LINK, _index(device.parent_ifindex))
-            code = ask(self._netlink, _LINK, link + parent + link_info("macvlan"))
+            code = ask(self._netlink, _LINK, link + parent + link_info(self.virtual[name].kind))
         else:
             peer = link_header() + named + u32(uapi.IFLA_MTU, 65535)
             peer += u32(uapi.IFLA_NET_NS_FD, int(self._far.name))
@@ -213,7 +212,7 @@ class Twin:
         `at_the_end` is the rule for packets that have passed all other input or postrouting
         chains. `more` is further nft text to load.
         """
-        judged = judged_devices(self.cluster, self.node)
+        judged = gated_device_groups(self.cluster, self.node)
         gate = "".join(f'iifname "{name}" meta mark set {GATE_OPEN_MARK};' for name in judged)
         chains = chain("prerouting", FIRST, gate)
         chains += "".join(chain(hook, LAST, at_the_end) for hook in ("input", "postrouting"))

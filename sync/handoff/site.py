@@ -7,8 +7,8 @@ from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
+from hafw.attraction import attraction_method, gated_device_groups
 from hafw.config.balance import segments_without_ipv4_handoff, why_ipv4_stays
-from hafw.config.gated_devices import judged_devices
 from hafw.config.model import ClusterConfig
 from sync.handoff.programs import SEGMENTS_MAX
 
@@ -17,7 +17,7 @@ PATIENCE_BEATS = 50
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A segment of a balanced group, with this node's real and virtual MAC devices on it."""
+    """A segment of a balanced group, with this node's own device and the group's on it."""
 
     device: str
     virtual: str
@@ -58,17 +58,17 @@ class Site:
         }
         """The names of the links of each other candidate, by node id."""
         names = sorted(group.vips)[:SEGMENTS_MAX]
-        judged = judged_devices(config, node_name)
+        judged = gated_device_groups(config, node_name)
         outside = segments_without_ipv4_handoff(config, node_name, group)
         self.ipv4_stays = why_ipv4_stays(outside)
         self.routes_may_differ = bool(config.may_differ.routes) or any(
             each.routes or each.addresses for each in config.groups.values()
         )
+        ingress = attraction_method(config, group_name).ingress(node)
         self.segments: list[Segment] = []
         for name in names:
-            port = node.segments[name]
-            inside = name not in outside
-            segment = Segment(port.device, group.device(name), port.device in judged, inside)
+            own = ingress[name].own_interface
+            segment = Segment(own, ingress[name].interface, own in judged, name not in outside)
             self.segments.append(segment)
         self.neighbours = [
             Neighbour(peer.id, name, node.segments[name].device, address.ip)

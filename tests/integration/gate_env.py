@@ -16,8 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.gate.announce import Announcer, announced_ports
 from cluster.gate.deadlines import GateReader, GateWriter
+from cluster.leased.sockets import AnnouncementSender
+from hafw.attraction import attraction_method
 from hafw.config.load import load_cluster
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
@@ -205,11 +206,16 @@ class GateNet:
                 with self.inside(node):
                     teardown_node(self.config, node)
 
+    def announcer(self, node):
+        """Return a sender of the announcements of the group `main` on a node."""
+        method = attraction_method(self.config, "main")
+        return AnnouncementSender(method.announcements(self.config.nodes[node]))
+
     def announce(self, node):
         """How many frames were sent."""
         with (
             self.inside(node),
-            closing(Announcer(announced_ports(self.config, "main", node))) as by,
+            closing(self.announcer(node)) as by,
         ):
             return by.announce()
 

@@ -10,9 +10,9 @@ from ipaddress import IPv4Address
 import pytest
 
 from cluster.errands import Errands
-from cluster.gate.announce import AnnouncedPort, Announcer
 from cluster.leased.heartbeat_paths import PathPlan
-from cluster.leased.sockets import LinkSockets
+from cluster.leased.sockets import AnnouncementSender, LinkSockets
+from hafw.attraction.virtual_mac import arp_frames
 from hafw.kernel.netns import empty_namespace, entered
 
 pytestmark = pytest.mark.integration
@@ -50,8 +50,8 @@ def test_a_path_leaves_and_joins_its_group_beside_the_loop():
 
 
 def test_announcements_keep_their_socket():
-    port = AnnouncedPort("a0", "00:00:5e:00:01:01", (IPv4Address("192.0.2.254"),))
-    with closing(Announcer([port])) as announcer:
+    frames = arp_frames("00:00:5e:00:01:01", IPv4Address("192.0.2.254"))
+    with closing(AnnouncementSender({"a0": frames})) as announcer:
         assert announcer.announce() == 2
         first = announcer._sockets["a0"]
         ip("link del a0\n")

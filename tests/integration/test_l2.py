@@ -11,9 +11,9 @@ from ipaddress import IPv6Address
 
 import pytest
 
-from cluster.gate.mld import report_frames, solicited_node
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.sockets import LinkSockets
+from hafw.attraction.virtual_mac import report_frames, solicited_node
 from tests.integration.gate_env import LINK_LOCAL, MAC, VIP4, VIP6, Renewal, Sniffer, built_net
 from tests.integration.waiting import wait_5s as wait_for
 

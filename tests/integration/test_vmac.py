@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster.gate.announce import Announcer, announced_ports
 from hafw.node.machine.setup import prepare_node
 from tests.integration.gate_env import (
     GROUP,
@@ -90,7 +89,7 @@ def test_announcements_correct_a_host_s_neighbour_entry(both, address):
 
 def test_an_announcer_outlives_its_device(both):
     with both.inside("gw1"), Renewal(both.paths("gw1")):
-        announcer = Announcer(announced_ports(both.config, "main", "gw1"))
+        announcer = both.announcer("gw1")
         assert announcer.announce() == 14
         both.ip("gw1", f"link del {DEVICE}")
         assert announcer.announce() == 7

@@ -154,8 +154,8 @@ def _device_variables(site: Site) -> dict[str, list[str]]:
 
 def _differences(files: _Files, site: Site, group_name: str) -> Iterator[tuple[Line, str]]:
     """Yield the rules whose result for a later packet depends on how the packet arrived."""
-    group, variables = site.cluster.groups[group_name], _device_variables(site)
-    pairs = [(group.device(segment), site.device(segment)) for segment in group.vips]
+    variables = _device_variables(site)
+    pairs = [(at.name, at.parent) for at in site.group_interfaces if at.group == group_name]
     for line, text in files.later_packets():
         if _MAC.search(text):
             yield line, _MAC_REASON

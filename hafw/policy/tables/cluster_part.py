@@ -5,7 +5,7 @@ first_packets   Drops new flows during a handover, and writes group and node int
                 Its type is nat, so the kernel calls it only for the first packet of a flow.
 forward         Before the policy's rules: selects conntrack events
                 (`hafw.policy.tables.event_masks`), accepts established flows, and drops packets
-                that are untracked, invalid, or new and not sent to a virtual MAC.
+                that are untracked, invalid, or new and not sent to a group.
 to_own_mac      Drops packets of another gateway's flows, even established ones.
 input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
                 VIP go to `hafw.policy.tables.vip_part`. A flow that ends here is local: its
@@ -66,7 +66,7 @@ def cluster_part(table: TableWriter, site: Site) -> None:
     """Add the chain first_packets and the cluster's own leading rules of input and output."""
     for name in COUNTERS:
         table.counter(name)
-    virtual = sorted({d for segment in site.segments for d in site.virtual_devices(segment)})
+    virtual = sorted(at.name for at in site.group_interfaces)
     table.set("virtual", "ifname", virtual)
     own = [site.device(segment) for segment in site.segments]
     links = [config.device for config in site.node.links.values()]
@@ -89,7 +89,7 @@ def _add_first_packet_rules(table: TableWriter, site: Site) -> None:
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)
-        devices = sorted(group.device(s) for s in group.vips if s in site.node.segments)
+        devices = sorted(at.name for at in site.group_interfaces if at.group_index == group.index)
         devices += sorted(
             name for name, index in site.marked_devices.items() if index == group.index
         )
@@ -166,9 +166,8 @@ def _mark_synproxy_flows(table: TableWriter, site: Site) -> None:
     replicated.
     """
     for group in site.groups.values():
-        devices = [
-            site.device(s) for s in site.segments if site.virtual_devices(s) == [group.device(s)]
-        ]
+        shared = {s for other in site.groups.values() if other is not group for s in other.vips}
+        devices = [site.device(s) for s in group.vips if s not in shared]
         if devices:
             mark = hafw_mark(group.index, site.node.id, site.node.id)
             table.rule(

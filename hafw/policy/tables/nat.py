@@ -308,7 +308,7 @@ def _add_hairpin_rules(table: TableWriter, site: Site) -> None:
             if vips and neighbours:
                 table.rule(
                     "nat_postrouting",
-                    iifname(group.device(segment)),
+                    iifname(site.ingress[name][segment].interface),
                     oifname(site.device(segment)),
                     ct_status_has("dnat"),
                     neighbours,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
-from hafw.config.gated_devices import judged_devices
+from hafw.attraction import gated_device_groups, node_methods
 from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
 from hafw.config.segments import segment_ways
 from hafw.errors import RefusedError
@@ -18,13 +18,6 @@ from hafw.policy.tables.rule_names import RuleNames
 
 Ip = IPv4Address | IPv6Address
 Net = IPv4Network | IPv6Network
-
-
-def virtual_link_local(vrid: int) -> IPv6Address:
-    """Return the IPv6 link-local address of the virtual MAC 00:00:5e:00:01:VRID (modified
-    EUI-64).
-    """
-    return IPv6Address(f"fe80::200:5eff:fe00:1{vrid:02x}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +50,13 @@ class Site:
         self.groups: dict[str, GroupConfig] = {
             name: group for name, group in cluster.groups.items() if node_name in group.order
         }
+        self._methods = node_methods(cluster, node_name)
+        self.ingress = {name: at.ingress(self.node) for name, at in self._methods.items()}
+        """Where each group's packets arrive, by group name and segment."""
+        self.group_interfaces = [
+            interface for at in self._methods.values() for interface in at.interfaces(self.node)
+        ]
+        """The interfaces that hafwd creates for this node's groups."""
         self._services: dict[str, Service] = {}
         self.lists = AddressSets(policy)
         self.names = RuleNames(policy, cluster)
@@ -64,7 +64,7 @@ class Site:
             ("destroy",) if cluster.accounting and cluster.accounting.flows else ()
         )
         """The conntrack events that every forwarded flow must report."""
-        self.marked_devices: dict[str, int] = judged_devices(cluster, node_name)
+        self.marked_devices: dict[str, int] = gated_device_groups(cluster, node_name)
         """The interfaces on which the gate only marks packets, each with the index of its
         group.
         """
@@ -79,8 +79,8 @@ class Site:
         return self.node.segments[segment].device
 
     def virtual_devices(self, segment: str) -> list[str]:
-        """Return the virtual MAC interfaces on a segment, where packets to be forwarded arrive."""
-        return [g.device(segment) for g in self.groups.values() if segment in g.vips]
+        """Return the groups' interfaces on a segment, where packets to be forwarded arrive."""
+        return [at.name for at in self.group_interfaces if at.segment == segment]
 
     def ingress_devices(self, places: Iterable[str]) -> list[str]:
         """Return the interfaces on which packets from these places arrive to be forwarded for a
@@ -113,7 +113,7 @@ class Site:
         """Return the IP versions that a group forwards for a segment or an entry of `devices`."""
         if place in self.cluster.devices:
             return {4, 6} if self.cluster.devices[place].group == group else set()
-        if place in self.groups[group].own_next_hop:
+        if place in self.ingress[group] and self.ingress[group][place].next_hop:
             return {4, 6}
         return {vip.version for vip in self.groups[group].vips.get(place, [])}
 
@@ -176,17 +176,15 @@ class Site:
         }
 
     def all_vips(self, family: int) -> list[Ip]:
-        """Return all VIPs of one IP version in this node's groups, with virtual link-local
-        addresses.
-        """
+        """Return the VIPs and implicit addresses of one IP version in this node's groups."""
         found: list[Ip] = [
             vip
             for group in self.groups.values()
             for segment in group.vips
             for vip in self.vips(group, segment, family)
         ]
-        if family == 6:
-            found += [virtual_link_local(group.vrid) for group in self.groups.values()]
+        for method in self._methods.values():
+            found += [at for at in method.implicit_addresses() if at.version == family]
         return sorted(set(found), key=int)
 
     def networks(self, segment: str) -> list[Net]:

@@ -6,10 +6,16 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.gate.announce import AnnouncedPort, announced_ports, arp_frames, na_frame, port_frames
-from cluster.gate.mld import report_frames, solicited_node
+from hafw.attraction import node_methods
+from hafw.attraction.model import eui64_link_local
+from hafw.attraction.virtual_mac import (
+    announcement_frames,
+    arp_frames,
+    na_frame,
+    report_frames,
+    solicited_node,
+)
 from hafw.config.load import load_cluster
-from hafw.config.virtual_devices import virtual_link_local
 
 MAC = "00:00:5e:00:01:2a"
 RAW = bytes.fromhex("00005e00012a")
@@ -95,22 +101,20 @@ def test_no_listener_report_without_an_address():
 
 def test_a_port_announces_each_vip_and_listens_for_the_link_local_address_too():
     four, six = IPv4Address("192.0.2.254"), IPv6Address("2001:db8:1::fe:1")
-    local = virtual_link_local(MAC)
+    local = eui64_link_local(MAC)
     assert solicited_node(local) != solicited_node(six)
     reports = report_frames(MAC, local, [six, local])
     assert len(reports) == 3, "one of both groups, and one of each for older switches"
-    frames = port_frames(AnnouncedPort("hv1-lan", MAC, (four, six)))
+    frames = announcement_frames(MAC, (four, six))
     told = [*arp_frames(MAC, four), na_frame(MAC, six), na_frame(MAC, local)]
     assert sorted(frames) == sorted([*told, *reports])
-    assert port_frames(AnnouncedPort("hv1-lan", MAC, (four,))) == arp_frames(MAC, four)
+    assert announcement_frames(MAC, (four,)) == arp_frames(MAC, four)
 
 
 def test_ports_of_a_group_only_for_its_candidates():
     config = load_cluster(Path(__file__).parents[3] / "hafw/lab/cluster.yaml")
-    ports = announced_ports(config, "main", "gw1")
-    assert [(port.ifname, port.mac) for port in ports] == [
-        ("hv1-lan", "00:00:5e:00:01:01"),
-        ("hv1-wan", "00:00:5e:00:01:01"),
-    ]
-    assert IPv6Address("2001:db8:1::fe") in ports[0].vips
-    assert announced_ports(config, "main", "wit") == []
+    frames = node_methods(config, "gw1")["main"].announcements(config.nodes["gw1"])
+    assert list(frames) == ["hv1-lan", "hv1-wan"]
+    assert {frame[6:12].hex() for on in frames.values() for frame in on} == {"00005e000101"}
+    assert na_frame("00:00:5e:00:01:01", IPv6Address("2001:db8:1::fe")) in frames["hv1-lan"]
+    assert node_methods(config, "wit") == {}

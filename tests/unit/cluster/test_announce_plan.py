@@ -2,9 +2,8 @@
 
 from ipaddress import IPv4Address, IPv6Address
 
-from cluster.gate.announce import AnnouncedPort, port_frames
-from cluster.gate.mld import report_frames
 from cluster.lease.group import BATCH_FRAMES, AnnounceQueue
+from hafw.attraction.virtual_mac import announcement_frames, report_frames
 
 MAC = "00:00:5e:00:01:2a"
 
@@ -13,7 +12,7 @@ def crowded(ports):
     """A hundred VIPs on each of some ports, half of each family."""
     four = [IPv4Address(f"192.0.2.{n}") for n in range(1, 51)]
     six = [IPv6Address(f"2001:db8::{n:x}") for n in range(1, 51)]
-    port = port_frames(AnnouncedPort("", MAC, (*four, *six)))
+    port = announcement_frames(MAC, (*four, *six))
     return {f"hv1-s{n}": port for n in range(ports)}
 
 

@@ -1,0 +1,61 @@
+"""How a group attracts traffic to the gateway that holds it. Pure.
+
+Each group has one method, which implements `hafw.attraction.model.AttractionMethod`. Device setup,
+the gate, the health checks, the policy compiler, hand-off and status ask that method for plain
+data, and do not know which method it is. This module chooses the method and combines the answers
+of a node's groups. The only method is the virtual MAC (`hafw.attraction.virtual_mac`).
+"""
+
+from __future__ import annotations
+
+from hafw.attraction.model import AttractionMethod, GroupInterface
+from hafw.attraction.virtual_mac import VirtualMac
+from hafw.config.model import ClusterConfig
+
+_METHODS: tuple[type[AttractionMethod], ...] = (VirtualMac,)
+
+
+def attraction_method(cluster: ClusterConfig, group_name: str) -> AttractionMethod:
+    """Return the method by which a group attracts traffic."""
+    group = cluster.groups[group_name]
+    return next(method for method in _METHODS if method.applies_to(group))(group_name, group)
+
+
+def node_methods(cluster: ClusterConfig, node_name: str) -> dict[str, AttractionMethod]:
+    """Return the method of each group that a node is a candidate for, by group name."""
+    return {
+        name: attraction_method(cluster, name)
+        for name, group in cluster.groups.items()
+        if node_name in group.order
+    }
+
+
+def group_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
+    """Return the interfaces that hafw creates on a node, sorted by group and segment."""
+    node, methods = cluster.nodes[node_name], node_methods(cluster, node_name).values()
+    found = [interface for method in methods for interface in method.interfaces(node)]
+    return sorted(found, key=lambda interface: (interface.group, interface.segment))
+
+
+def is_group_interface(name: str, kind: str, mac: str) -> bool:
+    """Return True if some method created this interface, even for a group that is gone."""
+    return any(method.created(name, kind, mac) for method in _METHODS)
+
+
+def gated_device_groups(cluster: ClusterConfig, node_name: str) -> dict[str, int]:
+    """Map the interfaces on which the gate only marks packets to the index of their group.
+
+    These are the interfaces that receive a group's packets although hafw did not create them: the
+    group's `devices` (a name may end in ``*``), and the node's own where it is a next hop. The
+    ruleset and the gate must agree on them, so both use this function.
+    """
+    found = {
+        config.on(node_name): cluster.groups[config.group].index
+        for config in cluster.devices.values()
+        if config.group is not None
+    }
+    for name, method in node_methods(cluster, node_name).items():
+        for ingress in method.ingress(cluster.nodes[node_name]).values():
+            if ingress.next_hop:
+                found[ingress.own_interface] = cluster.groups[name].index
+    return found
