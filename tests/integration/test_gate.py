@@ -11,11 +11,11 @@ from contextlib import suppress
 
 import pytest
 
-from cluster.gate.announce import Announcer, announced_ports, arp_frames
 from cluster.gate.attach import HookState, hook_state
 from cluster.gate.attach import attached as gate_attached
 from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.gate.program import GATE_HANDOVER_MARK, Hook, load_gate_program
+from hafw.attraction.virtual_mac import arp_frames
 from hafw.kernel import bpf
 from hafw.node.machine.setup import check_node, prepare_node
 from tests.integration.gate_env import (
@@ -92,7 +92,7 @@ def test_a_shut_gate_lets_no_local_sender_out(gate):
                 raw.send(frame)
             assert refused.value.errno == errno.ENOBUFS
     with gate.inside("gw1"):
-        announcer = Announcer(announced_ports(gate.config, "main", "gw1"))
+        announcer = gate.announcer("gw1")
         assert announcer.announce() == 0
         # Per segment: two ARP, the VIP's NA, the link-local's NA, three reports of two groups.
         assert announcer.refused == 14

@@ -31,6 +31,7 @@ hafw.accounting hafw.node.runtime
 cluster.gate hafw.classifier
 cluster.lease hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
 hafw.kernel
+hafw.attraction
 hafw.config sync.wire
 cluster hafw sync.native
 hafw.conditions
