@@ -21,9 +21,6 @@ import msgspec
 from hafw.conditions import Condition
 from hafw.flow import FlowKey
 
-HEARS_NOBODY = "hears no other node"
-"""The start of hafwd's alarm when this node's own packet filter drops the peers' traffic."""
-
 
 class Spread(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The minimum, percentiles and maximum of the durations measured in the last minute."""

@@ -19,6 +19,7 @@ from hafw.node.status.differs import different_releases
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"
 UNFILTERED = str(fitness.NO_POLICY())
+BEHIND = str(fitness.POLICY_OUTDATED())
 HEARS_NOBODY = "hears no other node"
 NOBODY, NOT_KNOWN = "no node is ACTIVE", "not known who is ACTIVE"
 DIFFERS = "which differs from the ACTIVE node in"

@@ -40,6 +40,7 @@ UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))
 FROM_RAFTD = frozenset(codes_of(raftd, keys))
+FROM_SERVICES = frozenset(codes_of(services))
 FROM_PEER = {code for code, kind in KINDS.items() if kind.severity is not NOTE} - {
     *codes_of(comparison)
 }

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import Follows, Kind, Severity
-
-FAILURE, WARNING, NOTE = Severity.FAILURE, Severity.WARNING, Severity.NOTE
+from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
 
 # ---- child processes ---------------------------------------------------------------------------
 
-_WITHOUT_POLICY = Follows("policy_missing", node="node")
+_WITHOUT_POLICY = Follows("policy_missing", only={"daemon": "leased"}, node="node")
 
 CHILD_NOT_ANSWERING = Kind(
     "child_not_answering",
@@ -94,24 +92,26 @@ INTERFACE_RENAMED = Kind(
     "(ip link set {text} name {interface}) or correct cluster.yaml",
 )
 DEVICE_SETUP_FAILED = Kind(
-    "device_setup_failed", FAILURE, "the node's devices cannot be set up: {error}"
+    "device_setup_failed", FAILURE, "the node's interfaces cannot be set up: {error}"
 )
 UNSAFE_GATE_REQUESTED = Kind(
     "unsafe_gate_requested",
     FAILURE,
-    "UNSAFE: started with HAFW_UNSAFE_GATE_ALWAYS_PASS: no exclusivity",
+    "UNSAFE: started with HAFW_UNSAFE_GATE_ALWAYS_PASS: split brain is possible",
 )
 OWN_PACKETS_NOT_GATED = Kind(
     "own_packets_not_gated",
     FAILURE,
-    "a daemon bound to a VIP may speak beside the ACTIVE node: {reason}",
+    "a daemon bound to a VIP may send packets on a BACKUP: {reason}",
 )
 GROUP_DEVICE_UNUSABLE = Kind(
     "group_device_unusable",
     FAILURE,
-    "device {device}: {reason}, so its flows end here, or would at a takeover: bring it up",
+    "device {device}: {reason}, so its flows end here, or would after a failover: bring it up",
 )
-GROUP_DEVICES_CLOSED = Kind("group_devices_closed", FAILURE, "devices of groups are shut: {error}")
+GROUP_DEVICES_CLOSED = Kind(
+    "group_devices_closed", FAILURE, "the devices of groups are closed: {error}"
+)
 FORWARDING_NOT_SET = Kind("forwarding_not_set", FAILURE, "forwarding cannot be set: {error}")
 
 # ---- uplinks -----------------------------------------------------------------------------------
@@ -184,11 +184,13 @@ POLICY_NOT_STORED = Kind(
 POLICY_STORE_DAMAGED = Kind(
     "policy_store_damaged",
     FAILURE,
-    "{file} is damaged, and no other gateway has told what it held",
+    "{file} is damaged, and no other gateway has supplied its content",
 )
 POLICY_UNDONE = Kind("policy_undone", NOTE, "generation {generation} was undone: {reason}")
 POLICY_LOCAL = Kind(
-    "policy_local", NOTE, "its policy was loaded here alone; for all: `hafwctl policy apply FILE`"
+    "policy_local",
+    NOTE,
+    "the policy was loaded on this node only; to load it on all: `hafwctl policy apply FILE`",
 )
 POLICY_FILE_DIFFERS = Kind(
     "policy_file_differs",
@@ -219,21 +221,26 @@ GROUP_CANNOT_LEAVE = Kind(
     "`hafwctl cluster groups`",
 )
 VOTER_CHANGE_WAITING = Kind(
-    "voter_change_waiting", WARNING, "the voters: {text}", "`hafwctl cluster voters`"
+    "voter_change_waiting",
+    WARNING,
+    "a change of the voters is waiting: {text}",
+    "`hafwctl cluster voters`",
 )
 PLACEMENT_NOT_SAVED = Kind(
-    "placement_not_saved", FAILURE, "what Raft agreed on is not kept for the next start: {error}"
+    "placement_not_saved",
+    FAILURE,
+    "the state agreed in Raft cannot be saved for the next start: {error}",
 )
 
 # ---- everything else ---------------------------------------------------------------------------
 
-REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times by now])")
+REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")
 """hafwd has undone somebody's change. `count` is 0 after the first time."""
 WG_MISSING = Kind(
     "wg_missing",
     WARNING,
-    "the program wg is not installed, so the WireGuard tunnels of {interface} are not taken over, "
-    "and their peers wait 15 s or longer after a failover",
+    "the program wg is not installed, so the WireGuard tunnels of {interfaces} are not taken "
+    "over, and their peers wait 15 s or longer after a failover",
     "`apt-get install wireguard-tools`",
 )
 METRICS_FAILED = Kind("metrics_failed", WARNING, "metrics: {error}")

@@ -22,7 +22,8 @@ from hafw.classifier.terms import DAEMON as CLASSD
 from hafw.classifier.terms import ORDERS_FILE, Order, Report
 from hafw.classifier.terms import REPORT_FILE as CLASSD_REPORT_FILE
 from hafw.conditions import Condition, hafwd
-from hafw.conditions.model import UNCLASSIFIED
+from hafw.conditions.catalogue import FROM_SERVICES
+from hafw.conditions.model import received
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.instance import running_pid, write_atomically
@@ -103,7 +104,7 @@ class AccountingDaemon(Component):
         if not self._wanted:
             return []
         report, child = read_report(self._paths), self._children.report(ACCTD)
-        alarms = [UNCLASSIFIED(text=f"accounting: {text}") for text in report.alarms]
+        alarms = received(report.alarms, report.conditions, FROM_SERVICES)
         if _crashed_lately(child):
             alarms.append(hafwd.ACCTD_CRASHED(reason=child.last_crash))
         elif min(time.monotonic() - report.at, child.up_s or 0.0) > ACCTD_SILENT_S:
@@ -182,7 +183,8 @@ class ClassifierDaemon(Reconciler):
         """Return hafw-classd's own conditions, and whether it is misconfigured or has crashed."""
         if not self._classifiers():
             return []
-        found = [UNCLASSIFIED(text=text) for text in self._read_report().alarms]
+        report = self._read_report()
+        found = received(report.alarms, report.conditions, FROM_SERVICES)
         if self._write_error:
             found.append(hafwd.CLASSD_NOT_CONFIGURED(error=self._write_error))
         if _crashed_lately(child := self._children.report(CLASSD)):

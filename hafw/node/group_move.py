@@ -18,7 +18,6 @@ from hafw.node.keepers.raft_relay import planned_move
 from hafw.node.local import api
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
-from hafw.node.status.names import named
 from hafw.node.status.raft_rows import target_problem
 from hafw.paths import NodePaths
 
@@ -55,7 +54,7 @@ async def move_group(
         "moved": answer.moved,
         "released": answer.released,
         "epoch": format_epoch(answer.epoch),
-        "reason": named(config, answer.reason),
+        "reason": answer.reason,
     }
 
 

@@ -147,7 +147,7 @@ class Node:
         add(
             DaemonPoller(
                 config, name, status, daemons, children, generations, relay, reporter, drills,
-                weights, tunnels.memory, publish,
+                weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
         metrics = add(MetricsKeeper(config, name, status.recent_facts, log))

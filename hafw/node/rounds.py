@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 
+import structlog
 from msgspec.structs import replace
 
 from hafw.config.model import ClusterConfig
@@ -22,9 +23,10 @@ from hafw.node.machine.endpoints import EndpointMemory, from_holder
 from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
 from hafw.node.reporter import Reporter
 from hafw.node.runtime.component import ON_TICK, LeasedPolled, NextPass, Publish, Reconciler
+from hafw.node.status.changes import ProblemTracker
 from hafw.node.status.gather import read_traffic
 from hafw.node.status.report import NodeReport
-from hafw.node.status.rows import build_report
+from hafw.node.status.rows import assess_node
 from hafw.node.status.weights import WeightKeeper
 from hafw.report.keeper import DrillKeeper
 
@@ -77,6 +79,7 @@ class DaemonPoller(Reconciler):
         weights: WeightKeeper,
         endpoints: EndpointMemory,
         publish: Publish,
+        log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
         self._config, self._node, self._status = config, node, status
@@ -88,6 +91,7 @@ class DaemonPoller(Reconciler):
         self._always_rebuild = bool(weights.groups) or any(
             device.group for device in config.devices.values()
         )
+        self._log, self._problems = log, ProblemTracker()
         self._report = NodeReport(node)
         self._built_from: object = None
         self._send_at = self._rebuild_at = 0.0
@@ -100,7 +104,12 @@ class DaemonPoller(Reconciler):
         await self._reporter.read_host_if_due()
         inputs = (*map(said_by, answers), self._own_fingerprint())
         if self._always_rebuild or inputs != self._built_from or begun >= self._rebuild_at:
-            self._report = build_report(self._config, self._status.facts_of(*answers))
+            self._report, problems = assess_node(self._config, self._status.facts_of(*answers))
+            ended, new = self._problems.update(problems)
+            for fields in ended:
+                self._log.info("condition_cleared", **fields)
+            for fields in new:
+                self._log.warning("condition_raised", **fields)
             # Rebuild on every tick while there is a problem, so that its end is known at once.
             self._built_from = None if self._report.problem_count else inputs
             self._rebuild_at = begun + REBUILD_S

@@ -51,7 +51,7 @@ def problems(document):
     return [
         f"{row['scope']}: {row['problem']}"
         for row in document["problems"]
-        if " s ago)" not in row["problem"] and " came and went " not in row["problem"]
+        if row["code"] not in ("repaired", "link_flapping")
     ]
 
 

@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from cluster.raft.state import SetPolicy, decode_state
-from hafw.conditions import Condition, hafwd
+from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
@@ -68,7 +68,6 @@ FAILING_S = 15.0
 """A gateway that cannot load what another has loaded gives its groups away after this long."""
 FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
 """Ending the flows of an undone trial fails while a group has no ACTIVE gateway."""
-BEHIND = "it lacks the cluster's policy: hafwctl policy show"
 
 
 class GenerationKeeper(Component):
@@ -83,7 +82,7 @@ class GenerationKeeper(Component):
         paths: NodePaths,
         policy: PolicyKeeper,
         decide: Callable[[], None],
-        hold: Callable[[dict[int, str]], None],
+        hold: Callable[[dict[int, Condition]], None],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         self.config, self.paths, self.policy = config, paths, policy
@@ -453,7 +452,7 @@ class GenerationKeeper(Component):
         if gateway.head.step:
             self._withhold(
                 {
-                    group.index: BEHIND
+                    group.index: fitness.POLICY_OUTDATED()
                     for group in self.config.groups.values()
                     if self.paths.node in group.order and better.intersection(group.order)
                     if failing or (was_away and group.index not in held)

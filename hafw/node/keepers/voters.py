@@ -13,7 +13,6 @@ from cluster.raft.state import Member, State
 from cluster.raft.state_machine import outsiders
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.model import sentences
-from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus, PeerStatus, VotersRequest
 
 SETTLED_S = 3.0
@@ -89,37 +88,6 @@ def change_words(leased: LeasedStatus | None, member: Member) -> str:
     words = "to be added" if add else "to be taken out"
     problem = change_problem(leased, member, add=add)
     return f"{words}: {problem}" if problem else words
-
-
-def voters_notes(config: ClusterConfig, leased: LeasedStatus) -> list[str]:
-    """For status: a change under way, and a node that does not vote."""
-    voters, follows = leased.voters, leased.voters_next
-    if voters is None:
-        return []
-    notes = []
-    if voters.id and leased.node_id not in voters.members:
-        names = ", ".join(map(config.node_name, voters.members))
-        notes.append(f"this node does not vote: set {voters.id} is {names}")
-    others = [
-        name
-        for name, node in config.nodes.items()
-        if node.id not in voters.members and node.id != leased.node_id
-    ]
-    if others:
-        notes.append(
-            f"in cluster.yaml and not in voter set {voters.id}: {', '.join(others)} (hafwctl node "
-            "join there, or hafwctl cluster voters --add)"
-        )
-    if follows is not None:
-        names = ", ".join(map(config.node_name, follows.members))
-        stored = ", ".join(map(config.node_name, follows.stored_by))
-        when = (
-            "majorities of both sets have not stored it yet"
-            if follows.settles_ms is None
-            else f"in force in {follows.settles_ms / 1e3:.1f} s"
-        )
-        notes.append(f"voter set {follows.id} ({names}) follows, stored by {stored}: {when}")
-    return notes
 
 
 class VoterKeeper:

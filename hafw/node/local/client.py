@@ -14,12 +14,13 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Generic, Literal, Self, TypeVar
 
 import msgspec
 
+from hafw.conditions import Condition
 from hafw.flow import FlowKey
 from hafw.instance import process_state, running_pid
 from hafw.messages import (
@@ -151,9 +152,12 @@ class LocalClient:
         """See `_tell`."""
         return self._tell(HeavyWork(for_s), self._paths.leased_socket)
 
-    def tell_blocked(self, reasons: dict[int, str]) -> bool:
-        """See `_tell`."""
-        return self._tell(Blocked(reasons), self._paths.leased_socket)
+    def tell_blocked(self, reasons: Mapping[int, Condition | str]) -> bool:
+        """Tell hafw-leased why some groups cannot be forwarded. Return False if it is down."""
+        texts = {group: str(reason) for group, reason in reasons.items()}
+        if typed := {group: at for group, at in reasons.items() if isinstance(at, Condition)}:
+            self._tell(Blocked(texts, typed), self._paths.leased_socket)
+        return self._tell(Blocked(texts), self._paths.leased_socket)
 
     def tell_weights(self, weights: Weights) -> bool:
         """See `_tell`."""

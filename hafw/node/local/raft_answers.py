@@ -13,7 +13,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from cluster.raft.state import Group, decode_state, encode
-from hafw.messages import HEARS_NOBODY, RaftMessage, RaftStatus, decode_raft
+from hafw.messages import RaftMessage, RaftStatus, decode_raft
 from hafw.untrusted import sanitized
 
 _TIME_S_MAX = 1e11
@@ -25,9 +25,7 @@ def accept_answer(packet: bytes) -> RaftMessage:
     """Decode and validate one answer. Raises ValueError or RecursionError if it is malformed."""
     answer = sanitized(decode_raft(packet))
     if isinstance(answer, RaftStatus):
-        # That alarm is hafwd's own, and its last part is shown as a command to type.
-        alarms = [alarm for alarm in answer.alarms if not alarm.startswith(HEARS_NOBODY)]
-        return replace(answer, state=_accept_state(answer.state), alarms=alarms)
+        return replace(answer, state=_accept_state(answer.state))
     return answer
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from hafw.conditions import Condition
+from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.nat_anchor import ANCHOR_TABLE
@@ -58,14 +59,14 @@ def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[DeadEnd]:
 
 def blocked_groups(
     config: ClusterConfig, node_name: str, found: Sequence[DeadEnd]
-) -> dict[int, str]:
+) -> dict[int, Condition]:
     """Map the index of each group whose address family a foreign chain drops to the reason.
     Pure.
     """
     blocked = {}
     for group in config.groups.values():
         families = {vip.version for vips in group.vips.values() for vip in vips}
-        reasons = [e.why for e in found if not e.ports and families.intersection(e.drops)]
+        reasons = [e.condition for e in found if not e.ports and families.intersection(e.drops)]
         if reasons and node_name in group.order:
             blocked[group.index] = reasons[0]
     return blocked
@@ -89,14 +90,14 @@ class OtherChains(Reconciler):
         super().__init__()
         self._config, self._node_name, self._client = config, node_name, client
         self._find, self._log = find, log
-        self._blocked: dict[int, str] = {}
-        self._withheld: dict[int, str] | None = None
-        self._sent: dict[int, str] = {}
+        self._blocked: dict[int, Condition] = {}
+        self._withheld: dict[int, Condition] | None = None
+        self._sent: dict[int, Condition] = {}
         self._heartbeat_drops: list[Condition] = []
         self._is_isolated = False
         self._check_at = 0.0
 
-    def withhold(self, reasons: dict[int, str]) -> None:
+    def withhold(self, reasons: dict[int, Condition]) -> None:
         """Set further groups that this node must not carry, with a reason for each group index.
 
         From the first call on, hafw-leased is told every second, even if there are none, because
@@ -146,7 +147,7 @@ class OtherChains(Reconciler):
             return
         blocked = blocked_groups(self._config, self._node_name, found)
         if blocked != self._blocked:
-            self._log.warning("others_chains_drop", blocked=list(blocked.values()))
+            self._log.warning("others_chains_drop", blocked=sentences(blocked.values()))
         self._blocked = blocked
         self._heartbeat_drops = [
             end.condition.replace(isolated=True) for end in found if end.ports

@@ -97,7 +97,7 @@ class Tunnels(Reconciler):
         """Return a warning if there are WireGuard tunnels but no `wg` to take them over."""
         if self._has_wg or not self._without_wg:
             return []
-        return [hafwd.WG_MISSING(interface=self._without_wg)]
+        return [hafwd.WG_MISSING(interfaces=self._without_wg)]
 
     def counters(self) -> dict[str, int]:
         """Return the number of tunnel peers whose address is known."""

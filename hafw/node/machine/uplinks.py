@@ -27,6 +27,7 @@ import structlog
 
 from cluster.lease.fitness import upstream_fails
 from hafw.conditions import Condition, hafwd
+from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import sentences
 from hafw.config.model import NodeConfig
 from hafw.errors import KernelError
@@ -87,6 +88,7 @@ class Kept(NamedTuple):
     """The result of updating the uplinks' routes: whether any changed, and the kernel's
     refusals.
     """
+
     changed: bool
     refusals: list[str]
 
@@ -216,8 +218,22 @@ class Uplinks(Reconciler):
         """Return why the uplink on a device takes no new flows, or "" if it is up."""
         if not has_carrier(device):
             return "no carrier"
-        leased, fails = self._leased(), upstream_fails(self._segments.get(device, ""))
-        return fails if leased and any(fails in alarm for alarm in leased.alarms) else ""
+        leased, segment = self._leased(), self._segments.get(device, "")
+        return upstream_fails(segment) if leased and upstream_check_fails(leased, segment) else ""
+
+
+def upstream_check_fails(leased: LeasedStatus, segment: str) -> bool:
+    """Return True if hafw-leased reports a failing upstream check on the segment."""
+    if leased.conditions:
+        code = UPSTREAM_CHECK_FAILS.code
+        return any(
+            at.code == code and at.fields.get("segment") == segment for at in leased.conditions
+        )
+    # An adopted hafw-leased from before conditions reports this in no other way than by these
+    # words, which can never change in that release.
+    return any(
+        alarm.endswith(f"the upstream check of segment {segment} fails") for alarm in leased.alarms
+    )
 
 
 def _note(way: Way, why_down: str) -> Condition:

@@ -21,7 +21,7 @@ SIX = DeadEnd("ip6", "filter", "FORWARD", (6,))
 
 def test_a_group_is_blocked_if_it_has_vips_of_the_family():
     assert blocked_groups(CONFIG, "gw1", []) == {}
-    assert blocked_groups(CONFIG, "gw1", [SIX, FOUR]) == {1: SIX.why}
+    assert blocked_groups(CONFIG, "gw1", [SIX, FOUR]) == {1: SIX.condition}
     assert blocked_groups(CONFIG, "wit", [FOUR]) == {}
     group = CONFIG.groups["main"]
     vips = {name: [vip for vip in vips if vip.version == 4] for name, vips in group.vips.items()}
@@ -54,7 +54,7 @@ def test_leased_is_told_again_and_again_and_once_that_it_is_over(monkeypatch):
         running.cancel()
 
     asyncio.run(asyncio.wait_for(watch(), 30))
-    assert told[:3] == [{1: FOUR.why}] * 3
+    assert told[:3] == [{1: FOUR.condition}] * 3
     assert told[-1] == {}
     assert told.count({}) <= 2, "nobody is told for ever that nothing is wrong"
 
@@ -81,7 +81,5 @@ def test_a_node_whose_own_filter_drops_heartbeats_is_the_one_to_mend():
     nodes = healthy()
     nodes["gw2"] = replace(nodes["gw2"], leased=status, conditions=alarms(status))
     found = [row for row in causes(document(nodes)["problems"]) if row["scope"] != "main"]
-    assert [(row["scope"], row["problem"]) for row in found] == [
-        ("gw2", "hears no other node: chain inet mine input drops what the other nodes send")
-    ]
+    assert [(row["scope"], row["code"]) for row in found] == [("gw2", "chain_drops_heartbeats")]
     assert found[0]["do"].startswith("on gw2: nft 'insert rule inet mine input ")

@@ -8,12 +8,15 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from hafw.cli.conditions_reference import page
 from hafw.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
+from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
 from hafw.messages import encode, encode_raft
+from hafw.node.machine.uplinks import upstream_check_fails
 from hafw.node.status.changes import ProblemTracker
 from hafw.node.status.condition_rows import problem_row
 from hafw.node.status.document import merge
@@ -179,3 +182,12 @@ def test_the_log_has_a_problem_when_it_begins_and_when_it_ends():
     assert codes(raftd.NO_LEADER(age_s=4)) == [[], ["raft_no_leader"]]
     assert codes(raftd.NO_LEADER(age_s=5), NO_CARRIER) == [[], ["segment_no_carrier"]]
     assert codes(NO_CARRIER) == [["raft_no_leader"], []]
+
+
+def test_an_uplink_follows_the_upstream_check_of_a_new_and_of_a_released_daemon():
+    failing = Cluster().alarm("gw1", "leased", UPSTREAM_CHECK_FAILS(group="main", segment="wan"))
+    reworded = replace(failing.nodes["gw1"].leased, alarms=["in other words"])
+    released = replace(leased("gw1"), alarms=["group 1: the upstream check of segment wan fails"])
+    for answer in (reworded, released):
+        assert [upstream_check_fails(answer, name) for name in ("wan", "lan")] == [True, False]
+    assert not upstream_check_fails(leased("gw1"), "wan")

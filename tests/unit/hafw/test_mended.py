@@ -18,7 +18,7 @@ def test_what_comes_each_second_is_counted_and_logged_each_minute():
     assert [(second, times) for second, times in enumerate(logged) if times] == [
         (0, 1), (60, 61), (120, 121),
     ]  # fmt: skip
-    assert sentences(mended.conditions_at(130.0)) == ["off (1 s ago, 130 times by now)"]
+    assert sentences(mended.conditions_at(130.0)) == ["off (1 s ago, 130 times so far)"]
 
 
 def test_after_a_quiet_minute_it_begins_anew():

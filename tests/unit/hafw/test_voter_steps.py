@@ -23,8 +23,8 @@ from hafw.node.keepers.voters import (
     change_problem,
     change_words,
     spare_words,
-    voters_notes,
 )
+from hafw.node.status.daemon_rows import voter_conditions
 from hafw.node.status.raft_rows import member_rows, target_problem
 from hafw.node.status.rows import build_tables
 from hafw.node.status.survival import survival_rows
@@ -32,6 +32,10 @@ from hafw.node.status.verdict import find_problems
 from tests.unit.hafw.node_facts import CONFIG, FOUNDED, acting, agreed, facts, raft
 
 ALL = (1, 2, 9)
+
+
+def notes(status):
+    return [note.text for note in voter_conditions(CONFIG, status)]
 
 
 def member(state, name):
@@ -86,9 +90,7 @@ def test_nothing_is_asked_for_while_a_change_is_under_way():
     state = agreed(FOUNDED, Leave("gw2"))
     assert VoterKeeper().observe(status, state, leads=True, now=0.0) is None
     assert change_words(status, member(state, "gw2")) == "leaves with set 5, stored so far"
-    assert voters_notes(CONFIG, status) == [
-        "voter set 5 (gw1, wit) follows, stored by gw1: in force in 1.5 s"
-    ]
+    assert notes(status) == ["voter set 5 (gw1, wit) follows, stored by gw1: in force in 1.5 s"]
 
 
 def test_what_would_leave_no_majority_waits_with_an_alarm_unless_forced():
@@ -173,7 +175,7 @@ def test_members_and_status_say_who_votes_by_the_set_in_force():
         "gw1": True, "gw2": False, "wit": True,
     }  # fmt: skip
     reason = "this node does not vote: set 4 is gw2, wit"
-    assert voters_notes(CONFIG, acting(2, 9)) == [reason]
+    assert notes(acting(2, 9)) == [reason]
     facts_out = replace(facts("gw1", active=True), leased=acting(2, 9))
     problems = [row["problem"] for row in find_problems(build_tables(CONFIG, facts_out))]
     assert reason in problems
@@ -217,7 +219,7 @@ def test_nothing_is_changed_without_a_majority_of_the_set_in_force():
 
 
 def test_a_node_of_the_file_that_does_not_vote_is_a_note_on_the_others():
-    assert voters_notes(CONFIG, acting(1, 2)) == [
+    assert notes(acting(1, 2)) == [
         "in cluster.yaml and not in voter set 4: wit (hafwctl node join there, or hafwctl cluster "
         "voters --add)"
     ]
