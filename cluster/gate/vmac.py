@@ -1,8 +1,6 @@
-"""Plan the steps that bring a node's virtual MAC devices to their configured state. Pure.
+"""Plan the steps that bring the interfaces of a node's groups to their desired state. Pure.
 
-A virtual MAC device is a macvlan in private mode, without duplicate address detection. It receives
-frames and handles ARP and ND. Forwarded packets leave by the parent interface, with the node's own
-MAC.
+The groups' methods say which interfaces are wanted (`hafw.attraction`).
 
 The order of the steps ensures that no device is up without its gate. A device that is up without
 the gate on both hooks is set down first, a new device is created down, and a device is set up only
@@ -11,34 +9,26 @@ after its programs have been verified.
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
-from hafw.config.virtual_devices import VirtualDevice
+from hafw.attraction import is_group_interface
+from hafw.attraction.model import GroupInterface
 from hafw.kernel.device_list import DeviceState
-
-_OWN_NAME = re.compile(r"^hv\d{1,3}-[a-z][a-z0-9]{0,7}$")
-_OWN_MAC = "00:00:5e:00:01:"
 
 
 def is_own_device(device: DeviceState) -> bool:
-    """Return True if the device's kind, name and MAC prefix show that hafw created it."""
-    return (
-        device.kind == "macvlan"
-        and _OWN_NAME.match(device.name) is not None
-        and device.mac.startswith(_OWN_MAC)
-    )
+    """Return True if the device's kind, name and MAC show that hafw created it."""
+    return is_group_interface(device.name, device.kind, device.mac)
 
 
-def fits(want: VirtualDevice, have: DeviceState, parent_ifindex: int) -> bool:
+def fits(want: GroupInterface, have: DeviceState, parent_ifindex: int) -> bool:
     """Return True if an existing device has the wanted kind, mode, MAC and parent.
 
     Addresses, the gate and the up or down state are not compared.
     """
     return (have.kind, have.mode, have.mac, have.parent_ifindex) == (
-        "macvlan",
-        "private",
+        want.kind,
+        want.mode,
         want.mac,
         parent_ifindex,
     )
@@ -72,19 +62,19 @@ class Create(msgspec.Struct, frozen=True):
     ms.
     """
 
-    device: VirtualDevice
+    device: GroupInterface
 
 
 class Attach(msgspec.Struct, frozen=True):
     """The step that attaches the gate's ingress and egress programs to a device."""
 
-    device: VirtualDevice
+    device: GroupInterface
 
 
 class Raise(msgspec.Struct, frozen=True):
     """The step that sets a device up, after verifying that the gate is attached."""
 
-    device: VirtualDevice
+    device: GroupInterface
 
 
 class RemoveAddress(msgspec.Struct, frozen=True):
@@ -96,7 +86,7 @@ class RemoveAddress(msgspec.Struct, frozen=True):
 
 
 class AddAddress(msgspec.Struct, frozen=True):
-    """The step that adds an address to a virtual MAC device."""
+    """The step that adds an address to a group's interface."""
 
     name: str
     address: str
@@ -135,7 +125,7 @@ class Found(msgspec.Struct, frozen=True):
     pinned_groups: tuple[int, ...]
 
 
-def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
+def plan(wanted: list[GroupInterface], found: Found) -> list[Step]:
     """Return the ordered steps that turn the observed devices into the wanted ones.
 
     A device that is correct, gated and up is not touched, so an ACTIVE node loses no packet. A
@@ -160,7 +150,7 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
         elif is_own_device(have):
             parent = orphans.get(have.name)
             reason = f"{parent} is missing" if parent else "no longer configured"
-        elif have.kind == "macvlan" and _uses_wanted_mac(have, possible, found.parents):
+        elif _uses_wanted_mac(have, possible, found.parents):
             reason = "has a virtual MAC of ours under another name"
         if reason is not None:
             if have.up:
@@ -177,7 +167,7 @@ def plan(wanted: list[VirtualDevice], found: Found) -> list[Step]:
     return steps + [ForgetGroup(index) for index in found.pinned_groups if index not in groups]
 
 
-def _remove_misplaced_vips(wanted: list[VirtualDevice], others: list[DeviceState]) -> list[Step]:
+def _remove_misplaced_vips(wanted: list[GroupInterface], others: list[DeviceState]) -> list[Step]:
     """Return the steps that remove VIPs from interfaces that hafw does not manage.
 
     A BACKUP would answer ARP for a VIP that keepalived or netplan has put there. A VIP on the
@@ -194,15 +184,16 @@ def _remove_misplaced_vips(wanted: list[VirtualDevice], others: list[DeviceState
 
 
 def _uses_wanted_mac(
-    have: DeviceState, wanted: list[VirtualDevice], parents: dict[str, int]
+    have: DeviceState, wanted: list[GroupInterface], parents: dict[str, int]
 ) -> bool:
-    """Return True if `have` has the MAC and the parent of one of the wanted devices."""
+    """Return True if `have` has the kind, the MAC and the parent of one of the wanted devices."""
     return any(
-        have.mac == want.mac and have.parent_ifindex == parents[want.parent] for want in wanted
+        (have.kind, have.mac, have.parent_ifindex) == (want.kind, want.mac, parents[want.parent])
+        for want in wanted
     )
 
 
-def _steps_for(want: VirtualDevice, have: DeviceState | None, gated: bool) -> list[Step]:
+def _steps_for(want: GroupInterface, have: DeviceState | None, gated: bool) -> list[Step]:
     """Return the steps that create or repair one device: its gate, its state and its addresses."""
     steps: list[Step] = []
     if have is None:

@@ -2,14 +2,35 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple, dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
 from cluster.leased.sockets import AnnouncementSender
-from hafw.attraction.model import eui64_link_local
+from hafw.attraction import group_interfaces
+from hafw.attraction.model import GroupInterface, eui64_link_local
 from hafw.attraction.virtual_mac import announcement_frames
 from hafw.config.model import ClusterConfig
+
+
+@dataclass(frozen=True)
+class VirtualDevice(GroupInterface):
+    """The desired state of a group's macvlan device on one segment."""
+
+    kind: str = field(default="macvlan", init=False)
+    mode: str = field(default="private", init=False)
+
+    @property
+    def link_local(self) -> IPv6Address:
+        """The IPv6 link-local address derived from the virtual MAC."""
+        return eui64_link_local(self.mac)
+
+
+def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice]:
+    """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
+    wanted = group_interfaces(config, node_name)
+    return [VirtualDevice(*astuple(one)[:-2]) for one in wanted if one.kind == "macvlan"]
 
 
 class AnnouncedPort(msgspec.Struct, frozen=True):

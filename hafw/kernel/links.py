@@ -1,4 +1,4 @@
-"""Create, change and delete the virtual MAC interfaces and their addresses, by rtnetlink."""
+"""Create, change and delete the groups' interfaces and their addresses, by rtnetlink."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import socket
 import struct
 from typing import Self
 
-from hafw.config.virtual_devices import VirtualDevice
+from hafw.attraction.model import GroupInterface
 from hafw.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState, read_devices
@@ -17,6 +17,8 @@ from hafw.kernel.rtnetlink import address_body, link_header, link_info
 _CREATE = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
 _DEPRECATED = attribute(uapi.IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
 """The lifetimes of an address that is valid for ever but never preferred."""
+_LINK_DATA = {("macvlan", "private"): u32(uapi.IFLA_MACVLAN_MODE, uapi.MACVLAN_MODE_PRIVATE)}
+"""The content of IFLA_INFO_DATA for each kind and mode of interface that can be created."""
 
 
 class Links:
@@ -35,16 +37,16 @@ class Links:
         """Return every interface with its addresses."""
         return read_devices()
 
-    def create(self, device: VirtualDevice, parent_ifindex: int) -> None:
-        """Create a macvlan interface in private mode, and leave it down."""
+    def create(self, device: GroupInterface, parent_ifindex: int) -> None:
+        """Create an interface on top of its parent, and leave it down."""
         body = (
             link_header()
             + string(uapi.IFLA_IFNAME, device.name)
             + u32(uapi.IFLA_LINK, parent_ifindex)
             + attribute(uapi.IFLA_ADDRESS, bytes.fromhex(device.mac.replace(":", "")))
-            + link_info("macvlan", u32(uapi.IFLA_MACVLAN_MODE, uapi.MACVLAN_MODE_PRIVATE))
+            + link_info(device.kind, _LINK_DATA[device.kind, device.mode])
         )
-        action = f"the creation of a macvlan on {device.parent}"
+        action = f"the creation of a {device.kind} on {device.parent}"
         self._change(action, device.name, uapi.RTM_NEWLINK, body, _CREATE)
 
     def set_up(self, name: str, up: bool) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.gate import own_packets
 from cluster.gate.deadlines import GateWriter
+from hafw.attraction import group_interfaces
 from hafw.config.load import load_cluster
-from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import KernelError
 from hafw.node.machine.setup import check_node, prepare_node, teardown_node, vips_of
 from tests.integration.gate_env import CONFIG_TEXT, GROUP, VIP4, VIP6, built_net, now_ns
@@ -68,7 +68,7 @@ def change_to(net, text, directory: Path):
         for device in json.loads(net.ip("gw1", "-json addr show up type macvlan"))
         if "ifname" in device
     }
-    assert found == {device.name: device.addresses for device in virtual_devices(config, "gw1")}
+    assert found == {device.name: device.addresses for device in group_interfaces(config, "gw1")}
     return config
 
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from hafw.attraction import group_interfaces
 from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig
-from hafw.config.virtual_devices import virtual_devices
 from hafw.errors import HafwError
 from hafw.node.local.worker import run_worker
 from hafw.node.machine.interfaces import PARTLY_PREPARED
@@ -43,11 +43,11 @@ FAILURES_MAX = 3
 def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
     """Return the interfaces that this node forwards between.
 
-    They are those of its segments, the virtual MAC devices, and the existing devices that belong
+    They are those of its segments, the groups' interfaces, and the existing devices that belong
     to a group.
     """
     ports = config.nodes[node_name].segments.values()
-    virtual = [device.name for device in virtual_devices(config, node_name)]
+    virtual = [device.name for device in group_interfaces(config, node_name)]
     others = [at.on(node_name) for at in config.devices.values() if at.group is not None]
     here = [name for _, name in socket.if_nameindex()] if others else []
     found = [name for name in here if any(named(wanted, name) for wanted in others)]

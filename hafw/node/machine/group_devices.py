@@ -11,8 +11,8 @@ import asyncio
 import structlog
 
 from cluster.gate.open_mark import mark_open
+from hafw.attraction import gated_device_groups
 from hafw.conditions import Condition, hafwd
-from hafw.config.gated_devices import judged_devices
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel.device_list import is_up
@@ -43,7 +43,7 @@ class GroupDevices(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._wanted = judged_devices(config, node_name)
+        self._wanted = gated_device_groups(config, node_name)
         self._named = {
             name: device.on(node_name)
             for name, device in config.devices.items()

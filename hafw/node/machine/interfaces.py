@@ -5,10 +5,10 @@ The operating system provides them. hafw creates devices on top of them, but nev
 
 from __future__ import annotations
 
+from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig, NodeConfig
-from hafw.config.virtual_devices import VirtualDevice
 from hafw.errors import StateError
 from hafw.kernel.device_list import DeviceState
 
@@ -36,12 +36,12 @@ def require_interfaces(node_name: str, node: NodeConfig, devices: list[DeviceSta
 
 
 def require_free_names(
-    node_name: str, wanted: list[VirtualDevice], devices: list[DeviceState]
+    node_name: str, wanted: list[GroupInterface], devices: list[DeviceState]
 ) -> None:
-    """Raise StateError if a device that is no macvlan has the name of a virtual MAC device."""
-    names = {device.name for device in wanted}
+    """Raise StateError if a device of another kind has the name of a group's interface."""
+    kinds = {device.name: device.kind for device in wanted}
     for device in devices:
-        if device.name in names and device.kind != "macvlan":
+        if device.name in kinds and device.kind != kinds[device.name]:
             raise StateError(
                 f"node {node_name}: {device.name} is the name of a virtual MAC device of hafw, "
                 f"but a {device.kind or 'hardware'} device has it; rename that one"

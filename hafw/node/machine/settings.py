@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from hafw.attraction.model import GroupInterface
 from hafw.config.model import NodeConfig
-from hafw.config.virtual_devices import VirtualDevice
 from hafw.kernel import sysctl
 
 
@@ -28,8 +28,8 @@ def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
     return settings
 
 
-def virtual_sysctls(device: VirtualDevice) -> list[sysctl.Sysctl]:
-    """Return the settings of a virtual MAC device, with the IPv6 ones if it has IPv6 VIPs."""
+def virtual_sysctls(device: GroupInterface) -> list[sysctl.Sysctl]:
+    """Return the settings of a group's interface, with the IPv6 ones if it has IPv6 VIPs."""
     settings = sysctl.device_sysctls(sysctl.VIRTUAL, device.name)
     if any(vip.version == 6 for vip in device.vips):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device.name)

@@ -1,4 +1,4 @@
-"""Set up a node's sysctls, its virtual MAC devices behind their gate, and its VIPs. Shell.
+"""Set up a node's sysctls, its group interfaces behind their gate, and its VIPs. Shell.
 
 This runs in the node's network namespace and the machine's mount namespace, as a worker process of
 hafwd or by hand::
@@ -49,10 +49,11 @@ from cluster.gate.vmac import (
     is_own_device,
     plan,
 )
+from hafw.attraction import group_interfaces
+from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig, NodeConfig
-from hafw.config.virtual_devices import VirtualDevice, virtual_devices
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.instance import ensure_run_folder, running_pid
 from hafw.kernel import sysctl
@@ -79,7 +80,7 @@ class SegmentSetupError(StateError):
 def prepare_node(
     config: ClusterConfig, node_name: str, *, gate_always_pass: bool = False
 ) -> list[str]:
-    """Set up a node's sysctls, gate, virtual MAC devices and VIPs; describe each change made.
+    """Set up a node's sysctls, gate, group interfaces and VIPs; describe each change made.
 
     A segment whose interface is missing is skipped. `gate_always_pass` attaches programs that
     never drop, for drills that must fail. Raises StateError (missing kernel feature, private mount
@@ -95,7 +96,7 @@ def prepare_node(
         if node.role == "witness":
             return []
         devices = links.devices()
-        wanted = virtual_devices(config, node_name)
+        wanted = group_interfaces(config, node_name)
         require_free_names(node_name, wanted, devices)
         changes = _apply_sysctls(sysctl.GATEWAY)
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
@@ -135,7 +136,7 @@ def prepare_node(
 
 
 def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
-    """Remove a node's virtual MAC devices, then its BPF pins; describe each thing removed.
+    """Remove a node's group interfaces, then its BPF pins; describe each thing removed.
 
     The devices go first, because a device without its pins would be open. Raises StateError while
     hafw-leased runs, which would go on renewing a lease for a gate that no longer exists.
@@ -148,12 +149,12 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
             f"node {node_name} cannot be taken down: hafw-leased is running (pid {pid}); stop "
             "hafwd, which stops it, first"
         )
-    names = {device.name for device in virtual_devices(config, node_name)}
+    kinds = {device.name: device.kind for device in group_interfaces(config, node_name)}
     with Links() as links, _lock(paths):
         own = [
             device
             for device in links.devices()
-            if is_own_device(device) or (device.name in names and device.kind == "macvlan")
+            if is_own_device(device) or kinds.get(device.name) == device.kind
         ]
         for device in own:
             links.set_up(device.name, up=False)
@@ -202,7 +203,7 @@ def inspect_node(
     paths = NodePaths(node_name)
     with Links() as links:
         devices = links.devices()
-    wanted = virtual_devices(config, node_name)
+    wanted = group_interfaces(config, node_name)
     try:
         require_free_names(node_name, wanted, devices)
     except StateError as error:
@@ -259,7 +260,7 @@ class _SegmentSetup:
     def __init__(
         self,
         node: NodeConfig,
-        wanted: list[VirtualDevice],
+        wanted: list[GroupInterface],
         links: Links,
         paths: NodePaths,
         *,
@@ -272,7 +273,7 @@ class _SegmentSetup:
         """The kernel's first refusal for each segment's interface."""
 
     def apply_sysctls(self, devices: list[DeviceState]) -> list[str]:
-        """Apply the settings of those interfaces and virtual MAC devices that are in `devices`."""
+        """Apply the settings of those interfaces and group interfaces that are in `devices`."""
         present = {device.name for device in devices}
         changes = []
         for interface in sorted(
@@ -398,7 +399,7 @@ def _block_renamed(
 
 def _observe(
     paths: NodePaths,
-    wanted: list[VirtualDevice],
+    wanted: list[GroupInterface],
     devices: list[DeviceState],
     *,
     always_pass: bool,

@@ -23,6 +23,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 import msgspec
 
+from hafw.attraction import node_methods
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel import netlink, sysctl, uapi
@@ -50,22 +51,24 @@ class Port(msgspec.Struct, frozen=True):
 
 def strict_ports(config: ClusterConfig, node: str) -> list[Port]:
     """Return a `Port` for each segment on which a VIP is outside the node's own networks. Pure."""
+    methods = node_methods(config, node).values()
+    interfaces = [one for method in methods for one in method.interfaces(config.nodes[node])]
     found = []
     for segment, port in config.nodes[node].segments.items():
         own = [a for a in port.addresses if a.version == 4]
-        for group in config.groups.values():
-            if node not in group.order or not own:
+        for interface in interfaces:
+            if interface.segment != segment or not own:
                 continue
             off_subnet = [
                 vip
-                for vip in group.vips.get(segment, [])
+                for vip in interface.vips
                 if isinstance(vip, IPv4Address) and not any(vip in a.network for a in own)
             ]
             if off_subnet:
-                mac = bytes.fromhex(group.virtual_mac.replace(":", ""))
+                mac = bytes.fromhex(interface.mac.replace(":", ""))
                 networks = tuple(IPv4Network(str(a.network)) for a in own)
                 first = IPv4Address(str(own[0].ip))
-                virtual = group.device(segment)
+                virtual = interface.name
                 found.append(Port(port.device, first, networks, virtual, mac, off_subnet[0]))
                 break
     return found

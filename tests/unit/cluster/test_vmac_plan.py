@@ -24,11 +24,11 @@ from cluster.gate.vmac import (
     SetDown,
     plan,
 )
-from hafw.config.virtual_devices import VirtualDevice, virtual_link_local
+from hafw.attraction.model import GroupInterface, eui64_link_local
 from hafw.kernel.device_list import AddressState, DeviceState
 
 PARENTS = {"lan0": 2, "wan0": 3}
-LAN = VirtualDevice(
+LAN = GroupInterface(
     "hv1-lan",
     "main",
     1,
@@ -36,6 +36,8 @@ LAN = VirtualDevice(
     "lan0",
     "00:00:5e:00:01:01",
     (IPv4Address("192.0.2.254"), IPv6Address("2001:db8:1::fe")),
+    "macvlan",
+    "private",
 )
 WAN = replace(
     LAN, name="hv1-wan", segment="wan", parent="wan0", vips=(IPv4Address("198.51.100.254"),)
@@ -239,4 +241,4 @@ def test_other_people_s_devices_are_not_touched():
     ],
 )
 def test_virtual_link_local(mac, expected):
-    assert virtual_link_local(mac) == IPv6Address(expected)
+    assert eui64_link_local(mac) == IPv6Address(expected)

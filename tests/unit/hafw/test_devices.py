@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from hafw.attraction import gated_device_groups
 from hafw.config.document import parse_document, validate
-from hafw.config.gated_devices import judged_devices, named
+from hafw.config.gated_devices import named
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError
 from hafw.policy.compile import compile_policy
@@ -94,8 +95,8 @@ def test_own_next_hops_are_segments_of_one_group():
 
 def test_names_may_differ_on_the_nodes_and_end_in_a_star():
     made = cluster()
-    assert judged_devices(made, "gw1") == {"wg0": 1, "ppp*": 1, "wan0": 1}
-    assert judged_devices(made, "gw2") == {"wg1": 1, "ppp*": 1, "wan0": 1}
+    assert gated_device_groups(made, "gw1") == {"wg0": 1, "ppp*": 1, "wan0": 1}
+    assert gated_device_groups(made, "gw2") == {"wg1": 1, "ppp*": 1, "wan0": 1}
     assert [named("ppp*", "ppp7"), named("ppp*", "pp"), named("wg0", "wg01")] == [
         True,
         False,
