@@ -1,4 +1,4 @@
-"""The first release, from this checkout's own history, and a lab whose nodes run it or today's."""
+"""Earlier releases from the git history, and a lab whose nodes run one of them or this tree."""
 
 import subprocess
 import sys
@@ -13,24 +13,25 @@ import pytest
 
 from hafw.lab.lab import Lab
 
-COMMIT = "17b8730024b79d31f2b3a93e1016ccfa3ecd4806"
+RELEASES = ("17b8730", "52ede1a")
 ROOT = Path(__file__).resolve().parents[2]
 TODAY = Path(sys.executable).parent
 READY_S = 60.0
 
 
-def install(folder):
-    """Into an environment in this folder; its programs' folder. Nothing is built: the release runs
-    by its reference codec."""
+def install(folder, commit):
+    """Install a release into a virtual environment, and return the directory of its programs.
+
+    Nothing is compiled, so the release runs with its Python codec."""
     tree = folder / "release"
     tree.mkdir(parents=True)
-    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", COMMIT]
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", commit]
     archive = subprocess.run(
         [*git, "hafw", "cluster", "sync", "pyproject.toml"], capture_output=True, check=False
     )
     if archive.returncode:
         pytest.fail(
-            f"the first release, commit {COMMIT[:7]}, is not in the history of {ROOT}; this test "
+            f"the release {commit} is not in the history of {ROOT}; this test "
             f"needs a whole clone (git fetch --unshallow): {archive.stderr.decode().strip()}"
         )
     subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
@@ -58,11 +59,11 @@ def _write_script(path, text):
 
 
 class MixedLab(Lab):
-    """Its nodes' services start as the first release, and later as what is chosen for them."""
+    """A lab whose nodes start with an earlier release, and can each be switched to another."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, commit):
         super().__init__()
-        self.first = install(folder)
+        self.first = install(folder, commit)
         self.programs = {}
         self._folder = folder
         # labd starts the same hafwd for all nodes: this one, which each node's link leads on.
@@ -90,9 +91,9 @@ class MixedLab(Lab):
 
 
 @contextmanager
-def first_release_lab(folder):
-    """All nodes run the first release, and the cluster is ready. Gone afterwards."""
-    lab = MixedLab(folder)
+def first_release_lab(folder, commit=RELEASES[0]):
+    """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
+    lab = MixedLab(folder, commit)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
             lab.up()

@@ -1,4 +1,4 @@
-"""From the first release to today's, node by node, as docs/operating/upgrade.md says."""
+"""A cluster is upgraded from each release node by node, as docs/operating/upgrade.md says."""
 
 import msgspec
 import pytest
@@ -7,7 +7,7 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_new
 from hafw.lab.judges.forwarding import SPOKEN
 from hafw.lab.probes.loop import now_ns
-from tests.integration.earlier_release import TODAY, first_release_lab
+from tests.integration.earlier_release import RELEASES, TODAY, first_release_lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.timeout(300)]
 OCTETS_S = 500_000
@@ -44,10 +44,10 @@ class Operator:
         return before_ns
 
 
-def changed_over(folder, releases, kinds=KINDS, families=(4,)):
-    """What the drills' judges say when all nodes go from the first release to these, in turn."""
+def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
+    """Start at `commit`, take all nodes through `releases`, and return the drill's result."""
     with (
-        first_release_lab(folder) as lab,
+        first_release_lab(folder, commit) as lab,
         Conductor(
             lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
             lossless=True,
@@ -83,10 +83,12 @@ def judged(folder, *arguments):
     return result.reasons
 
 
-def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path):
-    assert judged(tmp_path, ["today"]) == []
+@pytest.mark.parametrize("commit", RELEASES)
+def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
+    assert judged(tmp_path, commit, ["today"]) == []
 
 
 @pytest.mark.long
-def test_nor_does_the_way_back_and_forth_again(lab_alone, tmp_path):
-    assert judged(tmp_path, ["today", "first", "today"], None, (4, 6)) == []
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path, commit):
+    assert judged(tmp_path, commit, ["today", "first", "today"], None, (4, 6)) == []
