@@ -3,13 +3,22 @@
 The control, the same power cut without replication, is in `test_drills_fail.py`.
 """
 
+import subprocess
+import sys
+
 import pytest
 
 from tests.integration.commands import well
-from tests.integration.running import Running, run
+from tests.integration.running import Running, run, wait_for
+from tests.support.api_page import examples
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
+
+
+def test_a_program_reads_the_status(shared_lab):
+    command = [sys.executable, "-c", examples()[1], shared_lab.config_file]
+    wait_for("a healthy status", lambda: subprocess.check_output(command) == b"healthy\n", 30)
 
 
 def test_translated_connections_survive_a_power_cut(shared_lab):
