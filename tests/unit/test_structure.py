@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FLOORS = """
-hafw._compat
+hafw._compat hafw.api
 hafw.cli.doctor hafw.cli.live hafw.cli.policy hafw.cli.setup
 hafw.cli.traffic
 hafw.cli
@@ -70,7 +70,8 @@ def test_packages_import_from_lower_floors_alone():
     }
 
     def package(name):
-        return name if paths[name].name == "__init__.py" else name.rpartition(".")[0]
+        is_own_layer = paths[name].name == "__init__.py" or name in floors
+        return name if is_own_layer else name.rpartition(".")[0]
 
     assert {package(name) for name in paths} == set(floors)
     for name, path in paths.items():
