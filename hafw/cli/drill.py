@@ -1,4 +1,6 @@
-"""hafwctl drill: faults on purpose in the lab, measured; exit 0 only if nothing was lost."""
+"""`hafwctl drill`: inject faults into the lab and measure them, or schedule drills on real
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -38,20 +40,21 @@ REPORT_OPTION = click.option(
 
 @click.group()
 def drill() -> None:
-    """Faults on purpose in the lab, with real traffic, measured.
+    """Inject faults into the lab under real traffic, and measure the effect.
 
-    Takes the lab that is up, or builds one and removes it afterwards. Only `schedule` is for
-    real nodes.
+    Uses the running lab, or builds one and removes it afterwards. Only `schedule` acts on real
+    nodes.
     """
 
 
 @drill.command("list")
 @format_option
 def list_drills(fmt: str) -> None:
-    """Every drill with its variants: the fault, and the outcome that it demands.
+    """List every drill and variant with its fault and its required outcome.
 
-    "4 T" means that packets may be held up for four leases, each counted as 100 ms at least. At
-    once: the lease is given up and not waited for. `hafwctl drill balance` has drills of its own.
+    "4 T" means that traffic may be interrupted for four leases, each counted as at least 100 ms.
+    "At once" means that the lease is released instead of expiring. `hafwctl drill balance` has its
+    own drills.
     """
     from hafw.lab.drills.catalogue import MOVES, rows
 
@@ -88,11 +91,12 @@ def run(
     json_file: Path | None,
     page_file: Path | None,
 ) -> None:
-    """Run drills by name, or `all` of them (about 8 minutes); `hafwctl drill list` has the names.
+    """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
-    Exit 0 only if no flow established at least 1 s before the fault was lost, dual-ACTIVE is 0 by
-    both judges, what moved is what should, the node came back synced and TCP was strict
-    throughout; else 1. The last lines sum up each row, however often it was run.
+    Exits with 0 only if no flow established at least 1 s before the fault was lost, neither
+    checker saw two ACTIVE nodes, the group moved only when it should, the node came back synced
+    and TCP tracking stayed strict. Otherwise exits with 1. The output ends with one summary line
+    for each variant.
     """
     from hafw.lab.drills.catalogue import plan_drills
     from hafw.lab.drills.report import render_drill, render_report
@@ -149,11 +153,11 @@ def balance(
     json_file: Path | None,
     page_file: Path | None,
 ) -> None:
-    """Drill a balanced group under a load of checked flows, with two gateways and with three.
+    """Test a balanced group under a load of verified flows, with two and three gateways.
 
-    NAME is shares, weights, owner-cut, director-cut, link-cut, drain or rolling-restart; without
-    one, all are run. Exit 0 only if all holds that `drill run` demands, the shares follow the
-    weights, and no hand-off costs a packet. See docs/reference/balance-lab.md.
+    NAME is shares, weights, owner-cut, director-cut, link-cut, drain or rolling-restart; the
+    default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
+    shares follow the weights, and no hand-off loses a packet. See docs/reference/balance-lab.md.
     """
     from hafw.lab.balance.drills import SCRIPTS, drills_under
     from hafw.lab.balance.watch import watched_load
@@ -194,6 +198,7 @@ def balance(
 
 
 def _write(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
+    """Write the report as JSON and as an HTML page, to whichever files were requested."""
     from hafw.lab.drills.page import drill_page
     from hafw.lab.drills.report import to_json
 
@@ -205,7 +210,7 @@ def _write(report: DrillReport, json_file: Path | None, page_file: Path | None) 
 
 @drill.group()
 def schedule() -> None:
-    """Harmless drills on real nodes: on a date, a planned move there and back, with a report."""
+    """Schedule a drill on real nodes: a planned move and a move back, with a report."""
 
 
 @schedule.command("add")
@@ -230,11 +235,12 @@ def add(
     when: tuple[str, ...], group: str | None, stay_s: int, late_min: int, check: str,
     page_file: Path | None, node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Plan a drill for WHEN: 2031-05-04 03:00, 03:00, +30m or now. Prints its id.
+    """Schedule a drill for WHEN (2031-05-04 03:00, 03:00, +30m or now) and print its id.
 
-    Run it on a gateway. If that is ACTIVE then, the group goes to the first other one of its order
-    and back; else it comes here and goes back. The drill does not begin unless the cluster is
-    healthy. The plan outlives restarts. See docs/reference/drills.md.
+    Run this on a gateway. If that gateway is ACTIVE at the time, the group moves to the first
+    other gateway in its order and back. Otherwise the group moves to this gateway and back. The
+    drill starts only if the cluster is healthy. The schedule survives restarts. See
+    docs/reference/drills.md.
     """
     require_root()
     from hafw.report.diary import Diary, Entry
@@ -274,7 +280,7 @@ def add(
 @scope_options
 @format_option
 def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """This machine's drills, past and to come, with verdicts and reports."""
+    """List this machine's past and scheduled drills, with their results and reports."""
     require_root()
     from hafw.report.diary import STAGES, Diary
     from hafw.report.words import local
@@ -292,7 +298,7 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
     if fmt != "pretty":
         click.echo(render(rows, fmt), nl=False)
         return
-    for row in rows:  # No table: it would cut reasons and paths to pieces.
+    for row in rows:  # A table would break up long reasons and paths.
         line = "{id}  {at}  {state:7}  {node}: {what}".format_map(row)
         click.echo("\n        ".join(filter(None, (line, row["why"], row["report"]))))
     if not rows:
@@ -303,7 +309,7 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
 @click.argument("wanted", metavar="ID")
 @scope_options
 def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
-    """Take back a drill that has not begun, on the node where it was planned."""
+    """Cancel a drill that has not started. Run this on the node that scheduled it."""
     require_root()
     from hafw.report.diary import Diary
 
@@ -319,7 +325,10 @@ def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
 
 
 def _command(text: str) -> tuple[str, ...]:
-    """With the program's whole path: hafwd has another PATH and folder."""
+    """Split the --check command into arguments and make the program's path absolute.
+
+    hafwd runs the command with a different PATH and working directory.
+    """
     try:
         words = shlex.split(text)
     except ValueError as error:
@@ -334,6 +343,7 @@ def _command(text: str) -> tuple[str, ...]:
 
 
 def _tell_hafwd(node: str) -> None:
+    """Tell hafwd that the drill schedule changed, and print a warning if that fails."""
     from hafw.node.local import api
     from hafw.node.local.client import Unavailable, ask_hafwd
 

@@ -1,4 +1,4 @@
-"""hafwctl lab: build the lab, remove it, look at it, run something in it."""
+"""`hafwctl lab`: build, inspect and remove the lab, and run commands in it."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ if TYPE_CHECKING:
 
 
 READY_WAIT_S = 20.0
-"""Of an idle machine; one that is busy gets longer."""
+"""How long to wait for the cluster on an idle machine. A busy machine gets more time."""
 
 
 def _lab(config_file: Path | None = None) -> Lab:
+    """Return a `Lab` object for the cluster file, or for the default one."""
     from hafw.lab.lab import Lab  # imported on use: `hafwctl --help` stays fast
 
     return Lab(config_file)
@@ -28,10 +29,10 @@ def _lab(config_file: Path | None = None) -> Lab:
 
 @click.group()
 def lab() -> None:
-    """A whole cluster in network namespaces of this machine.
+    """Run a whole cluster in network namespaces of this machine.
 
-    Two gateways (gw1, gw2), a witness (wit), a client on the LAN, a server on the WAN and a
-    switch, always with the same names and addresses, unless `up` has a --config.
+    The lab has two gateways (gw1, gw2), a witness (wit), a client on the LAN, a server on the WAN
+    and a switch. Names and addresses are always the same, unless `up` is given --config.
     """
 
 
@@ -74,7 +75,7 @@ def up(
 ) -> None:
     """Build the lab and start its cluster.
 
-    Fine if it is up already with the same parameters; a broken one is built anew.
+    Succeeds if the lab is already up with the same parameters. A broken lab is rebuilt.
     """
     from hafw.lab.recipe import balanced_config_file
 
@@ -100,7 +101,7 @@ def up(
 
 
 def _wait_ready(the_lab: Lab) -> None:
-    """On a terminal one changing line says what is still missing."""
+    """Wait until the cluster is ready, showing what is still missing if stderr is a terminal."""
     if not sys.stderr.isatty():
         the_lab.wait_ready(READY_WAIT_S)
         return
@@ -125,8 +126,8 @@ def _wait_ready(the_lab: Lab) -> None:
 def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
     """Write cluster.yaml and policy.yaml of a larger lab into FOLDER, for `lab up --config`.
 
-    An even number of gateways gets a witness. Each group begins its order with another gateway.
-    Refused if there are files of these names with other content.
+    An even number of gateways gets a witness. Each group's order starts with a different gateway.
+    Existing files with different content are not overwritten.
     """
     from hafw.errors import RefusedError, StateError
     from hafw.lab.recipe import drawn_files
@@ -147,10 +148,10 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
 
 @lab.command()
 def adopt() -> None:
-    """Take the running containers of docker-compose.yml as the lab.
+    """Use the running containers of docker-compose.yml as the lab.
 
-    Drills and the other commands of the lab work there then. `lab down` forgets the containers and
-    leaves them running. After a restart of a container adopt them again.
+    Drills and the other lab commands then act on the containers. `lab down` detaches from them and
+    leaves them running. If a container restarts, run this command again.
     """
     the_lab = _lab()
     the_lab.adopt()
@@ -160,7 +161,7 @@ def adopt() -> None:
 
 @lab.command()
 def down() -> None:
-    """Remove the lab and everything it made, in whatever state it is."""
+    """Remove the lab and everything it created, whatever state it is in."""
     removed = _lab().down()
     click.echo("the lab is removed" if removed else "there was no lab", err=True)
 
@@ -181,13 +182,13 @@ def exec_(node: str, command: tuple[str, ...]) -> None:
     if os.geteuid() != 0:
         raise RefusedError("`lab exec` needs root to enter a network namespace; run it with sudo")
     the_lab = _lab()
-    # With options of the command allowed, click leaves the `--` in front of it to us.
+    # Click does not strip the `--`, because options after NODE belong to the command.
     command = command[1:] if command[0] == "--" else command
     if not command:
         raise click.UsageError("a command is missing after --")
     argv = [*the_lab.nsenter(node), *command]
     environment = {**os.environ, **the_lab.environment(node)}
-    # Last in PATH, so that hafwctl is found inside but nothing of the system's is hidden.
+    # Append to PATH, so that hafwctl is found without hiding any system program.
     environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{Path(sys.executable).parent}"
     sys.stdout.flush()
     os.execvpe(argv[0], argv, environment)
@@ -197,9 +198,9 @@ def exec_(node: str, command: tuple[str, ...]) -> None:
 @format_option
 @click.pass_context
 def status(context: click.Context, fmt: str) -> None:
-    """Namespaces, processes, links and bridge ports of the lab. Exit 1 if it is not well.
+    """Show the lab's namespaces, processes, links and bridge ports. Exits with 1 if it is broken.
 
-    What the cluster says of itself is `hafwctl status`.
+    For the state of the cluster itself, use `hafwctl status`.
     """
     from hafw.lab.machine import require_machine
 
@@ -217,6 +218,7 @@ def status(context: click.Context, fmt: str) -> None:
 
 
 def _pretty(found: dict[str, Any]) -> str:
+    """Format the result of `Lab.status` as a headline and tables."""
     if not found["hosts"]:
         return "there is no lab; `hafwctl lab up` builds one\n"
     kind = "bare" if found["bare"] else f"labd {found['labd'] or 'NOT RUNNING'}"
@@ -231,12 +233,13 @@ def _pretty(found: dict[str, Any]) -> str:
 
 
 def _summary(found: dict[str, Any]) -> Row:
+    """Return the lab-wide fields of the status as one table row."""
     keys = ("up", "bare", "without", "source", "config", "heartbeat_ms", "lease_ms", "labd")
     return {key: found[key] for key in keys if key in found}
 
 
 def _tables(found: dict[str, Any]) -> dict[str, list[Row]]:
-    """The status as rows, for people and for shell."""
+    """Convert the lab's status to tables of problems, hosts and bridges."""
     return {
         "problems": [{"problem": problem} for problem in found["problems"]],
         "hosts": [
@@ -266,6 +269,7 @@ def _tables(found: dict[str, Any]) -> dict[str, list[Row]]:
 
 
 def _processes(host: dict[str, Any], *, bare: bool) -> str | None:
+    """Format a host's daemons as `name:pid` or `name:DEAD`; None if it runs no daemons."""
     if bare or "processes" not in host:
         return None
     words = [f"{daemon}:{pid or 'DEAD'}" for daemon, pid in host["processes"].items()]

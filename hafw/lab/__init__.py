@@ -1,5 +1,5 @@
-"""A whole cluster in network namespaces of one machine, for people, drills and tests.
+"""A whole cluster in network namespaces of one machine, for experiments, drills and tests.
 
-The lab itself is at the top. `probes` make traffic, `judges` watch who forwards, `drills` break
-things between them, `bench` measures.
+The top-level modules build and control the lab. `probes` generates traffic, `checkers` detects
+split brain, `drills` and `balance` inject faults, and `bench` holds the benchmarks.
 """

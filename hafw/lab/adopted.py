@@ -1,16 +1,16 @@
-"""A cluster in containers as the lab of this machine. Shell.
+"""Use a cluster that runs in containers as this machine's lab.
 
-`adopt` makes symbolic links where the lab looks for its parts, and gives the ports of the bridges
-the names that the lab's switch has::
+`adopt` creates symbolic links where the lab expects its parts, and renames the bridge ports to
+match the lab's switch::
 
     /run/netns/hafw-HOST     the network namespace of a container
-    /run/netns/hafw-sw       the one with the bridges
-    /run/hafw                the folder that the containers share for sockets
-    /sys/fs/bpf/hafw         the one for pins
+    /run/netns/hafw-sw       the network namespace with the bridges
+    /run/hafw                the directory that the containers share for sockets
+    /sys/fs/bpf/hafw         the directory that they share for BPF pins
 
-So drills, probes and judges work there as in a lab of namespaces. `leave` removes the links; the
-containers never notice. They are found by their first process (`hafw.lab.container`), whatever
-started them.
+Drills, probes and checkers then work as in a lab of namespaces. `leave` removes the links without
+affecting the containers. Containers are recognized by their init process (`hafw.lab.container`),
+whatever started them.
 """
 
 from __future__ import annotations
@@ -40,18 +40,21 @@ from hafw.lab.patience import wait_until
 from hafw.paths import NodePaths
 
 BRIDGE_PREFIX = "hafw-"
-"""Of the bridges' names in docker-compose.yml."""
+"""The prefix of the bridge names in docker-compose.yml."""
 NAMED_BOUND_S = 20.0
 
 
 def is_adopted() -> bool:
-    """The lab of this machine is one in containers, there or gone."""
+    """Return True if the lab consists of adopted containers, even if they have since stopped."""
     return run_root().is_symlink()
 
 
 def adopt(source: Path) -> None:
-    """Make the running containers the lab. Raises RefusedError if there is a lab or a node on this
-    machine, or if it is not clear which containers; StateError, KernelError."""
+    """Make the running containers this machine's lab.
+
+    Raises RefusedError if the machine already has a lab or a node, or if two containers claim one
+    host name. Raises StateError or KernelError for other failures.
+    """
     leave()
     found = _containers()
     if not found:
@@ -97,10 +100,10 @@ def adopt(source: Path) -> None:
 
 
 def leave() -> bool:
-    """Remove the links that `adopt` made; False if there were none."""
+    """Remove the symbolic links that `adopt` created. Return False if there were none."""
     if not is_adopted():
         return False
-    links = [_pins(), run_root()]  # The last one says that there are others.
+    links = [_pins(), run_root()]  # The run directory goes last: `is_adopted` tests it.
     for link in [*netns.NETNS_DIR.glob(namespace_of("*")), *links]:
         if link.is_symlink():
             link.unlink()
@@ -108,14 +111,15 @@ def leave() -> bool:
 
 
 def _pins() -> Path:
+    """Return the bpffs directory that holds the BPF pins of all nodes."""
     return NodePaths("lab").bpf.parent
 
 
 def _link(name: Path, target: Path) -> None:
-    """Raises RefusedError if something is there."""
+    """Create the symbolic link `name` to `target`. Raises RefusedError if the name is in use."""
     name.parent.mkdir(mode=0o755, exist_ok=True)
     with suppress(OSError):
-        name.rmdir()  # Left empty by the last lab.
+        name.rmdir()  # An earlier lab may have left an empty directory.
     try:
         name.symlink_to(target)
     except FileExistsError:
@@ -126,7 +130,7 @@ def _link(name: Path, target: Path) -> None:
 
 
 def _containers() -> dict[str, int]:
-    """The first process of each host's container."""
+    """Return the PID of the init process of each running container, by host name."""
     found: dict[str, int] = {}
     for pid in _all_pids():
         words = read_cmdline(pid)
@@ -142,14 +146,14 @@ def _all_pids() -> Iterator[int]:
 
 
 def _switch() -> Path:
-    """The network namespace that Docker made the bridges in: its own."""
+    """Return the path of the network namespace in which Docker created the lab's bridges."""
     candidates = {netns.inode(): Path("/proc/1/ns/net")}
     for pid in _all_pids():
         with suppress(OSError):
             if Path(f"/proc/{pid}/comm").read_text().strip() == "dockerd":
                 space = Path(f"/proc/{pid}/ns/net")
                 candidates[netns.inode(space)] = space
-    for space in reversed(candidates.values()):  # Process 1 last: even root may be kept from it.
+    for space in reversed(candidates.values()):  # Try PID 1 last: even root may be denied access.
         with netns.entered(space), IPRoute() as ipr:
             if ipr.link_lookup(ifname=BRIDGE_PREFIX + topology.LAN):
                 return space
@@ -157,12 +161,12 @@ def _switch() -> Path:
 
 
 def _has_named_devices(host: topology.Host) -> bool:
-    """The container's first process has come so far."""
+    """Return True once the container has given its interfaces their planned names."""
     return {port.device for port in host.ports} <= topology.links_of(host.namespace).keys()
 
 
 def _name_ports(host: topology.Host) -> None:
-    """The bridges' ports at the other end of a host's devices."""
+    """Rename the bridge ports that connect a host's interfaces to the lab's port names."""
 
     def others() -> dict[str, int]:
         with IPRoute() as ipr:

@@ -1,7 +1,7 @@
-"""Build a lab and remove it: the steps in their order, and what survives an interruption.
+"""Build and remove a lab, in an order that is safe to interrupt.
 
-`build` writes the state (incomplete) before it touches anything, so that `remove_all` knows what
-to look for whatever moment the builder was killed at. The caller holds the lab's lock.
+`build` writes the state file, marked incomplete, before it changes anything. `remove_all`
+therefore knows what to remove whenever the builder was killed. The caller holds the lab's lock.
 """
 
 from __future__ import annotations
@@ -43,10 +43,13 @@ def build(
     wanted: LabState, plan: Topology, config: ClusterConfig, document: str,
     policy: dict[str, str] | None,
 ) -> None:  # fmt: skip
-    """Raises HafwError; what was made until then is left for `remove_all`."""
+    """Create the lab's network, configuration files and keys, and start labd unless it is bare.
+
+    Raises HafwError, leaving whatever was created for `remove_all`.
+    """
     lab_folder().mkdir(mode=0o755, parents=True, exist_ok=True)
     state = replace(wanted, conntrack_max_before=machine.low_conntrack_max())
-    files.write_state(state)  # first of all, so that `remove_all` knows what to look for
+    files.write_state(state)  # First, so that `remove_all` knows what to remove.
     if state.conntrack_max_before is not None:
         machine.raise_conntrack_max()
     mount_bpffs()
@@ -67,16 +70,17 @@ def build(
 
 
 def make_keys(config: ClusterConfig) -> None:
-    """The folders of all nodes, and the keys that they lack."""
+    """Create the directories of all nodes and any missing cluster keys."""
     keys_of: Path | None = None
     for name, node in sorted(config.nodes.items(), key=lambda item: item[1].role):
         paths = NodePaths(name)
-        files.claim_node_folders(paths)  # gateways come first: a witness has no sync key
+        files.claim_node_folders(paths)  # Gateways come first: a witness has no sync key.
         init_keys(paths, role=node.role, source=keys_of, missing=True)
         keys_of = keys_of or paths.etc
 
 
 def _start_labd(state: LabState) -> None:
+    """Start the lab's supervisor in the background and wait until it runs."""
     environment = {k: v for k, v in os.environ.items() if k != labd.GATE_ALWAYS_PASS}
     if "gate" in state.without:
         environment[labd.GATE_ALWAYS_PASS] = "1"
@@ -97,7 +101,7 @@ def _start_labd(state: LabState) -> None:
 
 
 def remove_all(source: Path) -> bool:
-    """Remove whatever there is of a lab; False if there was nothing."""
+    """Remove every part of a lab, complete or not. Return False if there was nothing."""
     state = files.read_state()
     nodes, plan = _what_to_remove(state, source)
     present = [name for name in plan if namespace_path(name).exists()]
@@ -107,7 +111,8 @@ def remove_all(source: Path) -> bool:
     kill_all_in(present)
     for node in nodes:
         if namespace_inode(namespace_of(node)) is not None:
-            wipe.remove_vmac_devices(namespace_of(node))  # before their gates' pins
+            # Before the pins: without its gate an interface would be open.
+            wipe.remove_vmac_devices(namespace_of(node))
         machine.unmount_tmpfs(NodePaths(node).lib)
         files.remove_node_folders(node)
     topology.remove_namespaces(tuple(present))
@@ -120,6 +125,7 @@ def remove_all(source: Path) -> bool:
 
 
 def _stop_labd() -> None:
+    """Stop the lab's supervisor with SIGTERM, then with SIGKILL if it does not exit."""
     pid = labd.running_labd()
     if pid is None:
         return
@@ -139,8 +145,11 @@ def _stop_labd() -> None:
 
 
 def _what_to_remove(state: LabState | None, source: Path) -> tuple[list[str], list[str]]:
-    """Nodes and namespaces. Without a state only what is marked as the lab's, or has the
-    name of a lab's namespace, counts: a real node may have the name of one of the nodes."""
+    """Return the names of the nodes and the namespaces that belong to the lab.
+
+    Without a state file, a node counts only if it has the lab's marker file or namespace, because
+    a real node may have the same name.
+    """
     hosts = {topology.CLIENT, topology.SERVER, SWITCH}
     if state is not None:
         nodes = list(state.nodes)
@@ -157,4 +166,5 @@ def _what_to_remove(state: LabState | None, source: Path) -> tuple[list[str], li
 
 
 def _write(path: Path, text: str) -> None:
+    """Write a world-readable text file atomically."""
     write_atomically(path, text.encode(), mode=0o644)

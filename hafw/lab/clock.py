@@ -1,8 +1,8 @@
-"""Wall clocks of the lab's nodes, one a node, which drills may step. Shell.
+"""A separate wall clock for each lab node, which drills can step.
 
-`make_clocks` compiles ``clock_step.c`` once a lab and makes one page a node; labd then starts
-hafwd, and so all daemons, with it. Without a C compiler there are no such clocks: the lab is built
-all the same, and a drill that wants to step one refuses.
+`make_clocks` compiles ``clock_step.c`` into a preload library and creates a shared memory page per
+node. labd starts hafwd, and thus all daemons, with that library. Without a C compiler the lab is
+still built, but drills that step a clock are refused.
 """
 
 from __future__ import annotations
@@ -23,15 +23,20 @@ COMPILE_WAIT_S = 30.0
 
 
 def _library() -> Path:
+    """Return the path of the compiled preload library that offsets the wall clock."""
     return lab_folder() / "clock_step.so"
 
 
 def _page_of(node: str) -> Path:
+    """Return the path of the file that holds a node's clock offset and read counter."""
     return lab_folder() / f"{node}.clock"
 
 
 def make_clocks(nodes: list[str]) -> None:
-    """Raises StateError if the compiler refuses."""
+    """Compile the clock library and create each node's clock file; do nothing without gcc.
+
+    Raises StateError if compilation fails.
+    """
     if shutil.which("gcc") is None:
         return
     source = Path(__file__).with_name("clock_step.c")
@@ -46,29 +51,32 @@ def make_clocks(nodes: list[str]) -> None:
 
 
 def clock_environment(node: str) -> dict[str, str]:
-    """What a node's processes must be started with; nothing if there are no such clocks."""
+    """Return the environment variables that give a process the node's clock, if it has one."""
     if not _library().exists() or not _page_of(node).exists():
         return {}
     return {"LD_PRELOAD": str(_library()), "HAFW_LAB_CLOCK": str(_page_of(node))}
 
 
 def step_clock(node: str, step_s: int) -> None:
-    """From now on the node's wall clock is this far from the machine's. Raises StateError."""
+    """Set the node's wall clock to `step_s` seconds ahead of the machine's clock."""
     _edit(node, step_s * _NS_PER_S)
 
 
 def clock_reads(node: str) -> int:
-    """How often the node's processes have asked for the time. Raises StateError."""
+    """Return how often the node's processes have read the wall clock."""
     return _edit(node, None)[1]
 
 
 def clock_off_s(node: str) -> int:
-    """How far the node's wall clock is from the machine's. Raises StateError."""
+    """Return the offset of the node's wall clock from the machine's clock, in seconds."""
     return _edit(node, None)[0] // _NS_PER_S
 
 
 def _edit(node: str, offset_ns: int | None) -> tuple[int, int]:
-    """The page's offset and reads."""
+    """Set the node's clock offset unless it is None, and return the offset and the read count.
+
+    Raises StateError if the lab has no clocks.
+    """
     if not clock_environment(node):
         raise StateError(
             "this lab's nodes have no wall clock of their own: it was built without a C compiler "

@@ -1,8 +1,8 @@
-"""The first process of each container of ``docker-compose.yml``. Shell.
+"""The init process of each container of ``docker-compose.yml``.
 
-``python -m hafw.lab.container gw1`` makes a host of the lab of the container it runs in: devices
-get the names that cluster.yaml has. A node goes on as its own labd, client and server wait for who
-comes to use them. The nodes share four folders, as those of a lab do: keys, state, sockets, pins.
+``python -m hafw.lab.container gw1`` turns its container into a lab host by renaming the interfaces
+as in cluster.yaml. A node then runs its own labd, while client and server wait idle. As in any
+lab, the nodes share the directories for keys, state, sockets and BPF pins.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Configure this container as the lab host named on the command line, and run until
+    stopped.
+    """
     (name,) = sys.argv[1:]
     try:
         config = load_cluster(CONFIG)
@@ -39,7 +41,7 @@ def main() -> None:
             signal.sigwait({signal.SIGTERM, signal.SIGINT})
             return
         paths = NodePaths(name)
-        wipe.remove_pins(paths)  # The devices went with the last container of this name.
+        wipe.remove_pins(paths)  # The interfaces vanished with the previous container.
         shutil.rmtree(paths.run, ignore_errors=True)
         if node.role == "gateway":
             _open_sysctls()
@@ -52,7 +54,7 @@ def main() -> None:
 
 
 def _open_sysctls() -> None:
-    """Docker lays a read-only /proc/sys over the real one."""
+    """Make /proc/sys writable by unmounting the read-only mount that Docker puts over it."""
     if _libc.umount2(b"/proc/sys", _MNT_DETACH) and ctypes.get_errno() != errno.EINVAL:
         raise KernelError(ctypes.get_errno(), "umount", "/proc/sys", "it needs CAP_SYS_ADMIN")
 

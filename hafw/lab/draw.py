@@ -16,7 +16,12 @@ WITNESS_ID = 9
 
 
 def draw(gateways: int, groups: int, segments: int = 2) -> str:
-    """Raises RefusedError for more than the addresses allow."""
+    """Return the text of a cluster.yaml for a lab of the given size.
+
+    Gateway N has host number N in every network. The groups have the VIPs .254, .253 and so on,
+    and the order of group N starts with gateway N. An even number of gateways gets a witness.
+    Raises RefusedError if the size exceeds the address plan.
+    """
     if not (2 <= gateways <= GATEWAYS_MAX and 1 <= groups <= GROUPS_MAX):
         raise RefusedError(
             f"a lab has 2 to {GATEWAYS_MAX} gateways and 1 to {GROUPS_MAX} groups, "
@@ -62,6 +67,7 @@ def draw(gateways: int, groups: int, segments: int = 2) -> str:
 
 
 def _links(number: int) -> list[str]:
+    """Return the YAML lines that define the two sync links of the node with this id."""
     return [
         "    links:",
         f"      sync0: {{device: sync0, address: 203.0.113.{number}/25}}",

@@ -1,18 +1,18 @@
-"""The lab's files: its folder, its lock, its state, and the nodes' folders that it makes.
+"""The lab's files: its directory, lock and state, and the node directories that it creates.
 
-============================ ===============================================================
-/run/hafw/lab.lock            flock around `up` and `down`
-/run/hafw/lab/state.json      what was asked for, and whether `up` came to its end
-/run/hafw/lab/cluster.yaml    the nodes' configuration, timers overridden if asked for
-/run/hafw/lab/policy.yaml     their policy
-/run/hafw/lab/labd.{pid,log}  the supervisor
-/run/hafw/lab/NODE.hold       labd leaves this node alone
-/run/hafw/lab/NODE.hafwd.log  what a node's hafwd wrote
-/run/hafw/lab/NODE.clock      its wall clock (`hafw.lab.clock`), with clock_step.so
-============================ ===============================================================
+=============================  ==============================================================
+/run/hafw/lab.lock             flock held during `up` and `down`
+/run/hafw/lab/state.json       the requested parameters, and whether `up` completed
+/run/hafw/lab/cluster.yaml     the nodes' configuration, with any timer overrides
+/run/hafw/lab/policy.yaml      the nodes' policy
+/run/hafw/lab/labd.{pid,log}   the supervisor
+/run/hafw/lab/NODE.hold        labd does not restart this node
+/run/hafw/lab/NODE.hafwd.log   the output of a node's hafwd
+/run/hafw/lab/NODE.clock       a node's wall clock (`hafw.lab.clock`), with clock_step.so
+=============================  ==============================================================
 
-/etc/hafw/NODE and /var/lib/hafw/NODE get the file `MARKER`: only what carries it is ever removed,
-so a lab never touches the keys of a real node that happens to have the same name.
+/etc/hafw/NODE and /var/lib/hafw/NODE get a `MARKER` file. Only marked directories are removed, so
+a lab never deletes the keys of a real node with the same name.
 """
 
 from __future__ import annotations
@@ -35,22 +35,23 @@ MARKER = ".made-by-hafwctl-lab"
 
 
 def run_root() -> Path:
-    """/run/hafw."""
+    """Return the runtime directory shared by all nodes, /run/hafw."""
     return NodePaths("lab").run.parent
 
 
 def lab_folder() -> Path:
-    """/run/hafw/lab."""
+    """Return the lab's runtime directory, /run/hafw/lab."""
     return run_root() / "lab"
 
 
 def hold_file(node: str) -> Path:
+    """Return the path of the file whose presence stops labd from restarting a node."""
     return lab_folder() / f"{node}.hold"
 
 
 @dataclass(frozen=True, slots=True)
 class LabState:
-    """What a lab was asked to be. `complete`: its `up` came to its end."""
+    """The stored parameters of a lab. `complete` is True once its `up` has finished."""
 
     complete: bool
     bare: bool
@@ -58,25 +59,26 @@ class LabState:
     lease_ms: int | None
     without: tuple[str, ...]
     source: str
-    """The cluster file it was made from."""
+    """The cluster file from which the lab was built."""
     nodes: tuple[str, ...]
     namespaces: dict[str, int] = field(default_factory=dict)
-    """Inodes, so that a namespace made anew by somebody else is not taken for ours."""
+    """The inode of each namespace, to detect one that somebody else has recreated."""
     conntrack_max_before: int | None = None
-    """nf_conntrack_max of the machine, if the lab raised it."""
+    """The machine's previous nf_conntrack_max, if the lab raised it."""
 
     def asked_for(self) -> tuple[object, ...]:
-        """What must agree for a second `up` to be the same."""
+        """Return the parameters that must match for a second `up` to reuse this lab."""
         return (self.bare, self.heartbeat_ms, self.lease_ms, self.without, self.source)
 
 
 def write_state(state: LabState) -> None:
+    """Write the lab's state.json atomically."""
     text = json.dumps(asdict(state), indent=1) + "\n"
     write_atomically(lab_folder() / "state.json", text.encode(), mode=0o644)
 
 
 def read_state() -> LabState | None:
-    """None if there is no lab, or its state was lost by a crash: both mean, down first."""
+    """Read the lab's state.json. Return None if it is missing or damaged."""
     try:
         document = json.loads((lab_folder() / "state.json").read_text())
         document["without"] = tuple(document["without"])
@@ -88,10 +90,10 @@ def read_state() -> LabState | None:
 
 @contextmanager
 def exclusive(what: str) -> Iterator[None]:
-    """Hold /run/hafw/lab.lock. Raises RefusedError if another `up` or `down` has it.
+    """Hold the lab's lock for the operation `what`. Raises RefusedError if it is already held.
 
-    The file is removed before it is let go, so whoever got a lock looks whether the name still
-    means the file it locked.
+    The holder deletes the lock file before releasing it. After locking, check that the path still
+    refers to the locked file.
     """
     path = run_root() / "lab.lock"
     while True:
@@ -99,7 +101,7 @@ def exclusive(what: str) -> Iterator[None]:
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except FileNotFoundError:
-            continue  # the folder went away between the two calls: a `down` ended
+            continue  # A concurrent `down` has just removed the directory.
         except OSError as error:
             raise StateError(f"cannot open {path}: {error.strerror}") from None
         try:
@@ -119,19 +121,20 @@ def exclusive(what: str) -> Iterator[None]:
     finally:
         path.unlink(missing_ok=True)
         with suppress(OSError):
-            path.parent.rmdir()  # only if nothing else is in it
+            path.parent.rmdir()  # Succeeds only if the directory is empty.
         os.close(fd)
 
 
-# ---- folders of nodes -----------------------------------------------------------------------
+# ---- node directories -----------------------------------------------------------------------
 
 
 def _node_folders(paths: NodePaths) -> tuple[Path, Path]:
+    """Return a node's configuration and state directories."""
     return paths.etc, paths.lib
 
 
 def require_node_folders_free(nodes: list[str]) -> None:
-    """Raises RefusedError if a folder with content that is not the lab's is in the way."""
+    """Raise RefusedError if a node's directory has content that the lab did not create."""
     for node in nodes:
         for folder in _node_folders(NodePaths(node)):
             if folder.exists() and not (folder / MARKER).exists() and any(folder.iterdir()):
@@ -143,7 +146,7 @@ def require_node_folders_free(nodes: list[str]) -> None:
 
 
 def claim_node_folders(paths: NodePaths) -> None:
-    """Make /etc/hafw/NODE and /var/lib/hafw/NODE, marked as ours; 0700."""
+    """Create /etc/hafw/NODE and /var/lib/hafw/NODE with mode 0700, marked as the lab's."""
     for folder in _node_folders(paths):
         folder.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -152,12 +155,12 @@ def claim_node_folders(paths: NodePaths) -> None:
 
 
 def is_marked(node: str) -> bool:
-    """The lab made a folder of this node."""
+    """Return True if one of the node's directories has the lab's marker file."""
     return any((folder / MARKER).exists() for folder in _node_folders(NodePaths(node)))
 
 
 def remove_node_folders(node: str) -> None:
-    """Remove what `claim_node_folders` made and a node left in it, and its run folder."""
+    """Remove a node's marked directories, its run directory and its BPF pins."""
     paths = NodePaths(node)
     for folder in _node_folders(paths):
         if (folder / MARKER).exists():
@@ -174,6 +177,7 @@ def remove_node_folders(node: str) -> None:
 
 
 def _remove(path: Path) -> None:
+    """Remove a file or a directory tree, if it exists. Raises StateError on failure."""
     try:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

@@ -1,7 +1,7 @@
-"""`Lab`: a cluster in network namespaces of one machine, for people, drills and tests.
+"""`Lab`: a cluster in network namespaces of one machine, for experiments, drills and tests.
 
-The facade over the parts: the network (`topology`), the machine (`machine`), files and lock
-(`files`), the supervisor (`labd`), faults (`silence`) and what a power cut takes (`wipe`)::
+It is the facade over the network (`topology`), the host checks (`machine`), files and lock
+(`files`), the supervisor (`labd`), faults (`switch`) and the loss of kernel state (`wipe`)::
 
     lab = Lab()
     lab.up()
@@ -11,7 +11,7 @@ The facade over the parts: the network (`topology`), the machine (`machine`), fi
     lab.heal("gw1"); lab.start("gw1")
     lab.down()
 
-Everything but `up` and `down` may be used from several threads.
+All methods except `up` and `down` are thread-safe.
 """
 
 from __future__ import annotations
@@ -50,60 +50,68 @@ READY_POLL_S = 0.05
 
 
 class Lab:
-    """The lab of this machine; there is at most one. Raises HafwError, never half-heartedly:
-    what an interrupted or failed `up` left is removed by the next `up` or `down`."""
+    """A test cluster in network namespaces, which can be built, given faults and removed.
+
+    A machine has at most one lab. Methods raise HafwError. The next `up` or `down` removes
+    whatever an interrupted or failed `up` left behind.
+    """
 
     def __init__(self, config_file: Path | None = None) -> None:
         self.source = (config_file or default_config_file()).resolve()
         self._switch = Switch()
         self._loaded: tuple[tuple[str, int], ClusterConfig] | None = None
 
-    # ---- what there is ----------------------------------------------------------------------
+    # ---- configuration and state ------------------------------------------------------------
 
     @property
     def config_file(self) -> Path:
-        """The running lab's cluster.yaml, with its timers; the source while there is none."""
+        """The path of the running lab's cluster.yaml, or of the source file if no lab is up."""
         running = lab_folder() / "cluster.yaml"
         return running if running.exists() else self.source
 
     @property
     def config(self) -> ClusterConfig:
+        """The lab's cluster configuration, reloaded whenever the file changes."""
         file = self.config_file
         try:
             key = (str(file), file.stat().st_mtime_ns)
         except OSError:
-            key = (str(file), 0)  # the loader says what is wrong with it
+            key = (str(file), 0)  # The loader reports the error.
         if self._loaded is None or self._loaded[0] != key:
             self._loaded = (key, load_cluster(file))
         return self._loaded[1]
 
     @property
     def topology(self) -> Topology:
+        """The planned namespaces, bridges and interfaces of the lab."""
         return topology.plan(self.config, str(self.config_file))
 
     @property
     def namespaces(self) -> tuple[str, ...]:
-        """All namespaces of the lab, the switch's first."""
+        """The names of all the lab's namespaces, starting with the switch's."""
         return self.topology.namespaces
 
     @property
     def gateways(self) -> tuple[str, ...]:
+        """The names of the nodes that are gateways."""
         return tuple(n for n, node in self.config.nodes.items() if node.role == "gateway")
 
     @property
     def in_containers(self) -> bool:
-        """It was adopted (`hafw.lab.adopted`): its machines are somebody else's."""
+        """True if the lab consists of adopted containers (`hafw.lab.adopted`)."""
         return adopted.is_adopted()
 
     def paths(self, node: str) -> NodePaths:
+        """Return a node's file locations. Raises StateError if the lab has no such node."""
         self._require_node(node)
         return NodePaths(node)
 
     def state(self) -> LabState | None:
+        """Return the stored parameters of the current lab, or None if there is no lab."""
         return files.read_state()
 
     def exists(self) -> bool:
-        """A lab is up: its `up` came to its end and its namespaces are still those."""
+        """Return True if a lab was built completely and its namespaces still exist."""
         state = self.state()
         return (
             state is not None
@@ -112,8 +120,10 @@ class Lab:
         )
 
     def problems(self) -> list[str]:
-        """Why a lab that is up is broken, in words; empty if it is well. A held or dead node is
-        no problem of the lab's."""
+        """Describe what is broken in the lab's own infrastructure; empty if nothing is.
+
+        A held or dead node does not count.
+        """
         state = self.state()
         if state is None and self.in_containers:
             return ["its containers are gone"]
@@ -134,6 +144,7 @@ class Lab:
 
     @property
     def _bridge_prefix(self) -> str:
+        """The prefix of the bridges' interface names, which is empty except with containers."""
         return adopted.BRIDGE_PREFIX if self.in_containers else ""
 
     # ---- up and down ------------------------------------------------------------------------
@@ -146,10 +157,11 @@ class Lab:
         lease_ms: int | None = None,
         without: frozenset[str] = frozenset(),
     ) -> bool:
-        """Build the lab and, unless `bare`, start its nodes. False if it was up already, so.
+        """Build the lab and, unless `bare`, start its nodes. Return False if it was already up.
 
-        A broken lab is removed and built anew. Raises RefusedError if one with other parameters
-        is up, ConfigError, StateError, KernelError; after an error nothing is left behind.
+        A broken lab is removed and rebuilt. Raises RefusedError if a lab with other parameters is
+        up, and ConfigError, StateError or KernelError for other failures. A failed call leaves
+        nothing behind.
         """
         machine.require_machine()
         if unknown := without - FEATURES:
@@ -193,14 +205,16 @@ class Lab:
         return True
 
     def adopt(self) -> None:
-        """Take the containers of docker-compose.yml for it. Raises RefusedError, StateError."""
+        """Use the running containers of docker-compose.yml as the lab."""
         machine.require_machine()
         self._switch.close()
         adopted.adopt(self.source)
 
     def down(self) -> bool:
-        """Remove the lab and everything it made, in whatever state it is. False if there was
-        nothing. A bpffs that `up` had to mount stays, and so do adopted containers."""
+        """Remove the lab and everything it created. Return False if there was nothing to remove.
+
+        A bpffs that `up` mounted stays mounted, and adopted containers keep running.
+        """
         machine.require_machine()
         if self.in_containers:
             if self.exists():
@@ -214,8 +228,11 @@ class Lab:
     # ---- processes --------------------------------------------------------------------------
 
     def spawn(self, where: str, argv: Sequence[str], **popen: Any) -> subprocess.Popen[Any]:
-        """Start a process in the namespace of a host (`gw1`, `client`, ..., or `hafw-gw1`); the
-        mount namespace stays. Its environment has HAFW_NODE (nodes) and HAFW_CONFIG."""
+        """Start a process in the network namespace of a host, such as `gw1` or `hafw-gw1`.
+
+        The process keeps the caller's mount namespace. It gets HAFW_CONFIG, and HAFW_NODE on a
+        node.
+        """
         host = where.removeprefix("hafw-")
         command = [*self.nsenter(host), *argv]
         environment: Mapping[str, str] = popen.pop("env", os.environ)
@@ -223,20 +240,22 @@ class Lab:
         return subprocess.Popen(command, **popen)
 
     def nsenter(self, host: str) -> list[str]:
-        """The beginning of a command line that runs in a host's namespace. Raises StateError if
-        there is none."""
+        """Return the command prefix that runs a program in a host's network namespace.
+
+        Raises StateError if the namespace does not exist.
+        """
         self._require_host(host)
         return ["nsenter", f"--net={namespace_path(namespace_of(host))}", "--"]
 
     def environment(self, host: str) -> dict[str, str]:
-        """What `hafwctl` and the daemons read inside a host."""
+        """Return the environment variables that `hafwctl` and the daemons need on a host."""
         variables = {"HAFW_CONFIG": str(lab_folder() / "cluster.yaml")}
         if host in self.config.nodes:
             variables["HAFW_NODE"] = host
         return variables
 
     def pids(self, node: str) -> dict[str, int]:
-        """The daemons of a node that are alive: they hold their lock and are in its namespace."""
+        """Return the PIDs of a node's running daemons, by daemon name."""
         paths = self.paths(node)
         inode = namespace_inode(namespace_of(node))
         found = {}
@@ -247,31 +266,38 @@ class Lab:
         return found
 
     def all_pids(self, node: str) -> list[int]:
-        """Every process in a node's namespace, whatever it is."""
+        """Return the PIDs of all processes in a node's network namespace."""
         self._require_node(node)
         inode = namespace_inode(namespace_of(node))
         return [] if inode is None else processes_in({inode})
 
     def hold(self, node: str) -> None:
-        """labd does not restart this node's hafwd until `release`."""
+        """Stop labd from restarting this node's hafwd until `release` is called."""
         self._require_node(node)
         hold_file(node).touch()
 
     def release(self, node: str) -> None:
+        """Let labd restart this node's hafwd again, undoing `hold`."""
         self._require_node(node)
         hold_file(node).unlink(missing_ok=True)
 
     def start(self, node: str) -> None:
-        """Power on: labd starts hafwd within 50 ms. The folders of a machine that was installed
-        anew meanwhile are the lab's as well, and go with it."""
+        """Power a node on: labd starts its hafwd within 50 ms.
+
+        The node's directories are marked as the lab's again, in case a test has reinstalled the
+        node.
+        """
         if self.exists() and not self.in_containers:
             files.claim_node_folders(self.paths(node))
         self.release(node)
 
     def power_off(self, node: str) -> None:
-        """What a power cut takes, beyond `silence`: all processes of the node (SIGKILL), its
-        conntrack and neighbour tables, our nft tables, virtual MAC devices, pins and run folder.
-        Era and keys are on disk and stay. The node is held until `start`."""
+        """Kill a node's processes and erase its kernel state, as a power cut would.
+
+        This removes its conntrack and neighbour entries, hafw's nftables tables, virtual MAC
+        interfaces, BPF pins and run directory. The era and the keys stay on disk. The node stays
+        off until `start`. Call `silence` first to cut its traffic at a precise time.
+        """
         paths = self.paths(node)
         self.hold(node)
         namespace = namespace_of(node)
@@ -287,16 +313,18 @@ class Lab:
     def silence(
         self, host: str, *, devices: Collection[str] | None = None, direction: Direction = "both"
     ) -> int:
-        """Drop all frames of a host, both ways, in the switch; its ports stay up and in the
-        forwarding table. `devices` (e.g. sync0) or a direction (`from` it, `to` it) make a cable
-        fault of it. Replaces the host's fault, if it has one. When: CLOCK_BOOTTIME ns, just
-        before it took effect."""
+        """Drop a host's frames in the switch. Return the CLOCK_BOOTTIME ns just before.
+
+        The ports stay up and keep their forwarding entries. `devices` limits the fault to some
+        interfaces, and `direction` to frames `from` or `to` the host. The fault replaces any
+        earlier fault of that host.
+        """
         return self.fault(host, devices=devices, direction=direction).before_ns
 
     def fault(
         self, host: str, *, devices: Collection[str] | None = None, direction: Direction = "both"
     ) -> FaultTime:
-        """`silence`, with the times before and after."""
+        """Drop a host's frames like `silence`, and return the times before and after."""
         ports = {port.device: port.port for port in self.topology.host(host).ports}
         chosen = set(ports) if devices is None else set(devices)
         if unknown := chosen - set(ports):
@@ -304,27 +332,29 @@ class Lab:
         return self._switch.fault(host, sorted(ports[device] for device in chosen), direction)
 
     def heal(self, host: str) -> int:
-        """End a host's fault, if it has one. When: CLOCK_BOOTTIME ns, just after."""
+        """Stop dropping a host's frames. Return the CLOCK_BOOTTIME ns just after."""
         self._require_host(host)
         return self._switch.heal(host).after_ns
 
     def heal_all(self) -> None:
+        """Stop dropping the frames of every silenced host."""
         for host in sorted(self.silenced()):
             self._switch.heal(host)
 
     def silenced(self) -> frozenset[str]:
-        """Hosts that have a fault."""
+        """Return the hosts whose frames the switch is currently dropping."""
         return self._switch.faults()
 
-    # ---- looking ----------------------------------------------------------------------------
+    # ---- readiness and status ---------------------------------------------------------------
 
     def wait_ready(
         self, timeout_s: float, show: Callable[[list[str]], None] = lambda _: None
     ) -> None:
-        """Wait until every group has exactly one ACTIVE node and, unless the lab is without
-        sync, every other candidate is synced; `show` gets what is missing meanwhile. The time
-        counts while the machine is idle (`Patience`). Raises StateError that says what is
-        missing."""
+        """Wait until every group has exactly one ACTIVE node and its other candidates are synced.
+
+        Sync is not required in a lab built without it. `show` receives what is still missing. The
+        timeout counts only idle CPU time. Raises StateError on timeout.
+        """
         state = self.state()
         if state is None or not state.complete:
             raise StateError("there is no lab; `hafwctl lab up` first")
@@ -341,7 +371,7 @@ class Lab:
             time.sleep(READY_POLL_S)
 
     def status(self) -> dict[str, Any]:
-        """The lab as it is, for `hafwctl lab status`; keys are a contract."""
+        """Return the lab's status for `hafwctl lab status`. The keys are a stable interface."""
         state = self.state()
         if state is None:
             return {"up": False, "problems": [], "hosts": {}, "bridges": {}}
@@ -376,6 +406,7 @@ class Lab:
         }
 
     def _host_status(self, host: str, silenced: bool) -> dict[str, Any]:
+        """Return one host's part of the status: namespace, role, links and daemons."""
         namespace = namespace_of(host)
         there = namespace_inode(namespace) is not None
         node = self.config.nodes.get(host)
@@ -393,16 +424,18 @@ class Lab:
         return status
 
     def close(self) -> None:
-        """Let go of the switch's namespace; also done by `down`."""
+        """Release the handle on the switch's namespace. `down` does this too."""
         self._switch.close()
 
     def _require_node(self, node: str) -> None:
+        """Raise StateError unless the lab has a node of this name."""
         if node not in self.config.nodes:
             raise StateError(
                 f"the lab has no node {node}; there are {', '.join(self.config.nodes)}"
             )
 
     def _require_host(self, host: str) -> None:
+        """Raise StateError unless the lab has a host of this name and its namespace exists."""
         if host != SWITCH:
             self.topology.host(host)
         if namespace_inode(namespace_of(host)) is None:
@@ -410,6 +443,7 @@ class Lab:
 
 
 def _in_namespace(pid: int, inode: int | None) -> bool:
+    """Return True if the process is in the network namespace with this inode."""
     try:
         return inode is not None and os.stat(f"/proc/{pid}/ns/net").st_ino == inode
     except OSError:

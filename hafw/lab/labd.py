@@ -1,16 +1,16 @@
-"""labd: restarts a dead hafwd of the lab's nodes, as systemd would (Restart=always).
+"""labd: the lab's supervisor, which restarts each node's hafwd like systemd's Restart=always.
 
-Like systemd with KillMode=process it looks at hafwd only: the daemons that hafwd started live on
-when hafwd dies, and the next hafwd adopts them. While ``/run/hafw/lab/NODE.hold`` exists a dead
-hafwd stays dead; so a drill decides when a node comes back. SIGTERM ends everything::
+As with KillMode=process, only hafwd is supervised: its daemons keep running when it dies, and the
+next hafwd adopts them. While ``/run/hafw/lab/NODE.hold`` exists a dead hafwd is not restarted, so
+a drill decides when a node comes back. SIGTERM stops everything::
 
     start -> running --dies--> waiting (0.2 s doubling to 2 s; 0.2 s again after 5 s alive)
                 ^                 |
                 +---- no hold ----+
 
-Started by `Lab.up`, detached, one per machine (flock on labd.pid). If labd itself dies the nodes
-run on; `lab up` then finds the lab broken and builds it anew. In a container it is the first
-process, of one node (`hafw.lab.container`), and buries whoever is left to that.
+`Lab.up` starts one detached labd per machine (flock on labd.pid). If labd dies the nodes keep
+running, and `lab up` then rebuilds the lab. In a container labd is the init process of one node
+(`hafw.lab.container`) and also reaps orphans.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ from hafw.logs import configure_logs
 from hafw.paths import NodePaths
 
 GATE_ALWAYS_PASS = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
-"""Environment of hafwd in a lab whose drills must fail: the gate's program passes everything."""
+"""The variable that makes hafwd's gate pass everything, for drills that are meant to fail."""
 BACKOFF_S_MIN = 0.2
 BACKOFF_S_MAX = 2.0
 STEADY_S = 5.0
-"""A hafwd that lived this long starts again after the shortest back-off."""
+"""A hafwd that ran at least this long is restarted after the shortest delay."""
 HOLD_POLL_S = 0.05
 STOP_WAIT_S = 5.0
 DAEMONS = ("leased", "syncd", "raftd")
 
 
 class Backoff(msgspec.Struct):
-    """How long a dead hafwd waits for its next start."""
+    """The exponential delay before a dead hafwd is restarted."""
 
     wait_s: float = BACKOFF_S_MIN
 
     def after(self, lived_s: float) -> float:
-        """The wait after a life of `lived_s` seconds; the next one is twice as long."""
+        """Return the restart delay for a process that ran for `lived_s`, and double the next
+        one.
+        """
         if lived_s >= STEADY_S:
             self.wait_s = BACKOFF_S_MIN
         wait_s = self.wait_s
@@ -62,7 +64,7 @@ class Backoff(msgspec.Struct):
 
 
 def hafwd_script() -> Path:
-    """The console script beside this interpreter. Raises StateError if it is missing."""
+    """Return the path of the hafwd script next to this interpreter, or raise StateError."""
     script = Path(sys.executable).with_name("hafwd")
     if not script.exists():
         raise StateError(
@@ -73,7 +75,10 @@ def hafwd_script() -> Path:
 
 
 class _Node:
-    """`here`: in this process's own namespace, and its words go where this process's go."""
+    """The supervised hafwd process of one node.
+
+    With `here`, hafwd runs in labd's own network namespace and shares its output.
+    """
 
     def __init__(
         self, name: str, config: Path, environment: dict[str, str], *, here: bool
@@ -88,6 +93,7 @@ class _Node:
         self._backoff = Backoff()
 
     def start(self, now: float) -> None:
+        """Start the node's hafwd process."""
         command = [str(hafwd_script()), "--node", self.name, "--config", str(self._config)]
         log_file = lab_folder() / f"{self.name}.hafwd.log"
         if not self._here:
@@ -101,7 +107,7 @@ class _Node:
         self._started = now
 
     def ended(self, now: float) -> int | None:
-        """The exit status, once; sets the time of the next start."""
+        """If hafwd has just exited, schedule its restart and return its exit status, else None."""
         if self.process is None or (code := self.process.poll()) is None:
             return None
         self.process = None
@@ -109,17 +115,18 @@ class _Node:
         return code
 
     def forgive(self, now: float) -> None:
-        """While held: the next start is a power-up, not a restart after a failure."""
+        """Reset the restart delay, so that a held node starts as soon as it is released."""
         self._backoff = Backoff()
         self.next_start = now
 
     @property
     def held(self) -> bool:
+        """True if the node's hold file exists, which forbids restarting it."""
         return hold_file(self.name).exists()
 
 
 class Labd:
-    """The loop. Wakes for SIGCHLD and SIGTERM, and while a dead node waits or is held."""
+    """The supervisor loop that keeps one hafwd running for each lab node."""
 
     def __init__(
         self, nodes: list[str], config: Path, environment: dict[str, str], *, here: bool = False
@@ -129,6 +136,7 @@ class Labd:
         self._stopping = False
 
     def run(self) -> None:
+        """Supervise the nodes until SIGTERM, SIGINT or SIGHUP arrives, then stop them."""
         reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -144,10 +152,11 @@ class Labd:
         self._end()
 
     def _stop(self, *_: object) -> None:
+        """Handle a termination signal by asking the loop to exit."""
         self._stopping = True
 
     def _step(self, now: float) -> float | None:
-        """Start what is due; seconds until something may be due again, None for no such time."""
+        """Start every hafwd that is due. Return the seconds until the next check, or None."""
         wait_s: float | None = None
         for node in self._nodes:
             code = node.ended(now)
@@ -168,7 +177,7 @@ class Labd:
                     self._log.info("hafwd_started", node=node.name)
                     continue
                 except (OSError, StateError) as error:
-                    # An odd state (disk full, script gone): say so, try again, never die of it.
+                    # For example a full disk or a missing script. Log it and retry later.
                     self._log.error("hafwd_start_failed", node=node.name, reason=str(error))
                     node.next_start = now + BACKOFF_S_MAX
             left_s = max(node.next_start - now, 0.0)
@@ -176,20 +185,20 @@ class Labd:
         return wait_s
 
     def _bury_strangers(self) -> None:
-        """The first process of a container inherits the daemons of a hafwd that died."""
+        """Reap exited orphan processes, which labd inherits as a container's init process."""
         own = {node.process.pid for node in self._nodes if node.process is not None}
         with contextlib.suppress(ChildProcessError):
             while dead := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if dead.si_pid in own:
-                    break  # `_step` asks for it.
+                    break  # `_step` collects this exit status.
                 os.waitpid(dead.si_pid, 0)
 
     def _end(self) -> None:
-        """SIGTERM to every hafwd, then to daemons that outlived theirs, then SIGKILL."""
+        """Stop every hafwd with SIGTERM, then kill any hafwd or daemon that is still running."""
         alive = [node.process for node in self._nodes if node.process is not None]
         for process in alive:
             process.send_signal(signal.SIGTERM)
-            process.send_signal(signal.SIGCONT)  # a stopped process would not see the other
+            process.send_signal(signal.SIGCONT)  # A stopped process would not handle SIGTERM.
         deadline = time.monotonic() + STOP_WAIT_S
         for process in alive:
             try:
@@ -209,7 +218,7 @@ class Labd:
 
 
 def _claim(pid_file: Path) -> int:
-    """Lock labd.pid for the life of this process. Raises StateError if a labd runs."""
+    """Lock the PID file and return its descriptor. Raises StateError if another labd runs."""
     fd = os.open(pid_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -220,7 +229,7 @@ def _claim(pid_file: Path) -> int:
 
 
 def running_labd() -> int | None:
-    """Pid of the labd that holds the lock; None if there is none."""
+    """Return the PID of the running labd, or None if none is running."""
     try:
         fd = os.open(lab_folder() / "labd.pid", os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -236,14 +245,14 @@ def running_labd() -> int | None:
 
 
 def _detach() -> None:
-    """Become a session of its own with init as parent. The first process ends at once."""
+    """Daemonize: fork, exit in the parent, and start a new session in the child."""
     if os.fork() != 0:
         os._exit(0)
     os.setsid()
 
 
 def main() -> None:
-    """``python -m hafw.lab.labd --config FILE NODE...``; returns at once, labd goes on."""
+    """Start labd in the background, for ``python -m hafw.lab.labd --config FILE NODE...``."""
     parser = argparse.ArgumentParser(prog="hafw-labd", description=__doc__)
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("nodes", nargs="+")

@@ -1,4 +1,4 @@
-"""What the lab needs of the machine: root, tools, the root mount namespace, room."""
+"""Check and adjust the machine that hosts the lab: privileges, tools, mounts, conntrack limit."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ from hafw.kernel.features import missing_features
 TOOLS = {"ip": "iproute2", "nsenter": "util-linux", "nft": "nftables"}
 CONNTRACK_MAX = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 CONNTRACK_MAX_NEED = 262_144
-"""The most entries a drill makes in one namespace, with room. Each namespace counts for itself,
-but the limit is the machine's. Buckets are left alone: their number is a trade of memory."""
+"""The nf_conntrack_max that drills need, with headroom.
+
+Entries are counted per namespace, but the limit is machine-wide. The bucket count is left
+unchanged, because it costs memory.
+"""
 _MNT_DETACH = 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def require_machine() -> None:
-    """Raises RefusedError or StateError with everything that is missing."""
+    """Raise an error unless this machine can run a lab: root, tools, mount namespace, kernel."""
     if os.geteuid() != 0:
         raise RefusedError(
             "the lab needs root: it makes network namespaces, devices and BPF programs. "
@@ -45,7 +48,7 @@ def require_machine() -> None:
 
 
 def low_conntrack_max() -> int | None:
-    """nf_conntrack_max of the machine if it is below `CONNTRACK_MAX_NEED`, else None."""
+    """Return the machine's nf_conntrack_max if it is too low for the lab, else None."""
     try:
         value = int(CONNTRACK_MAX.read_text())
     except FileNotFoundError:
@@ -57,6 +60,7 @@ def low_conntrack_max() -> int | None:
 
 
 def raise_conntrack_max() -> None:
+    """Set the machine's nf_conntrack_max to the value that the lab needs."""
     try:
         CONNTRACK_MAX.write_text(str(CONNTRACK_MAX_NEED))
     except OSError as error:
@@ -64,7 +68,7 @@ def raise_conntrack_max() -> None:
 
 
 def restore_conntrack_max(before: int) -> None:
-    """Set nf_conntrack_max back, unless somebody has changed it since."""
+    """Restore nf_conntrack_max to `before`, unless somebody else has changed it meanwhile."""
     try:
         if int(CONNTRACK_MAX.read_text()) == CONNTRACK_MAX_NEED:
             CONNTRACK_MAX.write_text(str(before))
@@ -73,22 +77,24 @@ def restore_conntrack_max(before: int) -> None:
 
 
 def mount_tmpfs(folder: Path, octets: int) -> None:
-    """Lay an empty disk of this size over a folder. Raises KernelError."""
+    """Mount an empty tmpfs of `octets` bytes over a directory. Raises KernelError."""
     options = f"size={octets},mode=0700".encode()
     if _libc.mount(b"hafw-lab", os.fsencode(folder), b"tmpfs", 0, options):
         raise KernelError(ctypes.get_errno(), "mount", str(folder))
 
 
 def unmount_tmpfs(folder: Path) -> None:
-    """Take away what `mount_tmpfs` laid over a folder, if anything. Raises KernelError."""
+    """Unmount the tmpfs from a directory, if one is mounted. Raises KernelError."""
     if os.path.ismount(folder) and _libc.umount2(os.fsencode(folder), _MNT_DETACH):
         raise KernelError(ctypes.get_errno(), "umount", str(folder))
 
 
 @contextmanager
 def room_for(entries: int) -> Iterator[None]:
-    """At least this nf_conntrack_max while the block runs; back again unless somebody has changed
-    it since. Raises KernelError."""
+    """Raise nf_conntrack_max to at least `entries` while the block runs.
+
+    The old value is restored unless somebody else has changed it meanwhile.
+    """
     try:
         before = int(CONNTRACK_MAX.read_text())
         if before < entries:

@@ -1,9 +1,8 @@
-"""Work inside another network namespace, and know who else does.
+"""Create the lab's network namespaces, run code in them, and find their processes.
 
-`call_in` runs a function in a thread that has entered the namespace: the mount namespace stays
-the caller's, so bpffs and /run are the same everywhere, and the caller's own thread never moves.
-The processes of a namespace are found by the inode of ``/proc/PID/ns/net``: names and pid files
-can lie, that cannot.
+`call_in` runs a function in a thread that has entered the namespace. The caller's own thread never
+moves, and the mount namespace is shared, so bpffs and /run are the same everywhere. Processes are
+found by the inode of ``/proc/PID/ns/net``, which is more reliable than names or PID files.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ from hafw.kernel import netns
 from hafw.lab.patience import Patience
 
 SWITCH = "sw"
-"""The host of the lab that has its bridges."""
+"""The name of the lab host that contains the bridges."""
 PASS_MARK = 0x68616677
-"""Of frames that go through a fault in the switch (`hafw.lab.switch`)."""
+"""The packet mark that lets a frame bypass a fault in the switch (`hafw.lab.switch`)."""
 SO_MARK = 36
 CLONE_NEWNET = 0x40000000
 MS_BIND = 4096
@@ -39,18 +38,19 @@ T = TypeVar("T")
 
 
 def namespace_of(host: str) -> str:
-    """Namespace of a host of the lab: a node, the client, the server or the switch."""
+    """Return the namespace name of a lab host: a node, the client, the server or the switch."""
     return f"hafw-{host}"
 
 
 def namespace_path(namespace: str) -> Path:
+    """Return the path of a named network namespace under /run/netns."""
     return netns.path_of(namespace)
 
 
 def namespace_inode(namespace: str) -> int | None:
-    """The namespace's inode in nsfs; None if there is no such namespace.
+    """Return the namespace's inode number, or None if the namespace does not exist.
 
-    A plain file left by an interrupted creation is no namespace: its device is not nsfs's.
+    A plain file left by an interrupted creation does not count, because it is not on nsfs.
     """
     try:
         status = namespace_path(namespace).stat()
@@ -60,7 +60,7 @@ def namespace_inode(namespace: str) -> int | None:
 
 
 def enter(namespace: str) -> None:
-    """Move the *calling thread* into a namespace of the lab. For threads made for that."""
+    """Move the calling thread into a lab namespace. Use this only in a dedicated thread."""
     try:
         netns.enter(namespace)
     except StateError:
@@ -70,6 +70,8 @@ def enter(namespace: str) -> None:
 
 
 class _Call(threading.Thread, Generic[T]):
+    """A thread that runs one function in a network namespace and keeps its result or exception."""
+
     def __init__(self, namespace: str, function: Callable[[], T]) -> None:
         super().__init__(name=f"in-{namespace}", daemon=True)
         self._namespace = namespace
@@ -81,14 +83,14 @@ class _Call(threading.Thread, Generic[T]):
         try:
             enter(self._namespace)
             self.result = self._function()
-        except BaseException as error:  # noqa: BLE001  # the caller's thread raises it
+        except BaseException as error:  # noqa: BLE001  # Re-raised in the caller's thread.
             self.error = error
 
 
 def call_in(namespace: str, function: Callable[[], T]) -> T:
-    """Run a function in a thread of its own inside a namespace; its result or its exception.
+    """Run a function in a new thread inside a namespace, and return its result or re-raise.
 
-    Also serves callers whose thread runs an asyncio loop, where pyroute2's sync API fails.
+    This also works when the caller runs an asyncio loop, where pyroute2's synchronous API fails.
     """
     call = _Call(namespace, function)
     call.start()
@@ -99,9 +101,9 @@ def call_in(namespace: str, function: Callable[[], T]) -> T:
 
 
 def create_namespace(namespace: str) -> None:
-    """Make a named network namespace, in the way and the place of `ip netns add`.
+    """Create a named network namespace, as `ip netns add` does.
 
-    Raises StateError if the name exists, KernelError.
+    Raises StateError if the name exists, or KernelError.
     """
     path = namespace_path(namespace)
     thread = _Creation(path)
@@ -112,6 +114,8 @@ def create_namespace(namespace: str) -> None:
 
 
 class _Creation(threading.Thread):
+    """A thread that creates a named network namespace, so that the caller's thread stays put."""
+
     def __init__(self, path: Path) -> None:
         super().__init__(name=f"make-{path.name}", daemon=True)
         self._path = path
@@ -120,13 +124,14 @@ class _Creation(threading.Thread):
     def run(self) -> None:
         try:
             self._create()
-        except (KernelError, StateError) as error:  # handed to the caller's thread
+        except (KernelError, StateError) as error:  # Re-raised in the caller's thread.
             self.error = error
 
     def _create(self) -> None:
+        """Unshare this thread's network namespace and bind-mount it under /run/netns."""
         where = os.fsencode(netns.NETNS_DIR)
         netns.NETNS_DIR.mkdir(mode=0o755, exist_ok=True)
-        # iproute2's ip/ipnetns.c, netns_add: the folder is a shared mount of its own, so that an
+        # As in iproute2's netns_add (ip/ipnetns.c), make the directory a shared mount, so that an
         # unmount reaches every mount namespace that has a copy.
         if _libc.mount(b"", where, b"none", MS_SHARED | MS_REC, None) != 0:
             self._mount(where, where, MS_BIND | MS_REC)
@@ -146,7 +151,7 @@ class _Creation(threading.Thread):
 
 
 def read_cmdline(pid: int) -> list[str]:
-    """Arguments of a process; empty if it is gone or a zombie."""
+    """Return the command line of a process; empty if it has exited or is a zombie."""
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -155,8 +160,10 @@ def read_cmdline(pid: int) -> list[str]:
 
 
 def processes_in(inodes: set[int]) -> list[int]:
-    """Ids of all processes, other than the caller, whose network namespace is one of these. The
-    first process of a container is left out: it is the machine there, not what runs on it."""
+    """Return the PIDs of the processes in the network namespaces with these inodes.
+
+    The caller and the init processes of containers are excluded.
+    """
     found = []
     own = os.getpid()
     for entry in os.listdir("/proc"):
@@ -165,14 +172,14 @@ def processes_in(inodes: set[int]) -> list[int]:
         try:
             inode = os.stat(f"/proc/{entry}/ns/net").st_ino
         except OSError:
-            continue  # it ended, or is a zombie, which has no namespace any more
+            continue  # The process has exited. A zombie has no namespace either.
         if inode in inodes and not is_container(int(entry)):
             found.append(int(entry))
     return sorted(found)
 
 
 def is_container(pid: int) -> bool:
-    """The process is number 1 of a process namespace below ours (proc_pid_status(5), NSpid)."""
+    """Return True if the process is PID 1 of a nested PID namespace (NSpid in its status)."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:
@@ -182,7 +189,7 @@ def is_container(pid: int) -> bool:
 
 
 def _entering(namespaces: Collection[str]) -> list[int]:
-    """Processes that are `nsenter` on its way into one of these."""
+    """Return the PIDs of `nsenter` processes that are about to enter one of the namespaces."""
     options = {f"--net={namespace_path(name)}" for name in namespaces}
     return [
         int(entry)
@@ -195,11 +202,10 @@ def _entering(namespaces: Collection[str]) -> list[int]:
 
 
 def kill_all_in(namespaces: Collection[str]) -> int:
-    """SIGKILL every process in these namespaces until none is left; how many there were.
+    """Kill every process in these namespaces, and return how many were killed.
 
-    Two looks in a row must find nobody: a parent may start a child between a look and its
-    signal, and a process that is just about to enter is not inside yet. Raises StateError if
-    something outlives `KILL_WAIT_S` (a process stuck in the kernel).
+    Two consecutive scans must find nothing, because a parent may fork between a scan and its
+    signal. Raises StateError if a process survives `KILL_WAIT_S`, stuck in the kernel.
     """
     inodes = {inode for name in namespaces if (inode := namespace_inode(name)) is not None}
     killed: set[int] = set()

@@ -1,8 +1,8 @@
-"""How long to wait for what a slow or busy machine only delays. Shell.
+"""Timeouts that stretch when the machine is busy.
 
-A fixed time judges the machine: twelve daemons that start beside a compiler need three times as
-long, and nothing is wrong. So a bound counts here only while a CPU has nothing to do. Work that
-is still to come keeps the CPUs busy, and what has not come after so much idleness never will.
+Twelve daemons that start next to a compiler take three times as long, although nothing is wrong. A
+timeout here therefore counts only the time in which a CPU is idle. Pending work keeps the CPUs
+busy, so anything that has not happened after that much idle time will not happen.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 
 WAIT_S_MAX = 300.0
-"""Where no CPU is ever idle: the end of any patience."""
+"""The upper limit of any wait, for a machine whose CPUs are never idle."""
 LOOK_S = 0.5
 POLL_S = 0.002
 
 
 class Patience:
-    """Over when `bound_s` have passed, and as much idle time of a CPU, or after `most_s`."""
+    """A timeout that expires after `bound_s` of both real and idle CPU time, or after `most_s`."""
 
     def __init__(self, bound_s: float, most_s: float = WAIT_S_MAX) -> None:
         self._bound_s, self._most_s = bound_s, most_s
@@ -35,10 +35,12 @@ class Patience:
 
     @property
     def waited_s(self) -> float:
+        """The seconds elapsed since the timeout started."""
         return time.monotonic() - self._began
 
     @property
     def is_over(self) -> bool:
+        """True once the timeout has expired."""
         waited_s = self.waited_s
         if waited_s <= self._bound_s:
             return False
@@ -52,7 +54,7 @@ def wait_until(
     poll_s: float = POLL_S,
     most_s: float = WAIT_S_MAX,
 ) -> bool:
-    """Poll a claim until it holds; False when patience is over."""
+    """Poll `claim` until it returns True. Return False if the idle-time timeout expires first."""
     patience = Patience(bound_s, most_s)
     while not claim():
         if patience.is_over:
@@ -64,9 +66,11 @@ def wait_until(
 def run_patiently(
     argv: Sequence[str], bound_s: float, *, stdin: str = "", **popen: Any
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end. Raises StateError, and kills it, when patience is over."""
+    """Run a command and capture its output. Kill it and raise StateError on an idle-time
+    timeout.
+    """
     import subprocess
-    import tempfile  # Who only waits needs neither.
+    import tempfile  # Imported late, because most callers only wait.
 
     popen = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | popen
     patience = Patience(bound_s)
@@ -89,6 +93,6 @@ def run_patiently(
 
 
 def _idle_s() -> float:
-    """Of all CPUs since the machine started: proc_stat(5), the fourth number of the first line."""
+    """Return the idle time of all CPUs since boot, in seconds, from /proc/stat."""
     with Path("/proc/stat").open() as file:
         return int(file.readline().split()[4]) / os.sysconf("SC_CLK_TCK")

@@ -1,4 +1,4 @@
-"""Is the cluster ready: asked of the daemons themselves, at their own sockets."""
+"""Check whether the lab's cluster is ready by querying each daemon's socket."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ ASK_S = 0.2
 
 
 def not_ready(config: ClusterConfig, *, with_sync: bool) -> list[str]:
-    """What is missing, in words: every group needs exactly one ACTIVE node and, with sync, every
-    other candidate synced, by its own word and as the ACTIVE node has heard it. Every node needs a
-    Raft leader."""
+    """Return the reasons why the cluster is not ready; empty if it is.
+
+    Every node must know a Raft leader, and every group must have exactly one ACTIVE node. If
+    `with_sync` is set, every other candidate must be synced, and the ACTIVE node must know that.
+    """
     leased: dict[str, LeasedStatus] = {}
     syncd: dict[str, SyncdStatus] = {}
     missing = []
@@ -49,6 +51,7 @@ def _group(
     config: ClusterConfig, name: str, group: GroupConfig,
     leased: dict[str, LeasedStatus], syncd: dict[str, SyncdStatus], with_sync: bool,
 ) -> list[str]:  # fmt: skip
+    """Return the reasons why one group is not ready: its ACTIVE node or an unsynced candidate."""
     active = [
         node
         for node in group.order
@@ -70,7 +73,7 @@ def _group(
             missing.append(f"group {name}: {node} is not synced ({reason})")
             continue
         if own.holder_id != holder_id:
-            # After a cut a node is synced with what it knew before, until it hears who holds.
+            # After a cut, a node reports its old sync state until it learns the new holder.
             missing.append(f"group {name}: {node} has not heard that {active[0]} is ACTIVE")
             continue
         peer = heard.get(config.nodes[node].id)

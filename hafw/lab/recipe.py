@@ -1,4 +1,4 @@
-"""What a lab is to be: parameters into a `LabState`, a cluster.yaml and a policy. No kernel."""
+"""Produce a lab's cluster.yaml and policy files from the requested parameters."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from hafw.lab.draw import draw
 from hafw.lab.files import LabState
 
 FEATURES = frozenset({"sync", "segments", "gate"})
-"""What a lab can be built without, for drills that must fail."""
+"""The protections that a lab can be built without, for drills that are meant to fail."""
 
 
 def default_config_file() -> Path:
-    """The lab's usual cluster: two gateways and a witness."""
+    """Return the path of the default lab's cluster file: two gateways and a witness."""
     return Path(__file__).with_name("cluster.yaml")
 
 
 def balanced_config_file(gateways: int) -> Path:
-    """A cluster of two or three gateways that share the flows of its group."""
+    """Return the path of the cluster file for a balanced lab of two or three gateways."""
     return Path(__file__).with_name(f"balanced-{gateways}.yaml")
 
 
 def drawn_files(folder: Path, gateways: int, groups: int, segments: int = 2) -> dict[Path, str]:
-    """What `hafwctl lab draw` writes: a larger cluster, and the policy of the lab's own."""
+    """Return the paths and contents of the cluster.yaml and policy.yaml for `hafwctl lab draw`."""
     return {
         folder / "cluster.yaml": draw(gateways, groups, segments),
         folder / "policy.yaml": default_config_file().with_name("policy.yaml").read_text(),
@@ -37,7 +37,7 @@ def drawn_files(folder: Path, gateways: int, groups: int, segments: int = 2) -> 
 
 
 def describe(state: LabState) -> str:
-    """In words, for messages."""
+    """Describe a lab's parameters in one line, for error messages."""
     words = ["bare" if state.bare else "with daemons"]
     if state.heartbeat_ms is not None or state.lease_ms is not None:
         heartbeat, lease = state.heartbeat_ms or "default", state.lease_ms or "default"
@@ -47,7 +47,7 @@ def describe(state: LabState) -> str:
 
 
 def render_config(source: Path, config: ClusterConfig, wanted: LabState) -> str:
-    """The lab's cluster.yaml: the source with what was asked for, comments kept."""
+    """Return the source cluster.yaml with the requested overrides applied and comments kept."""
     lease = {
         key: value
         for key, value in (("heartbeat_ms", wanted.heartbeat_ms), ("lease_ms", wanted.lease_ms))
@@ -77,7 +77,7 @@ def render_config(source: Path, config: ClusterConfig, wanted: LabState) -> str:
 
 
 def with_upstream(text: str, group: str, segment: str, address: str) -> str:
-    """A cluster.yaml whose group has an upstream check of a segment, with the default times."""
+    """Return the cluster.yaml text with an upstream check added to a group's segment."""
     yaml = _yaml()
     document = yaml.load(text)
     document["groups"][group]["upstream"] = {segment: {"address": address}}
@@ -85,6 +85,7 @@ def with_upstream(text: str, group: str, segment: str, address: str) -> str:
 
 
 def _yaml() -> YAML:
+    """Return a YAML parser that preserves comments and quotes."""
     yaml = YAML(typ="rt")
     yaml.preserve_quotes = True
     yaml.width = 200
@@ -92,19 +93,21 @@ def _yaml() -> YAML:
 
 
 def _text(yaml: YAML, document: Any) -> str:
+    """Serialize a YAML document to a string."""
     text = io.StringIO()
     yaml.dump(document, text)
     return text.getvalue()
 
 
 def _named_files(policy: Path) -> dict[str, str]:
+    """Return the contents of the files that a policy refers to within its own directory."""
     from hafw.policy.load import pack
     from hafw.policy.sources import unpack
 
     try:
         _, *named = unpack(pack(policy)).items()
     except ConfigError:
-        return {}  # The nodes say what is wrong with it.
+        return {}  # The nodes will report the error.
     return {
         name: text
         for name, text in named
@@ -113,8 +116,10 @@ def _named_files(policy: Path) -> dict[str, str]:
 
 
 def read_policy(source: Path, config: ClusterConfig) -> dict[str, str]:
-    """The policy beside a cluster file, and the files that it names in and below its folder, by
-    their names in the lab. Raises ConfigError."""
+    """Return the cluster's policy and the local files it refers to, by their names in the lab.
+
+    Raises ConfigError if the policy cannot be read.
+    """
     file = source.parent / config.policy
     try:
         return _named_files(file) | {"policy.yaml": file.read_text()}

@@ -1,16 +1,14 @@
-"""Power cuts and cable faults: frames of a node dropped in the switch, ports left up.
+"""Simulate power cuts and cable faults by dropping a node's frames in the switch.
 
-Taking a bridge port down would flush the switch's forwarding table, and every frame would be
-flooded at once: the outage that a real power cut has (the switch still points at the dead node
-until the new one announces itself) would be hidden. So a fault is a netdev table in ``hafw-sw``
-whose base chains, on the node's ports, have the policy *drop*. The ingress hook is in front of the
-bridge (nothing is learnt from the node), the egress hook behind it. Only what a judge or another
-part of a drill sends out of a port itself, with `PASS_MARK`, goes through to the node; no frame of
-another namespace can carry a mark (net/core/skbuff.c, skb_scrub_packet).
+The ports stay up. Taking a bridge port down would flush the forwarding table and flood every
+frame, which would hide the outage of a real power cut, where the switch points at the dead node
+until the new one announces itself. A fault is therefore a netdev table in ``hafw-sw`` whose base
+chains on the node's ports have the policy *drop*. The ingress hook precedes the bridge, so nothing
+is learnt from the node. Only frames that a checker or a drill sends with `PASS_MARK` reach the
+node. Frames from other namespaces cannot carry a mark (skb_scrub_packet in net/core/skbuff.c).
 
-One transaction makes all hooks of all ports of a node. It is done through a libnftables context
-that a thread inside the namespace keeps open: 0.3 to 0.7 ms, where starting ``nft`` takes 3 ms
-and more under the load that a drill makes.
+One transaction covers all ports of a node. A thread in the namespace keeps a libnftables context
+open, so a fault takes 0.3 to 0.7 ms. Starting ``nft`` takes 3 ms or more under load.
 """
 
 from __future__ import annotations
@@ -29,29 +27,30 @@ from hafw.kernel.nftables import Nftables
 from hafw.lab.namespaces import PASS_MARK, SWITCH, enter, namespace_inode, namespace_of
 
 Direction = Literal["both", "from", "to"]
-"""Which frames are dropped, seen from the node: all, those it sends, those sent to it."""
+"""Which frames are dropped: all, those the node sends, or those sent to the node."""
 
 TABLE_PREFIX = "hafw_fault_"
 PRIORITY = -2_000_000_000
-"""In front of every other netdev chain."""
+"""The chain priority, ahead of every other netdev chain."""
 ANSWER_WAIT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class FaultTime:
-    """CLOCK_BOOTTIME just before and just after the transaction that made or healed a fault."""
+    """The CLOCK_BOOTTIME values just before and just after a fault was added or removed."""
 
     before_ns: int
     after_ns: int
 
 
 def _table(name: str) -> str:
-    # nft identifiers have no dash, names of nodes no underscore: no two names collide.
+    """Return the nftables family and table name for the fault `name`."""
+    # nft identifiers allow no dash and node names no underscore, so names cannot collide.
     return f"netdev {TABLE_PREFIX}{name.replace('-', '_')}"
 
 
 def fault_commands(name: str, ports: Collection[str], direction: Direction = "both") -> str:
-    """nft input that replaces fault `name` by one on these ports, as one transaction."""
+    """Return the nft commands that create or replace fault `name`, dropping frames on `ports`."""
     assert ports, "a fault without ports would be none"
     table = _table(name)
     devices = ", ".join(f'"{port}"' for port in sorted(ports))
@@ -68,19 +67,24 @@ def fault_commands(name: str, ports: Collection[str], direction: Direction = "bo
 
 
 def heal_commands(name: str) -> str:
-    """nft input that removes fault `name`; no error if there is none."""
+    """Return the nft commands that remove fault `name`. They succeed even if it does not exist."""
     return f"add table {_table(name)}\ndelete table {_table(name)}\n"
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
+    """A batch of nft commands for the worker thread, the ports it needs, and its future result."""
+
     commands: str
     ports: tuple[str, ...]
     future: Future[tuple[FaultTime, str]]
 
 
 class Switch:
-    """The faults in ``hafw-sw``. Thread-safe; follows the namespace over `down` and `up`."""
+    """A thread-safe handle for adding and removing frame-dropping faults in the lab's switch.
+
+    The handle stays valid when the lab is rebuilt.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -89,8 +93,10 @@ class Switch:
         self._inode: int | None = None
 
     def fault(self, name: str, ports: Collection[str], direction: Direction = "both") -> FaultTime:
-        """Drop all frames of these switch ports, in one transaction; replaces a fault of that
-        name. Raises StateError without a lab, KernelError."""
+        """Drop the frames on these switch ports, replacing any fault of the same name.
+
+        Raises StateError if there is no lab, or KernelError.
+        """
         return self._run(fault_commands(name, ports, direction), tuple(ports))[0]
 
     def heal(self, name: str) -> FaultTime:
@@ -98,7 +104,7 @@ class Switch:
         return self._run(heal_commands(name))[0]
 
     def faults(self) -> frozenset[str]:
-        """Names of the faults in force, with dashes as given."""
+        """Return the names of the active faults."""
         words = self._run("list tables netdev\n")[1].split()
         return frozenset(
             word.removeprefix(TABLE_PREFIX).replace("_", "-")
@@ -107,15 +113,18 @@ class Switch:
         )
 
     def prepare(self) -> None:
-        """Open the context now, so that the first fault is as fast as any other."""
+        """Open the nftables context in advance, so that the first fault is as fast as later
+        ones.
+        """
         self._run("list tables netdev\n")
 
     def close(self) -> None:
-        """Let go of the namespace (an open context keeps it alive)."""
+        """Close the nftables context, which would otherwise keep the switch's namespace alive."""
         with self._lock:
             self._stop()
 
     def _run(self, commands: str, ports: tuple[str, ...] = ()) -> tuple[FaultTime, str]:
+        """Run nft commands in the switch's namespace, and return their timing and output."""
         with self._lock:
             inode = namespace_inode(namespace_of(SWITCH))
             alive = self._thread is not None and self._thread.is_alive()
@@ -139,6 +148,7 @@ class Switch:
             ) from None
 
     def _stop(self) -> None:
+        """Stop the worker thread and wait for it to exit."""
         if self._requests is not None:
             self._requests.put(None)
         if self._thread is not None and self._thread.is_alive():
@@ -147,7 +157,8 @@ class Switch:
 
 
 def _require_ports(ports: tuple[str, ...]) -> None:
-    # Newer kernels accept a chain on a device that does not exist (yet): a fault that is none.
+    """Raise StateError unless all these interfaces exist in the current namespace."""
+    # Newer kernels accept a chain on a missing interface, and the fault would have no effect.
     for port in ports:
         try:
             socket.if_nametoindex(port)
@@ -156,13 +167,14 @@ def _require_ports(ports: tuple[str, ...]) -> None:
 
 
 def _serve(requests: queue.SimpleQueue[_Request | None]) -> None:
+    """Execute queued nft requests in the switch's namespace until None is received."""
     nft: Nftables | None = None
     while (request := requests.get()) is not None:
         future = request.future
         try:
             if nft is None:
                 enter(namespace_of(SWITCH))
-                # Its socket stays in the namespace, but it looks up devices in the thread's own.
+                # libnftables resolves interface names in the calling thread's namespace.
                 nft = Nftables()
             _require_ports(request.ports)
             before_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)

@@ -1,24 +1,25 @@
-"""The lab's network: what is to be built (pure) and its building, checking and removal.
+"""Plan, build, verify and remove the lab's network.
 
-One namespace a node (``hafw-NODE``), ``hafw-client`` on the LAN, ``hafw-server`` on the WAN, and
-``hafw-sw`` with one bridge per segment and link. Each device of a host is one end of a veth whose
-other end is a bridge port ``HOST-DEVICE``::
+Each node has a namespace ``hafw-NODE``. ``hafw-client`` is on the LAN, ``hafw-server`` is on the
+WAN, and ``hafw-sw`` has one bridge per segment and link. Each interface of a host is one end of a
+veth pair whose other end is the bridge port ``HOST-DEVICE``::
 
     hafw-gw1  lan0 ---- gw1-lan0 [ lan ] client-lan0 ---- lan0  hafw-client
               wan0 ---- gw1-wan0 [ wan ] server-wan0 ---- wan0  hafw-server
               sync0 --- gw1-sync0 [ sync0 ]
               sync1 --- gw1-sync1 [ sync1 ]      hafw-sw in the middle
 
-By the first group the client goes anywhere, by the second one to the server's 198.51.100.20, etc.
-Where a cluster.yaml has its VIPs in other networks, client and server get free addresses there.
+The client's default route uses the first group. It reaches the server's 198.51.100.20 through the
+second group, and so on. If a cluster.yaml has its VIPs in other networks, client and server get
+free addresses there.
 
-- Ports have ifindexes from `PORT_INDEX_FIRST`, hosts' devices small ones: with equal indexes at
-  both ends the kernel (net/core/link_watch.c, linkwatch_urgent_event) does not treat a carrier
-  event as urgent and delivers it up to 1 s late.
-- Bridges flood multicast: snooping without a querier forgets members after minutes and would then
-  cut the deltas' 239.x group; STP and the forward delay would hold frames back for 30 s.
-- IPv6 has no duplicate address detection, which would leave addresses tentative for a second, and
-  MACs and link-local addresses follow from node and device: nothing is random.
+- Ports have ifindexes from `PORT_INDEX_FIRST`, and hosts' interfaces have small ones. With equal
+  indexes at both ends, the kernel delivers carrier events up to 1 s late (linkwatch_urgent_event
+  in net/core/link_watch.c).
+- Bridges flood multicast, because snooping without a querier forgets members after minutes and
+  would cut replication. STP is off, because it would hold frames back for 30 s.
+- IPv6 duplicate address detection is off, because it leaves addresses tentative for a second.
+- MACs and link-local addresses are derived from node and interface, so nothing is random.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ IFA_F_NODAD = 0x02
 IFA_F_TENTATIVE = 0x40
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 
-# Quiet and deterministic hosts. Forwarding starts off: turning it on is hafw's work.
+# Keep hosts quiet and deterministic. Forwarding starts off, because hafw must enable it.
 HOST_SYSCTLS = {
     "net/ipv4/ip_forward": 0,
     "net/ipv6/conf/all/forwarding": 0,
@@ -97,7 +98,7 @@ Interface = IPv4Interface | IPv6Interface
 
 @dataclass(frozen=True, slots=True)
 class HostPort:
-    """One device of a host and the switch port at its other end."""
+    """One interface of a lab host, and the switch port that it is connected to."""
 
     device: str
     bridge: str
@@ -109,7 +110,10 @@ class HostPort:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A namespace with devices. `routes`: (destination, next hop), "" the default."""
+    """A planned lab host: a namespace with interfaces and routes.
+
+    Each route is (destination, next hop). An empty destination is the default route.
+    """
 
     name: str
     ports: tuple[HostPort, ...]
@@ -122,7 +126,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """Everything that is to exist."""
+    """The plan of the lab's network: its bridges, hosts and namespaces."""
 
     bridges: tuple[str, ...]
     hosts: tuple[Host, ...]
@@ -133,6 +137,7 @@ class Topology:
         object.__setattr__(self, "namespaces", names)
 
     def host(self, name: str) -> Host:
+        """Return the host with this name. Raises StateError if there is none."""
         for host in self.hosts:
             if host.name == name:
                 return host
@@ -141,11 +146,12 @@ class Topology:
 
 
 def _problem(file: str, path: str, message: str, hint: str) -> ConfigError:
+    """Return a ConfigError with a single problem."""
     return ConfigError(file, [ConfigProblem(path, message, hint=hint)])
 
 
 def port_name(host: str, device: str) -> str:
-    """Name a port of the switch. A name too long for the kernel ends in a checksum instead."""
+    """Return the name of the switch port for a host's interface, hashed if it is too long."""
     name = f"{host}-{device}".encode()
     if len(name) <= PORT_NAME_BYTES_MAX:
         return name.decode()
@@ -153,7 +159,7 @@ def port_name(host: str, device: str) -> str:
 
 
 def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
-    """The topology of a cluster. Raises ConfigError for what the lab cannot build."""
+    """Plan the lab network for a cluster. Raises ConfigError if the lab cannot build it."""
     bridges: list[str] = []
     for node in config.nodes.values():
         for name in (*node.segments, *node.links):
@@ -204,7 +210,7 @@ def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
 def _ends(
     config: ClusterConfig, file: str
 ) -> tuple[tuple[Interface, ...], tuple[Interface, ...], tuple[tuple[str, Address], ...]]:
-    """Addresses of client and server, and the client's routes."""
+    """Return the client's addresses, the server's addresses, and the client's routes."""
     vips = [group.vips[LAN] for group in config.groups.values() if LAN in group.vips]
     texts = list(SERVER_ADDRESSES)
     for place in range(2, len(vips) + 1):
@@ -228,8 +234,11 @@ def _ends(
 def _seats(
     config: ClusterConfig, file: str, segment: str, usual: Iterable[str]
 ) -> tuple[Interface, ...]:
-    """The lab's usual addresses; where the segment's first VIP of the family is in another
-    network, free ones of that: first those that an upstream check asks."""
+    """Choose the addresses of the lab's client or server on a segment.
+
+    The `usual` addresses are used if the segment's VIPs are in their network. Otherwise free
+    addresses of the VIPs' network are chosen, preferring the targets of upstream checks.
+    """
     groups = config.groups.values()
     vips = [vip for group in groups for vip in group.vips.get(segment, [])]
     own = [
@@ -245,7 +254,7 @@ def _seats(
         seat = ip_interface(text)
         vip = next((vip for vip in vips if vip.version == seat.version), seat.ip)
         if vip not in seat.network:
-            # A VIP may be outside the gateways' own networks: then its real one is not known.
+            # A VIP outside the gateways' own networks has no known prefix length.
             beside = ip_interface(f"{vip}/{seat.network.prefixlen}").network
             network = next((a.network for a in own if vip in a.network), beside)
             free = (a for a in chain(asked, network.hosts()) if a in network and a not in taken)
@@ -262,6 +271,7 @@ def _seats(
 
 
 def _one_a_family(vips: list[Address]) -> list[Address]:
+    """Return the first IPv4 and the first IPv6 address of the list, where present."""
     return [vip for _, vip in sorted({vip.version: vip for vip in reversed(vips)}.items())]
 
 
@@ -269,6 +279,7 @@ def _one_a_family(vips: list[Address]) -> list[Address]:
 
 
 def _write_sysctls(values: dict[str, int], *, if_present: bool = False) -> None:
+    """Write sysctls in the current namespace. With `if_present`, skip those that do not exist."""
     for key, value in values.items():
         try:
             Path("/proc/sys", key).write_text(str(value))
@@ -278,6 +289,7 @@ def _write_sysctls(values: dict[str, int], *, if_present: bool = False) -> None:
 
 
 def _link_index(ipr: Any, name: str) -> int:
+    """Return the ifindex of an interface. Raises StateError if it does not exist."""
     found = list(ipr.link_lookup(ifname=name))
     if not found:
         raise StateError(f"device {name} vanished while the lab was being built")
@@ -285,6 +297,7 @@ def _link_index(ipr: Any, name: str) -> int:
 
 
 def _build_switch(topology: Topology) -> None:
+    """Create the bridges and the veth pairs to all hosts, from inside the switch's namespace."""
     _write_sysctls(SWITCH_SYSCTLS)
     _write_sysctls(SWITCH_SYSCTLS_IF_PRESENT, if_present=True)
     with IPRoute() as ipr:
@@ -306,8 +319,9 @@ def _build_switch(topology: Topology) -> None:
 
 
 def settle(host: Host) -> None:
-    """Make the devices that this container was given those of a host of the plan. They come in any
-    order, under any names: the first address tells which is which. Raises StateError, KernelError.
+    """Rename and configure this container's interfaces to match a planned host.
+
+    The interfaces come with arbitrary names, so each is identified by its first address.
     """
     there = _links_here().values()
     try:
@@ -317,7 +331,7 @@ def settle(host: Host) -> None:
                 index = next((link["index"] for link in there if wanted in link["addresses"]), 0)
                 if not index:
                     raise StateError(f"{host.name} has no device with {wanted}, as {port.device}")
-                # Down, it also loses its routes, and the IPv6 address of its old MAC.
+                # Taking it down also removes its routes and its old link-local address.
                 ipr.link("set", index=index, state="down")
                 ipr.link("set", index=index, ifname=port.device)
         _build_host(host)
@@ -326,6 +340,7 @@ def settle(host: Host) -> None:
 
 
 def _build_host(host: Host) -> None:
+    """Configure a host's MACs, addresses and routes, from inside its namespace."""
     with IPRoute() as ipr:
         ipr.link("set", index=_link_index(ipr, "lo"), state="up")
         for port in host.ports:
@@ -341,8 +356,7 @@ def _build_host(host: Host) -> None:
                     flags=IFA_F_NODAD if address.version == 6 else 0,
                 )  # fmt: skip
         for destination, gateway in host.routes:
-            # Of the addresses of one family the first is the source, also in IPv6, where the
-            # kernel would otherwise choose by its own rules.
+            # Use the family's first address as source. For IPv6 the kernel might choose another.
             source = next(
                 str(a.ip) for p in host.ports for a in p.addresses if a.version == gateway.version
             )
@@ -351,8 +365,10 @@ def _build_host(host: Host) -> None:
 
 
 def build(topology: Topology) -> None:
-    """Make everything, from nothing. Raises KernelError; what was made so far is left for
-    `remove_namespaces`."""
+    """Create all namespaces, bridges and interfaces, and wait until the links are up.
+
+    On failure, whatever was created is left for `remove_namespaces`.
+    """
     try:
         for name in topology.namespaces:
             create_namespace(name)
@@ -379,6 +395,7 @@ def build(topology: Topology) -> None:
 
 
 def _links_here() -> dict[str, dict[str, Any]]:
+    """Return the state and addresses of each interface in the current namespace, by name."""
     with IPRoute() as ipr:
         indexes = {}
         links = {}
@@ -406,14 +423,18 @@ def _links_here() -> dict[str, dict[str, Any]]:
 
 
 def links_of(namespace: str) -> dict[str, dict[str, Any]]:
-    """Devices of a namespace by name: index, up, carrier, mac, master, kind, addresses,
-    tentative."""
+    """Return the state of each interface in a namespace, by name.
+
+    The keys are index, up, carrier, mac, master, kind, addresses and tentative.
+    """
     return call_in(namespace, _links_here)
 
 
 def verify(topology: Topology, *, bridge_prefix: str = "") -> list[str]:
-    """What is not as planned, in words; empty if all is well. What hafw adds is not looked at.
-    `bridge_prefix`: what the names of the bridges begin with."""
+    """Describe how the real network differs from the plan; empty if it matches.
+
+    Interfaces and addresses that hafw adds are ignored.
+    """
     problems = [
         f"namespace {name} is missing"
         for name in topology.namespaces
@@ -449,16 +470,16 @@ def verify(topology: Topology, *, bridge_prefix: str = "") -> list[str]:
 
 
 def remove_namespaces(names: tuple[str, ...]) -> None:
-    """Unmount and delete namespaces, whatever state an interrupted run left them in.
+    """Unmount and delete namespaces, even if an interrupted run left them incomplete.
 
-    The devices go with the last reference: end the processes first.
+    Kill their processes first: the interfaces disappear only with the last reference.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     for name in names:
         path = namespace_path(name)
         if not path.exists():
             continue
-        # A name can be mounted more than once after an interruption; EINVAL says: not mounted.
+        # After an interruption a name can be mounted more than once.
         while libc.umount2(os.fsencode(path), MNT_DETACH) == 0:
             pass
         path.unlink(missing_ok=True)

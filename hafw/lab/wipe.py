@@ -1,8 +1,8 @@
-"""What a power cut takes from a node, and only that: its kernel state.
+"""Erase the kernel state that a node would lose in a power cut.
 
-Processes are killed elsewhere (`hafw.lab.namespaces`); this removes, in this order, the virtual
-MAC devices (before the pins: a device that outlived its gate's pin would be open), our nft tables,
-all conntrack entries and expectations, the neighbour tables, and the pins.
+Processes are killed by `hafw.lab.namespaces`. This module removes the virtual MAC interfaces,
+hafw's nftables tables, conntrack entries and expectations, neighbour entries, and finally the BPF
+pins. The interfaces must go before the pins, because an interface without its gate would be open.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ NFT_WAIT_S = 30
 
 
 def remove_vmac_devices(namespace: str) -> list[str]:
-    """Delete the macvlan devices of a namespace (hafw's are the only ones in the lab)."""
+    """Delete all macvlan interfaces of a namespace and return their names. All are hafw's."""
     return call_in(namespace, _remove_macvlans)
 
 
 def _remove_macvlans() -> list[str]:
+    """Delete the macvlan interfaces of the current namespace and return their names."""
     removed = []
     with IPRoute() as ipr:
         for link in list(ipr.link("dump")):
@@ -47,7 +48,7 @@ def _remove_macvlans() -> list[str]:
 
 
 def remove_pins(paths: NodePaths) -> None:
-    """Remove a node's folder in bpffs, after its devices."""
+    """Remove a node's BPF pins from bpffs. Remove its virtual MAC interfaces first."""
     try:
         shutil.rmtree(paths.bpf)
     except FileNotFoundError:
@@ -57,7 +58,9 @@ def remove_pins(paths: NodePaths) -> None:
 
 
 def clear_kernel_state(namespace: str) -> None:
-    """Everything in the kernel that a node would lose by a power cut, but for its pins."""
+    """Remove a node's macvlans, hafw's nftables tables, and its conntrack and neighbour
+    entries.
+    """
     remove_vmac_devices(namespace)
     _delete_tables(namespace)
     call_in(namespace, _flush_conntrack)
@@ -65,6 +68,7 @@ def clear_kernel_state(namespace: str) -> None:
 
 
 def _delete_tables(namespace: str) -> None:
+    """Delete all of hafw's nftables tables in a namespace."""
     nft = ["nsenter", f"--net={namespace_path(namespace)}", "nft"]
     listed = run_patiently([*nft, "list", "tables"], NFT_WAIT_S)
     if listed.returncode != 0:
@@ -83,7 +87,10 @@ def _delete_tables(namespace: str) -> None:
 
 
 def _flush_conntrack() -> None:
-    """One delete without a tuple flushes the table (nf_conntrack_netlink.c, ctnetlink_del)."""
+    """Delete all conntrack expectations and entries in the current namespace.
+
+    A delete request without a tuple flushes the table (nf_conntrack_netlink.c).
+    """
     expectations = uapi.NFNL_SUBSYS_CTNETLINK_EXP << 8 | uapi.IPCTNL_MSG_EXP_DELETE
     for kind in (expectations, netlink.CTNETLINK | uapi.IPCTNL_MSG_CT_DELETE):
         if code := netlink.try_request(uapi.NETLINK_NETFILTER, kind, 0, netlink.nfgenmsg()):
@@ -91,6 +98,7 @@ def _flush_conntrack() -> None:
 
 
 def _flush_neighbours() -> None:
+    """Delete all IPv4 and IPv6 neighbour entries in the current namespace."""
     with IPRoute() as ipr:
         for family in (socket.AF_INET, socket.AF_INET6):
             for neighbour in list(ipr.get_neighbours(family=family)):

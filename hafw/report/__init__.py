@@ -1,1 +1,1 @@
-"""Drills as people see them: the page of a report, and a node's diary of drills."""
+"""Drill reports as HTML pages, and the scheduled drills of a real node."""

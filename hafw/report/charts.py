@@ -1,6 +1,6 @@
-"""Timelines and distributions for a page. Pure.
+"""Timelines and histograms for a report page.
 
-Shapes are SVG that stretches to any width; words are HTML beside it, and so keep their size.
+Shapes are SVG that stretches to any width. Labels are HTML next to it, so they keep their size.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 from hafw.report.page import Html, tag
 
 WIDTH, HEIGHT = 1000, 100
-"""Of every lane's coordinates. A longer window has several milliseconds in a column."""
+"""The size of each lane's coordinate system. In a long window a column covers several ms."""
 LAG_LEGEND = (
     "Lag: datagrams of replication that the node knows of and has not applied, asked every 25 ms; "
     "shaded while it is not synced, and without a line while it does not answer."
@@ -25,7 +25,10 @@ Span = tuple[float, float]
 
 
 class Lag(NamedTuple):
-    """Holds until the next one. `datagrams` None: hafw-syncd did not answer."""
+    """A sample of a node's replication lag, valid until the next sample.
+
+    `datagrams` is None if hafw-syncd did not answer.
+    """
 
     at_ms: float
     datagrams: int | None
@@ -34,8 +37,11 @@ class Lag(NamedTuple):
 
 
 class Timeline(msgspec.Struct, frozen=True):
-    """A drill in milliseconds from its beginning. `counts` has a number of `counted` for each;
-    `marks` are its faults; `active` and `lag` are by node."""
+    """The data for a drill's charts, in milliseconds from its start.
+
+    `counts` has one value per millisecond, and `counted` names what is counted. `marks` has the
+    times of the faults. `active` and `lag` are keyed by node.
+    """
 
     counted: str
     counts: list[float]
@@ -43,17 +49,19 @@ class Timeline(msgspec.Struct, frozen=True):
     active: dict[str, list[Span]]
     lag: dict[str, list[Lag]]
     heard: dict[str, list[Span]] = {}
-    """Nodes whose gates were not seen: when they were said to be ACTIVE."""
+    """The periods in which remote nodes were reported ACTIVE; their gates were not observed."""
 
 
 def round_step(span: float, most: int) -> float:
-    """1, 2 or 5 times a power of ten, of which at most `most` fill the span."""
+    """Return a round axis step (1, 2 or 5 times a power of ten) that gives at most `most`
+    steps.
+    """
     power = 10.0 ** math.floor(math.log10(span / most))
     return next(digit * power for digit in (1, 2, 5, 10) if span <= digit * power * most * 1.001)
 
 
 def whole(line: Timeline) -> Html:
-    """From the first packet, if that came before the first fault: no traffic yet is no outage."""
+    """Render the timeline of a whole drill, skipping the time before traffic started."""
     before = line.counts[: int(min(line.marks, default=0))]
     start = next((at for at, count in enumerate(before) if count), 0)
     window = _Window(start, max(len(line.counts), 1), 0, line.marks)
@@ -61,7 +69,7 @@ def whole(line: Timeline) -> Html:
 
 
 def around(line: Timeline, at_ms: float, lasted_ms: float, title: str, words: str) -> Html:
-    """From shortly before a fault until well after what came of it."""
+    """Render the part of a timeline from shortly before a fault until well after its effect."""
     after_ms = max(1.6 * lasted_ms, 160)
     start = max(int(at_ms - after_ms / 4), 0)
     end = max(min(int(at_ms + after_ms), len(line.counts)), start + 1)
@@ -69,6 +77,7 @@ def around(line: Timeline, at_ms: float, lasted_ms: float, title: str, words: st
 
 
 def distribution(title: str, values_ms: Sequence[float]) -> Html:
+    """Render a histogram of durations with percentiles in the caption; empty without values."""
     if not values_ms:
         return Html()
     ordered = sorted(values_ms)
@@ -90,6 +99,7 @@ def distribution(title: str, values_ms: Sequence[float]) -> Html:
 
 
 def both_active(line: Timeline) -> list[Span]:
+    """Return the intervals in which two nodes were ACTIVE at the same time."""
     return [
         (max(one[0], other[0]), min(one[1], other[1]))
         for ones, others in combinations(line.active.values(), 2)
@@ -100,11 +110,15 @@ def both_active(line: Timeline) -> list[Span]:
 
 
 def _figure(title: str, words: str, *lanes: Html) -> Html:
+    """Wrap chart lanes in an HTML figure with a title and a subtitle."""
     return tag("figure", tag("figcaption", title, tag("small", words)), tag("div.lanes", *lanes))
 
 
 class _Window:
-    """Milliseconds from `start` to `end`, counted from `zero` on the axis."""
+    """A time range of a chart, which renders lanes and an axis for it.
+
+    The range is in milliseconds, and the axis is labelled relative to `zero`.
+    """
 
     def __init__(self, start: float, end: float, zero: float, marks: Iterable[float]) -> None:
         self._start, self._end, self._zero = start, end, zero
@@ -113,6 +127,7 @@ class _Window:
         self._ticks = range(math.ceil((start - zero) / step), math.floor((end - zero) / step) + 1)
 
     def lanes(self, line: Timeline) -> list[Html]:
+        """Render all lanes of a timeline (traffic, ACTIVE periods, lag) and the time axis."""
         found = self._counts(line)
         for node, spans in line.active.items():
             found += self.lane(f"{node} ACTIVE", "", 16, active=self.boxes(spans))
@@ -125,6 +140,7 @@ class _Window:
         return found + self.axis()
 
     def lane(self, name: str, scale: str, pixels: int, **shapes: str) -> list[Html]:
+        """Render one labelled SVG lane with the given paths, grid lines and fault marks."""
         grid = self._uprights(self._zero + tick * self._step for tick in self._ticks)
         paths = {"grid": grid, **shapes, "mark": self._uprights(self._marks)}
         picture = tag(
@@ -135,6 +151,7 @@ class _Window:
         return [tag("span", name, tag("small", scale)), picture]
 
     def axis(self) -> list[Html]:
+        """Render the time axis with its labels."""
         size, unit = (1000, "s") if self._step >= 500 else (1, "ms")
         labels = [
             tag(
@@ -147,7 +164,7 @@ class _Window:
         return [tag("span"), tag("div.axis", *labels)]
 
     def boxes(self, spans: Iterable[Span], share: float = 1.0) -> str:
-        """None is too thin to be seen."""
+        """Return an SVG path with a rectangle for each visible span, at least one unit wide."""
         return "".join(
             f"M{self._x(start):g} {HEIGHT}V{HEIGHT * (1 - share):.0f}"
             f"H{max(self._x(end), self._x(start) + 1):g}V{HEIGHT}z"
@@ -156,6 +173,7 @@ class _Window:
         )
 
     def _counts(self, line: Timeline) -> list[Html]:
+        """Render the lane that shows the packets or answers per millisecond."""
         counts = line.counts[int(self._start) : int(self._end)]
         each = max(math.ceil(len(counts) / WIDTH), 1)
         columns = [counts[at : at + each] for at in range(0, len(counts), each)]
@@ -168,6 +186,7 @@ class _Window:
         return self.lane(f"{line.counted} a ms", f"0 to {top}", 64, count=f"{path}V{HEIGHT}z")
 
     def _lag(self, node: str, lags: Sequence[Lag]) -> list[Html]:
+        """Render the lane that shows a node's replication lag, shaded where it was not synced."""
         ends = [*(lag.at_ms for lag in lags[1:]), self._end]
         seen = [
             (lag, end)
@@ -186,7 +205,9 @@ class _Window:
         return self.lane(f"{node} lag", scale, 30, unsynced=unsynced, lag=path)
 
     def _uprights(self, moments: Iterable[float]) -> str:
+        """Return an SVG path with a vertical line at each of the times."""
         return "".join(f"M{self._x(at):g} 0V{HEIGHT}" for at in moments)
 
     def _x(self, at: float) -> float:
+        """Convert a time to an x coordinate, clamped to the lane."""
         return round(WIDTH * min(max((at - self._start) / (self._end - self._start), 0), 1), 1)

@@ -1,9 +1,9 @@
-"""A node's drills, to come and past: a file each in /var/lib/hafw/NODE/drills. Shell.
+"""The store of a node's scheduled and past drills: one file each in /var/lib/hafw/NODE/drills.
 
     ID.planned -> ID.running -> ID.ended, and the report ID.html
 
-To begin is to rename and to cancel is to unlink, so only one of the two happens, and no drill
-begins twice. A file that this release cannot read is left alone.
+Starting a drill renames its file and cancelling unlinks it, so only one of the two succeeds and no
+drill starts twice. Files that this release cannot read are ignored.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 
 KEPT = 50
-"""Of the drills that have ended; older ones go, with their reports."""
+"""The number of finished drills to keep. Older ones are deleted with their reports."""
 TOLD_CHARS = 160
 State = Literal["planned", "running", "passed", "failed", "refused", "missed"]
 Stage = Literal["planned", "running", "ended"]
@@ -30,9 +30,13 @@ STAGES: tuple[Stage, ...] = ("ended", "running", "planned")
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One drill. It begins between `at` and `late_s` after it, or never; once it has, `at` is
-    when. The `group` stays away for `stay_s`. `check`: a command that says whether traffic passes.
-    `why` it did not pass. `report`: the page's file, or where it is wanted."""
+    """The stored record of one scheduled or finished drill.
+
+    The drill starts between `at` and `late_s` later, or not at all; afterwards `at` is the actual
+    start. `group` stays on the other gateway for `stay_s`. `check` is a command that tests whether
+    traffic passes. `why` is the reason for a failure. `report` is the path of the HTML report,
+    requested or written.
+    """
 
     at: Annotated[datetime, msgspec.Meta(tz=True)]
     what: str
@@ -48,13 +52,16 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Diary:
-    """What writes raises StateError."""
+    """The on-disk store of a node's planned, running and finished drills.
+
+    Methods that write raise StateError on failure.
+    """
 
     def __init__(self, paths: NodePaths) -> None:
         self.folder = paths.lib / "drills"
 
     def entries(self, stage: Stage) -> list[Entry]:
-        """The earliest first."""
+        """Return the drills in the given stage, earliest first."""
         found = []
         for file in self.folder.glob(f"*.{stage}"):
             with suppress(OSError, ValueError, msgspec.MsgspecError):
@@ -64,7 +71,7 @@ class Diary:
         return sorted(found, key=lambda entry: entry.at)
 
     def told(self) -> list[dict[str, str]]:
-        """For `hafwctl status`: the last one and the next one."""
+        """Return summaries of the last finished drill and the next one, for `hafwctl status`."""
         coming = self.entries("running") or self.entries("planned")
         return [
             {
@@ -78,10 +85,11 @@ class Diary:
         ]
 
     def plan(self, entry: Entry) -> None:
+        """Store a drill as planned."""
         self._write(entry, "planned")
 
     def cancel(self, entry: Entry) -> None:
-        """Raises RefusedError if it has begun."""
+        """Delete a planned drill. Raises RefusedError if it has already started."""
         try:
             self.file(entry, "planned").unlink()
             sync_folder(self.folder)
@@ -89,7 +97,7 @@ class Diary:
             raise RefusedError(f"drill {entry.id} has begun; it moves back by itself") from None
 
     def begin(self, entry: Entry) -> bool:
-        """False: it was cancelled."""
+        """Mark a planned drill as running. Return False if it was cancelled meanwhile."""
         try:
             self.file(entry, "planned").rename(self.file(entry, "running"))
         except FileNotFoundError:
@@ -98,6 +106,7 @@ class Diary:
         return True
 
     def end(self, entry: Entry) -> None:
+        """Store a drill as finished, and delete the oldest finished drills beyond the limit."""
         self._write(entry, "ended")
         self.file(entry, "running").unlink(missing_ok=True)
         for old in self.entries("ended")[:-KEPT]:
@@ -105,9 +114,11 @@ class Diary:
                 self.file(old, ending).unlink(missing_ok=True)
 
     def file(self, entry: Entry, ending: str) -> Path:
+        """Return the path of a drill's file with the given extension."""
         return self.folder / f"{entry.id}.{ending}"
 
     def _write(self, entry: Entry, stage: Stage) -> None:
+        """Write a drill's file for the given stage, atomically and durably."""
         try:
             self.folder.mkdir(mode=0o700, exist_ok=True)
             write_atomically(self.file(entry, stage), msgspec.json.encode(entry), mode=0o600)
@@ -118,4 +129,5 @@ class Diary:
 
 
 def _short(text: str) -> str:
+    """Truncate a text to the length allowed in the status, ending it with "..."."""
     return text if len(text) <= TOLD_CHARS else f"{text[: TOLD_CHARS - 3]}..."

@@ -1,4 +1,4 @@
-"""Ask gateways of this machine how far their replicas lag, again and again. Shell."""
+"""Sample the replication lag of the gateways on this machine during a drill."""
 
 from __future__ import annotations
 
@@ -16,12 +16,17 @@ ASK_S = 0.25
 
 
 def ms_since(began_ns: int) -> float:
+    """Return the milliseconds elapsed since a CLOCK_BOOTTIME value."""
     return (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - began_ns) / 1e6
 
 
 @contextmanager
 def watched_lag(nodes: Iterable[str], group: int, began_ns: int) -> Iterator[dict[str, list[Lag]]]:
-    """Lists that grow at each change. A thread a node: a frozen one must not hide the others."""
+    """Poll each node's replication lag while the block runs, and yield the growing sample lists.
+
+    A sample is added only when the value changes. Each node has its own thread, so that a frozen
+    node does not delay the others.
+    """
     seen: dict[str, list[Lag]] = {node: [] for node in nodes}
     over = threading.Event()
 

@@ -1,6 +1,6 @@
-"""One HTML page that needs nothing else: no script, font or picture. Pure.
+"""Build a self-contained HTML page, without scripts, fonts or images.
 
-Whatever is not `Html` is text, and is escaped.
+Any string that is not an `Html` is treated as text and escaped.
 """
 
 from __future__ import annotations
@@ -59,11 +59,13 @@ _NUMBER = re.compile(r"[-?]|<?[\d.,]+( (ms|s|MB))?")
 
 
 class Html(str):
-    """Markup."""
+    """A string that is already HTML markup and must not be escaped again."""
 
 
 def tag(name: str, *children: str, **attributes: object) -> Html:
-    """`name` may end in a class: ``p.bad``."""
+    """Render an HTML element, escaping text children. `name` may include a class, as in
+    ``p.bad``.
+    """
     name, _, kind = name.partition(".")
     given = attributes | ({"class": kind} if kind else {})
     words = "".join(f' {k.replace("_", "-")}="{escape(str(v))}"' for k, v in given.items())
@@ -72,19 +74,22 @@ def tag(name: str, *children: str, **attributes: object) -> Html:
 
 
 def verdict(word: str) -> Html:
+    """Render an outcome in bold: green if it is "passed", otherwise red and in capitals."""
     return tag("b.good", word) if word == "passed" else tag("b.bad", word.upper())
 
 
 def reasons(lines: Sequence[str]) -> Html:
+    """Render failure reasons as an HTML list; empty if there are none."""
     return tag("ul", *(tag("li", line) for line in lines)) if lines else Html()
 
 
 def figures(values: Mapping[str, str]) -> Html:
+    """Render labelled headline numbers as an HTML definition list."""
     return tag("dl", *(tag("div", tag("dt", k), tag("dd", v)) for k, v in values.items()))
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> Html:
-    """Numbers to the right; nothing if there are no rows."""
+    """Render an HTML table with numeric columns right-aligned; empty if there are no rows."""
     kinds = [
         ".number" if all(map(_NUMBER.fullmatch, column)) else ""
         for column in zip(*rows, strict=True)
@@ -100,6 +105,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> Html:
 
 
 def page(title: str, outcome: str, parts: Iterable[Html]) -> bytes:
+    """Return a complete HTML document with the title, the outcome and the given body parts."""
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'

@@ -1,4 +1,6 @@
-"""Drills in a terminal: dates as people type them, and the lines of `hafwctl status`. Pure."""
+"""Text for scheduled drills: parse the time that a user types, and format the lines in
+`status`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,10 @@ _UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
 def parse_when(text: str, now: datetime) -> datetime:
-    """Without a zone it is the machine's. Raises ValueError that says what to type."""
+    """Parse a drill's start time: "now", "+30m", a time of day, or a date and time.
+
+    The default time zone is the machine's. Raises ValueError for invalid or past times.
+    """
     text = text.strip()
     if text.lower() == "now":
         return now
@@ -32,6 +37,7 @@ def parse_when(text: str, now: datetime) -> datetime:
 
 
 def _moment(text: str, now: datetime) -> datetime:
+    """Parse an ISO date and time, or a time of day, which means its next occurrence."""
     if re.fullmatch(r"\d\d:\d\d(:\d\d)?", text):
         today = datetime.combine(now.astimezone().date(), time.fromisoformat(text))
         return today if today.astimezone() > now else today + timedelta(days=1)
@@ -41,11 +47,12 @@ def _moment(text: str, now: datetime) -> datetime:
 
 
 def local(at: datetime) -> str:
+    """Format a time in the machine's time zone."""
     return f"{at.astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
 def drill_lines(reports: Iterable[Mapping[str, Any]], now: datetime) -> list[str]:
-    """The cluster's last drill and its next, from the rows of the table ``reports``."""
+    """Return the `hafwctl status` lines about the cluster's last drill and its next one."""
     drills = sorted(
         (drill | {"node": row["of"]} for row in reports for drill in row.get("drills", ())),
         key=lambda drill: datetime.fromisoformat(drill["at"]),

@@ -1,3 +1,5 @@
-"""Drills of a balanced group: thousands of checked flows (`load`), what the switch sees of them
-(`capture`), the verdict on both (`watch`), and what is done to the cluster meanwhile (`drills`).
+"""Drills for balanced (active-active) groups.
+
+`load` generates thousands of verified flows, `capture` observes them in the switch, `watch`
+evaluates both, and `drills` injects the faults.
 """

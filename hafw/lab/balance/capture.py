@@ -1,11 +1,11 @@
-"""Captures in the lab's switch: who forwards each flow, and what TCP sends twice. Shell.
+"""Packet capture in the lab's switch: which gateway forwards each flow, and TCP retransmissions.
 
-`python -m hafw.lab.balance.capture GATEWAY...`, in the switch's namespace. Nothing is asked of
-hafw. All TCP data that client and server send is read at their ports, in front of any fault. The
-gateways' ports are read only during a look, which doubles the work.
+Run as `python -m hafw.lab.balance.capture GATEWAY...` in the switch's namespace. It does not rely
+on any hafw daemon. All TCP data of client and server is captured at their ports, before any fault
+can drop it. The gateways' ports are captured only on request, because that doubles the work.
 
-A line on stdin is a number of flows, and is answered by a `Captured`: as soon as so many flows of
-the load have left a gateway in both directions, or after `LOOK_S`.
+Each line on stdin is a number of flows. The reply is a `CaptureReport`, sent once that many flows
+have left a gateway in both directions, or after a timeout.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hafw.socket_filter import Line, assemble, attach_filter
 
 LOOK_S = 10.0
 HOLES_MAX = 16
-"""Of one sender. What fills an older one counts as sent twice."""
+"""The most sequence gaps kept per sender. Data that fills an older gap counts as retransmitted."""
 _READ_S = 0.02
 _HEAD_BYTES = 128
 _BUFFER_BYTES = 64 << 20
@@ -39,9 +39,13 @@ _TCP = struct.Struct("!HHI4xBB")
 
 
 class Captured(msgspec.Struct, frozen=True):
-    """`gateways` by flow of the load; empty for one whose directions left by different ones.
-    `bulk`: gateways that forwarded large segments. Since the last answer: TCP `segments` with
-    data, the ports of those `repeated`, and how many frames the capture of them `missed`."""
+    """The reply of the capture process.
+
+    `gateways` maps each load flow to its gateway, or to "" if the two directions used different
+    gateways. `bulk` lists the gateways that forwarded large segments. The other fields cover the
+    time since the last reply: the number of TCP data `segments`, the ports of the `repeated` ones,
+    and the number of frames that the capture `missed`.
+    """
 
     gateways: dict[int, str]
     bulk: set[str]
@@ -51,7 +55,7 @@ class Captured(msgspec.Struct, frozen=True):
 
 
 class Retransmissions:
-    """Finds TCP segments with bytes that were sent before. Pure."""
+    """A detector of retransmitted TCP segments in captured frames."""
 
     def __init__(self) -> None:
         self._next: dict[bytes, int] = {}
@@ -60,7 +64,10 @@ class Retransmissions:
         self.repeated: list[str] = []
 
     def see(self, frame: bytes) -> None:
-        """The head of a frame with TCP, without IP options or extension headers."""
+        """Count a captured TCP frame and record it if it is a retransmission.
+
+        The frame must have no IP options or extension headers.
+        """
         if frame[12] == 0x08:
             family, at, sender, size = 4, 34, frame[26:38], (frame[16] << 8 | frame[17]) - 20
         else:
@@ -80,7 +87,10 @@ class Retransmissions:
             self.repeated.append(f"IPv{family} port {sport} to {dport}")
 
     def _is_new(self, sender: bytes, expected: int, start: int, end: int) -> bool:
-        """Segments that two CPUs send can overtake each other on their way to the capture."""
+        """Return True if an out-of-order segment carries new data, and update the known gaps.
+
+        Segments sent by two CPUs can overtake each other on the way to the capture.
+        """
         holes = self._holes.setdefault(sender, [])
         del holes[:-HOLES_MAX]
         if start > expected:
@@ -94,6 +104,7 @@ class Retransmissions:
 
 
 def _by_family(v4: list[Line], v6: list[Line]) -> bytes:
+    """Assemble a socket filter that runs `v4` on IPv4 frames, `v6` on IPv6, and drops the rest."""
     ethertype = (_LDH, "", "", 12)
     return assemble(
         [ethertype, (_JEQ, "", "v6", 0x0800), *v4, "v6", (_JEQ, "", "drop", 0x86DD), *v6]
@@ -101,16 +112,18 @@ def _by_family(v4: list[Line], v6: list[Line]) -> bytes:
 
 
 def _is_tcp(at: int) -> list[Line]:
+    """Return filter instructions that accept a frame if the protocol byte at `at` is TCP."""
     return [(_LDB, "", "", at), (_JEQ, "pass", "drop", socket.IPPROTO_TCP)]
 
 
 def _is_load(at: int) -> list[Line]:
+    """Return filter instructions that accept a frame if either port at `at` is the load's."""
     source = [(_LDH, "", "", at), (_JEQ, "pass", "", PORT)]
     return [*source, (_LDH, "", "", at + 2), (_JEQ, "pass", "drop", PORT)]
 
 
 def _tap(port: str, program: bytes) -> socket.socket:
-    """What comes into the switch at this port."""
+    """Open a packet socket that captures the filtered frames entering the switch at a port."""
     tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     attach_filter(tap, program)
     tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
@@ -120,12 +133,15 @@ def _tap(port: str, program: bytes) -> socket.socket:
 
 
 def _frames(tap: socket.socket) -> Iterator[bytes]:
+    """Yield the first bytes of each frame queued on a capture socket, without blocking."""
     with suppress(BlockingIOError):
         while True:
             yield tap.recv(_HEAD_BYTES)
 
 
 class _Capture:
+    """The capture sockets at the client's and the server's ports, and their counters."""
+
     def __init__(self, gateways: Sequence[str]) -> None:
         self._gateways = gateways
         self._tcp = Retransmissions()
@@ -133,11 +149,16 @@ class _Capture:
         self._ends = [_tap(port, program) for port in ("client-lan0", "server-wan0")]
 
     def read_ends(self) -> None:
+        """Feed the frames captured from client and server to the retransmission detector."""
         for tap in self._ends:
             for frame in _frames(tap):
                 self._tcp.see(frame)
 
     def _look(self, flows: int) -> tuple[dict[int, str], set[str]]:
+        """Capture at the gateways' ports until `flows` flows were seen, or until the timeout.
+
+        Return the gateway of each flow, and the gateways that forwarded large segments.
+        """
         bulk: set[str] = set()
         lan: dict[int, str] = {}
         wan: dict[int, str] = {}
@@ -164,6 +185,7 @@ class _Capture:
         return {flow: name if wan.get(flow) == name else "" for flow, name in lan.items()}, bulk
 
     def take(self, flows: int) -> Captured:
+        """Find the gateways of `flows` flows, return the report, and reset the counters."""
         gateways, bulk = self._look(flows) if flows else ({}, set())
         self.read_ends()
         counts = [tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
@@ -174,10 +196,10 @@ class _Capture:
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Capture frames and answer each request on stdin with a report."""
     capture = _Capture(sys.argv[1:])
     while True:
-        # Not woken by the taps: that would cost more than the reading.
+        # Poll the capture sockets: waking up for each frame would cost more than reading it.
         while not select.select([0], [], [], _READ_S)[0]:
             capture.read_ends()
         if not (line := os.read(0, 4096)):

@@ -1,11 +1,11 @@
-"""Thousands of slow flows through the lab, both of their ends in one process. Shell.
+"""A load generator: thousands of slow flows through the lab, with both ends in one process.
 
-`python -m hafw.lab.balance.load CLUSTER_FILE FLOWS`. An eighth of the flows is of each kind: TCP
-or UDP, SNAT or DNAT, IPv4 or IPv6. Each sends a numbered frame in its turn; the far end echoes it,
-and every byte that comes back is compared. Turns are shuffled and spread evenly over time, so the
-UDP flows of any gateway together are one fast probe of it.
+Run as `python -m hafw.lab.balance.load CLUSTER_FILE FLOWS`. The flows are split evenly over TCP
+and UDP, SNAT and DNAT, IPv4 and IPv6. Each flow sends a numbered frame in its turn, the far end
+echoes it, and every returned byte is compared. Turns are shuffled and spread evenly over time, so
+the UDP flows of a gateway together act as one fast probe of that gateway.
 
-A line on stdin is a time (CLOCK_BOOTTIME ns), and is answered by a `LoadReport`.
+Each line on stdin is a CLOCK_BOOTTIME value in nanoseconds. The reply is a `LoadReport`.
 """
 
 from __future__ import annotations
@@ -35,17 +35,20 @@ PORT = 8081
 MAGIC = b"hfl1"
 OPENED_A_TICK = 2
 TURNS_A_TICK_MIN = 2
-"""A small load goes round faster than once a second, or it could not time an outage."""
+"""The lowest sending rate. A small load must cycle faster than once a second to time an outage."""
 SO_RCVBUFFORCE = 33
 _TICKS_MADE_UP_MAX = 10
 _BUFFER_BYTES = 8 << 20
 
 
 class LoadReport(msgspec.Struct, frozen=True):
-    """`silent`: flows without an answer to anything sent since the time asked for. `broken`: why,
-    for each flow that was reset or got a wrong byte. Since the last report: right `exchanges`, and
-    when the datagrams were sent that a later answer shows to be lost, and how many `turns` were
-    given."""
+    """The reply of the load generator.
+
+    `silent` lists the flows with no answer to anything sent since the requested time. `broken` has
+    the reason for each flow that was reset or corrupted. The other fields cover the time since the
+    last report: correct `exchanges`, the send times of lost datagrams (`lost_ns`), and the number
+    of sending `turns`.
+    """
 
     silent: list[str]
     broken: list[str]
@@ -55,7 +58,7 @@ class LoadReport(msgspec.Struct, frozen=True):
 
 
 class Echoes:
-    """What one flow has sent and not got back. Pure."""
+    """The requests that one flow has sent and whose echoes are still outstanding."""
 
     __slots__ = ("_number", "_part", "_seq", "answered_ns", "awaited", "broken", "is_tcp")
 
@@ -68,13 +71,17 @@ class Echoes:
         self.broken = ""
 
     def ask(self, now: int) -> bytes:
+        """Return the next request frame, and remember it as outstanding."""
         self._seq += 1
         frame = encode_frame(MAGIC, Frame(self._number, self._seq, now))
         self.awaited.append((frame, now))
         return frame
 
     def hear(self, octets: bytes, lost_ns: list[int]) -> bool:
-        """Whether an answer is complete and right. Those that it skips go to `lost_ns`."""
+        """Process received bytes. Return True if they complete a correct echo.
+
+        The send times of earlier, unanswered requests are appended to `lost_ns`.
+        """
         octets, self._part = self._part + octets, b""
         for place, (frame, sent_ns) in enumerate(self.awaited):
             if octets == frame:
@@ -91,6 +98,8 @@ class Echoes:
 
 
 class _Flow(msgspec.Struct):
+    """One flow of the load: its socket, remote address and outstanding requests."""
+
     name: str
     sock: socket.socket
     remote: str
@@ -99,7 +108,7 @@ class _Flow(msgspec.Struct):
 
 
 class Load:
-    """Opens the flows one after another, and gives each its turns."""
+    """A generator that opens many flows gradually and lets each send a request in turn."""
 
     def __init__(self, loop: Loop, addresses: tuple[Addresses, ...], count: int) -> None:
         self._loop = loop
@@ -117,6 +126,7 @@ class Load:
         loop.every_tick(self._tick)
 
     def _prepare(self, place: Addresses, path: str, protocol: str, count: int) -> None:
+        """Start the echo server for one kind of flow, and create `count` client sockets for it."""
         near, far, remote, served = {
             "snat": ("client", "server", place.server, place.server),
             "dnat": ("server", "client", place.vip, place.inside),
@@ -141,6 +151,7 @@ class Load:
                 self._flows.append(_Flow(name, socket.socket(family, kind), remote, echoes))
 
     def _tick(self, now: int) -> None:
+        """Send the requests that are due, and open a few more flows."""
         due = min(now // TICK_NS - self._ticks, _TICKS_MADE_UP_MAX)
         self._ticks = now // TICK_NS
         self._given += due * self._turns_a_tick
@@ -154,12 +165,14 @@ class Load:
                 except OSError as error:
                     self._break(flow, error_name(error))
         for flow in islice(self._unopened, due * OPENED_A_TICK):
-            flow.sock.connect_ex((flow.remote, PORT))  # An error comes again when it sends.
+            # A connect error shows up again at the first send.
+            flow.sock.connect_ex((flow.remote, PORT))
             flow.name += f" from port {flow.sock.getsockname()[1]}"
             flow.is_open = True
             self._loop.watch(flow.sock.fileno(), partial(self._read, flow))
 
     def _read(self, flow: _Flow, _mask: int) -> None:
+        """Read an echo from a flow's socket and verify it."""
         try:
             octets = flow.sock.recv(256)
         except BlockingIOError:
@@ -173,10 +186,12 @@ class Load:
             self._break(flow, "closed by the other side")
 
     def _break(self, flow: _Flow, why: str) -> None:
+        """Mark a flow as broken, keeping the first reason, and stop reading from it."""
         flow.echoes.broken = flow.echoes.broken or why
         self._loop.forget(flow.sock.fileno())
 
     def _accept(self, server: socket.socket, _mask: int) -> None:
+        """Accept all pending TCP connections and start echoing their data."""
         with suppress(BlockingIOError):
             while True:
                 sock, _ = server.accept()
@@ -184,25 +199,28 @@ class Load:
                 self._loop.watch(sock.fileno(), partial(self._echo_stream, sock))
 
     def _echo_stream(self, sock: socket.socket, _mask: int) -> None:
+        """Echo data on a TCP connection, and close it on end of file or error."""
         try:
             if sock.send(sock.recv(256)):
                 return
         except BlockingIOError:
             return
         except OSError:
-            pass  # The near end reports it, as reset or as silent.
+            pass  # The client side reports the flow as reset or silent.
         self._loop.forget(sock.fileno())
         sock.close()
 
     def _echo_datagrams(self, server: socket.socket, _mask: int) -> None:
+        """Echo pending UDP datagrams, except those of a flow whose source has changed."""
         with suppress(OSError):
             while True:
                 octets, peer = server.recvfrom(256)
-                # A flow that is translated otherwise than at first is another one to its server.
+                # If NAT changes a flow's source, a real server would see a different flow.
                 if self._peers.setdefault(octets[:8], peer) == peer:
                     server.sendto(octets, peer)
 
     def take(self, since_ns: int) -> LoadReport:
+        """Return a report on the flows, and reset the counters."""
         flows = self._flows
         report = LoadReport(
             [f.name for f in flows if f.echoes.answered_ns < since_ns and not f.echoes.broken],
@@ -216,14 +234,14 @@ class Load:
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Run the load and answer each request on stdin with a report."""
     count = int(sys.argv[2])
     needed = count * 3 // 2 + 100
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if allowed < needed:
         sys.exit(f"{count} flows need {needed} open files, and `ulimit -Hn` is {allowed}")
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, allowed))
-    gc.disable()  # Nothing here makes cycles.
+    gc.disable()  # This process creates no reference cycles.
     loop = Loop()
     load = Load(loop, lab_addresses(load_cluster(Path(sys.argv[1]))), count)
 

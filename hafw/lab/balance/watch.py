@@ -1,7 +1,7 @@
-"""The load and its capture as a drill has them: started, asked, and judged.
+"""Start the load generator and the capture for a drill, query them, and evaluate their reports.
 
-Every exchange and every captured segment is in exactly one `Account`, so nothing that happens
-between two steps or two drills goes unjudged.
+Every exchange and every captured segment is counted in exactly one `LoadTotals`, so nothing that
+happens between two steps or two drills goes unchecked.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from hafw.lab.probes.process import LineProcess
 
 SHARE_OFF_MAX = 0.03
 MOVING_MAX = 0.005
-"""Both are parts of all flows: a share beside its weight, and what moves between two looks."""
+"""Tolerances as fractions of all flows: a share's error, and flows moving between two samples."""
 SETTLE_BOUND_S = 45.0
 TURNS_MIN = 3
-"""Before a silent flow is lost: on a busy machine it may not have been asked yet."""
+"""Turns before a silent flow counts as lost. On a busy machine it may not have sent yet."""
 ASK_S = 30.0
 POLL_S = 0.3
 SHOWN_MAX = 3
 
 Claim = tuple[str, bool]
-"""In words with what was measured, and whether it holds."""
+"""A requirement as text with the measured values, and whether it is met."""
 
 
 @dataclass(slots=True)
 class Account:
-    """What became of the load during a step; the fields are those of the two reports."""
+    """The sums of the load and capture reports during one drill step."""
 
     exchanges: int = 0
     segments: int = 0
@@ -48,7 +48,10 @@ class Account:
     repeated: list[str] = field(default_factory=list)
 
     def claims(self, outage_ms_max: float, fault_ns: int) -> list[Claim]:
-        """`outage_ms_max` 0: nothing may be lost or sent twice. Pure."""
+        """Return the requirements on loss and outage, each with whether it is met.
+
+        If `outage_ms_max` is 0, nothing may be lost or retransmitted.
+        """
         outage_ms = (max(self.lost_ns, default=fault_ns) - fault_ns) / 1e6
         lost = f"{len(self.lost_ns)} datagrams lost until {outage_ms:.0f} ms after it"
         words = f"no flow lost, no byte wrong in {self.exchanges} exchanges"
@@ -65,13 +68,17 @@ class Account:
 
 
 def _but(cases: Sequence[str]) -> str:
+    """Format the number of violations and the first few as a suffix; "" if there are none."""
     return f" (but {len(cases)}: {', '.join(cases[:SHOWN_MAX])})" if cases else ""
 
 
 def judge_shares(
     before: Mapping[int, str], after: Mapping[int, str], weights: Mapping[str, int], flows: int
 ) -> Claim:
-    """Of two looks in a row. A gateway without weight may not have one flow. Pure."""
+    """Check that two consecutive samples show the flows stable and distributed by weight.
+
+    A gateway with weight 0 must have no flow at all.
+    """
     counts = Counter(after.values())
     moving = flows - sum(bool(name) and before.get(flow) == name for flow, name in after.items())
     total = sum(weights.values())
@@ -85,15 +92,19 @@ def judge_shares(
 
 
 class Watch:
-    """Asks the two processes. Raises StateError if one is dead."""
+    """A monitor that queries the load generator and the capture process and sums their reports.
+
+    Its methods raise StateError if either process has died.
+    """
 
     def __init__(self, load: LineProcess, capture: LineProcess, flows: int) -> None:
         self._load, self._capture, self._flows = load, capture, flows
         self._account = Account()
         self.bulk: set[str] = set()
-        """Who forwarded streams when the shares were judged last."""
+        """The gateways that forwarded streams when the shares were last checked."""
 
     def _look(self, flows: int) -> Captured:
+        """Request a capture report covering `flows` flows, and add its counters to the totals."""
         answer = self._capture.ask(b"%d" % flows, timeout_s=ASK_S)
         captured = msgspec.json.decode(answer, type=Captured)
         self._account.segments += captured.segments
@@ -102,7 +113,9 @@ class Watch:
         return captured
 
     def await_shares(self, weights: Mapping[str, int]) -> Claim:
-        """Until the flows have come to rest as the weights say, or for `SETTLE_BOUND_S`."""
+        """Wait until the flows are distributed by weight or time runs out, and return the
+        result.
+        """
         end = time.monotonic() + SETTLE_BOUND_S
         after = self._look(self._flows)
         while True:
@@ -114,7 +127,9 @@ class Watch:
                 return f"{words}, streams by {' '.join(sorted(after.bulk)) or 'nobody'}", holds
 
     def close_account(self) -> Account:
-        """When every flow has had an answer to something sent from now on, or is lost."""
+        """Wait until every flow has a fresh answer or is lost, then return and reset the
+        totals.
+        """
         since_ns, account = now_ns(), self._account
         turns: list[int] = []
         while True:
@@ -135,7 +150,7 @@ class Watch:
 
 @contextmanager
 def watched_load(lab: Lab, flows: int) -> Iterator[Watch]:
-    """The capture runs before the first flow opens. Raises StateError."""
+    """Start the capture and then a load of `flows` flows, and yield their monitor."""
 
     def start(module: str, *arguments: str) -> closing[LineProcess]:
         return closing(

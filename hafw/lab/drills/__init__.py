@@ -1,1 +1,1 @@
-"""Faults on purpose, what must come of each, and the report."""
+"""Drills: faults injected on purpose, their required outcomes, and the report."""

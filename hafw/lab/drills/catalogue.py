@@ -1,7 +1,7 @@
-"""Every drill with its variants, what it does and what must come of it: the table of faults.
+"""The catalogue of all drills, with each variant's fault and required outcome.
 
-`docs/operating/failures.md` and `hafwctl drill list` show these words, and a test holds the page
-equal to them. A drill without variants has one row, whose variant is empty.
+`hafwctl drill list` and `docs/operating/failures.md` show these texts, and a test keeps the page
+in step. A drill without variants has one row with an empty variant name.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from hafw.lab.drills.steps import COMMAND_T, GIVEN_UP_T, HELD_UP_T, TAKEN_T, UPS
 
 STREAM_OCTETS_S = 2_000_000
 STREAM_OCTETS_S_MOVING = 4_000_000
-"""There-and-back waits for its megabytes; the others only need streams that are busy."""
+"""The stream rate of there-and-back, which waits for a data volume between its moves."""
 
 Plan = tuple[str, str]
-"""(drill, variant)."""
+"""One planned run, as (drill name, variant name)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One variant of a drill. `outcome`: what must come of `fault`, which the drill checks, and
-    for how many leases T packets may be held up (`hafw.lab.drills.steps.allowed_ms`). One phrase
-    each: the page and `hafwctl drill list --help` say once what it means."""
+    """One variant of a drill: its name, its fault and its required outcome, each as a phrase.
+
+    `outcome` includes the allowed outage in leases T (`hafw.lab.drills.steps.allowed_ms`).
+    """
 
     variant: str
     fault: str
@@ -40,9 +41,12 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Drill:
-    """`script` gets the conductor and the variant. `flows_first`: flows are opened and looked at
-    before the script, which may not lose one of them. `lossless`: not one packet either.
-    `in_containers`: also where the lab's machines are containers."""
+    """The definition of a drill: its name, script, variants and options.
+
+    `script` is called with the conductor and the variant name. `flows_first` establishes the probe
+    flows before the script runs. `lossless` forbids the loss of even one packet. `in_containers`
+    says whether the drill also works in a lab of containers.
+    """
 
     name: str
     script: Callable[[Conductor, str], None]
@@ -283,17 +287,20 @@ MOVES: tuple[Drill, ...] = (
         lossless=True,
     ),
 )
-"""Planned, with nothing broken: not rows of the table of faults."""
+"""The drills of planned moves. They inject no fault, so they are not in the table of faults."""
 DRILLS_BY_NAME = {drill.name: drill for drill in (*DRILLS, *MOVES)}
 
 
 def rows() -> list[tuple[Drill, Row]]:
-    """The table of faults, in its order."""
+    """Return every (drill, variant) pair of the table of faults, in order."""
     return [(drill, row) for drill in DRILLS for row in drill.rows]
 
 
 def plan_drills(names: Sequence[str], variant: str | None, repeat: int) -> list[Plan]:
-    """What `drill run NAME... --variant V --repeat N` means. Raises RefusedError."""
+    """Expand the arguments of `drill run` into the list of (drill, variant) runs.
+
+    Raises RefusedError for an unknown drill or variant.
+    """
     known = ", ".join(DRILLS_BY_NAME)
     once: list[Plan] = []
     wanted = [drill.name for drill in DRILLS] if "all" in names else names

@@ -1,15 +1,15 @@
-"""Conducts one drill: probes up, faults one after another, everything measured. Shell.
+"""Run one drill: start probes and checkers, inject faults step by step, and measure.
 
-    with Conductor(lab, say, octets_s=..., frames=True) as conductor:
+    with Conductor(lab, progress, octets_s=..., frames=True) as conductor:
         conductor.establish()
         conductor.fault("silence gw1", act, takeover="must")
-        ...                                # the node is brought back
+        ...                                # bring the node back
         conductor.returned()
         result = conductor.finish("power-cut", "heal")
 
-A step that goes wrong is noted and the drill goes on to its end, because what comes after a
-failure is worth knowing too; only what makes going on pointless raises `HafwError`. Leaving the
-block ends the probes and judges and mends every fault.
+A failed step is recorded and the drill continues, because what follows a failure is also
+informative. `HafwError` is raised only if continuing is pointless. Leaving the block stops probes
+and checkers and undoes every fault.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_BEFORE_S = 1.2
 TAKEOVER_BOUND_S = 10.0
 ALIVE_BOUND_S = 10.0
-"""A flow without a right exchange this long after a fault (or a return) is lost."""
+"""A flow with no correct exchange this long after a fault or a recovery counts as lost."""
 READY_BOUND_S = 20.0
 STREAM_BOUND_S = 30.0
 POLL_S = 0.05
 
 HOLD_S = 1.0
-"""How long a fault lasts after which nothing may move: ten leases."""
+"""How long to observe a fault that must not move the group: ten default leases."""
 REPLICA_BOUND_S = 3.0
 PINGS, PING_S = 3, 0.2
 
@@ -69,7 +69,9 @@ Say = Callable[[str], None]
 
 
 class Conductor:
-    """One drill's probes, judges, faults and notes."""
+    """The context of one drill: runs probes and checkers, injects faults, and collects the
+    result.
+    """
 
     def __init__(
         self,
@@ -83,8 +85,9 @@ class Conductor:
         lossless: bool = False,
         timeline: bool = False,
     ) -> None:
-        """`lossless`: a drill in which every packet must arrive and be answered. `timeline`:
-        the result is to have one."""
+        """Prepare a drill. `frames` enables the frame checker, `lossless` requires an answer to
+        every packet, and `timeline` adds a timeline to the result.
+        """
         self.lab = lab
         self.sight = Sight(lab)
         self.faults = Faults(lab)
@@ -108,7 +111,7 @@ class Conductor:
 
     def __enter__(self) -> Self:
         try:
-            # Mended last, when nothing looks at the faults any more.
+            # Registered first, so that faults are undone after probes and checkers have stopped.
             self._stack.callback(self.faults.mend)
             self._stack.callback(self.machine.mend)
             config_file = self.lab.config_file
@@ -133,24 +136,27 @@ class Conductor:
 
     @property
     def client_address(self) -> str:
-        """The client's, behind the LAN."""
+        """The IP address of the client on the LAN."""
         return self._addresses[0].client
 
     @property
     def fault_ns(self) -> int:
-        """When the last step was taken."""
+        """The time at which the latest fault was injected."""
         return self._steps[-1].fault_ns
 
     def _spawn(
         self, host: str, argv: Sequence[str], options: dict[str, Any]
     ) -> subprocess.Popen[bytes]:
+        """Start a process in the network namespace of a lab host."""
         return self.lab.spawn(host, argv, **options)
 
     # ---- before the first fault ---------------------------------------------------------------
 
     def establish(self) -> None:
-        """Open all flows and wait until each has been established long enough, by the ACTIVE
-        node's own conntrack table. Raises StateError that names those that are not."""
+        """Open all probe flows and wait until the ACTIVE node has tracked each for long enough.
+
+        Raises StateError naming the flows that were not established.
+        """
         self._say("starting probes")
         self._strict += self.sight.strict("at the beginning")
         self.probes.start()
@@ -173,6 +179,7 @@ class Conductor:
         time.sleep(max(ESTABLISHED_BEFORE_S - (now_ns() - latest_ns) / 1e9, 0.0))
 
     def _all_established(self, active: str) -> bool:
+        """Return True if every probe flow is established in the ACTIVE node's conntrack table."""
         table = self.sight.conntrack(active)
         seen_ns = now_ns()
         flows = self.probes.snapshot().flows
@@ -188,6 +195,7 @@ class Conductor:
         return len(self._established_ns) == len(self._plan)
 
     def _look_before_first_fault(self, active: str) -> None:
+        """Record which flows have a replica on a peer, and take the baseline probe snapshot."""
         replicas: set[Tuple] = set()
         for peer in self.sight.others(active):
             replicas |= self.sight.conntrack(peer).keys()
@@ -208,11 +216,14 @@ class Conductor:
         before: Holder | None = None,
         bound_s: float = TAKEOVER_BOUND_S,
     ) -> None:
-        """Do something to the cluster and see that the flows live. `act` gets the ACTIVE node and
-        returns the moment just before it acted. `commanded`: the ACTIVE node gives its lease up,
-        so both may accept for one more. `within_t`: for how many leases packets may be held up, if
-        not as usual (`allowed_ms`). `hold_s`: how long nothing may move, if nothing may.
-        `before`: who is ACTIVE, if not whose gate is open. `bound_s`: for a takeover."""
+        """Inject one fault, wait for the expected failover, and check that all flows survive.
+
+        `act` is called with the ACTIVE node and returns the time just before it acted. `commanded`
+        means that the ACTIVE node releases its lease, so both nodes may accept packets for one
+        more lease. `within_t` overrides the allowed outage, in leases. `hold_s` is how long to
+        observe if no failover is expected, and `bound_s` how long to wait for one. `before`
+        overrides the node that counts as ACTIVE beforehand.
+        """
         self._strict += self.sight.strict(f"before {what}")
         before = before or self.sight.holder()
         if self._first is None and self._tuples:
@@ -238,21 +249,23 @@ class Conductor:
         self._strict += self.sight.strict(f"after {what}")
 
     def _is_carried(self, step: Step) -> bool:
+        """Return True once the failover or the new epoch that the step expects has happened."""
         open_now = self.sight.open_gateways()
         if step.takeover == "must":
             return any(node != step.before.node for node in open_now)
         return any(self.sight.epoch(node) > step.before.epoch for node in open_now)
 
     def _note_holder(self, step: Step) -> None:
+        """Store the currently ACTIVE node and its epoch as the step's outcome."""
         for node in self.sight.open_gateways():
             epoch = self.sight.epoch(node)
             if epoch >= step.after.epoch:
                 step.after = Holder(node, epoch)
 
     def _check_alive(self, spent_s: float = 0.0) -> None:
-        """Every flow that is not lost yet must exchange something new, in time."""
+        """Wait for new traffic on every surviving flow, and mark the flows without any as lost."""
         if not self._tuples:
-            return  # None has been opened yet.
+            return  # No flow has been opened yet.
         before = self.probes.snapshot()
         self.probes.exchange()
         left_s = max(ALIVE_BOUND_S - spent_s, 1.0)
@@ -261,6 +274,9 @@ class Conductor:
             self._lost.setdefault(flow, why)
 
     def _why_lost(self, before: Snapshot) -> dict[int, str]:
+        """Return the reason, by flow number, for each flow that has newly failed since
+        `before`.
+        """
         after = self.probes.snapshot()
         found = {}
         for probe in self._plan:
@@ -277,7 +293,7 @@ class Conductor:
         return found
 
     def require(self, what: str, claim: bool) -> None:
-        """What the drill says of itself must be true; then it is a note of the last step."""
+        """Record `what` as a note of the latest step if `claim` is true, or else as a problem."""
         step = self._steps[-1]
         if claim:
             step.notes.append(what)
@@ -285,7 +301,7 @@ class Conductor:
             step.problems.append(f"not so: {what}")
 
     def await_claim(self, what: str, bound_s: float, claim: Callable[[], bool]) -> None:
-        """What must become true after the last step, and how long after it."""
+        """Wait until `claim` is true and note the delay, or record a problem after `bound_s`."""
         step = self._steps[-1]
         if wait_until(bound_s, claim, poll_s=POLL_S):
             step.notes.append(f"{what} {(now_ns() - step.fault_ns) / 1e9:.1f} s after it")
@@ -293,7 +309,7 @@ class Conductor:
             step.problems.append(f"not so within {bound_s:g} s: {what}")
 
     def expect_replica(self, when: str) -> None:
-        """A flow that begins now gets its replica on every other gateway. Raises StateError."""
+        """Start a new ping flow and require that it is replicated to every other gateway."""
         active = self.sight.holder().node
         old = self.sight.conntrack(active).keys()
         place = self._addresses[0]
@@ -314,14 +330,19 @@ class Conductor:
         self.require(f"a flow that began {when} has its replica", held)
 
     def wait_whole(self, bound_s: float) -> None:
-        """Between two steps: ready, all voters voting. Raises StateError."""
+        """Wait until the cluster is ready and every voter may vote. Raises StateError on
+        timeout.
+        """
         self.lab.wait_ready(bound_s)
         if not wait_until(bound_s, lambda: not self.sight.mute_voters(), poll_s=POLL_S):
             raise StateError("; ".join(self.sight.mute_voters()))
 
     def returned(self, also: Callable[[], bool] = lambda: True) -> None:
-        """The cluster is whole again: ready, all voters voting, and `also` what the drill wants;
-        then the flows must live still. What is missing is a problem of the last step."""
+        """Wait for the cluster to recover from the latest fault, and check the flows again.
+
+        The cluster has recovered when it is ready, every voter may vote, and `also` returns True.
+        A timeout is recorded as a problem of the latest step.
+        """
         step = self._steps[-1]
         self._say("waiting until the cluster is whole again")
         began = time.monotonic()
@@ -339,7 +360,7 @@ class Conductor:
         self._strict += self.sight.strict(f"after the return from {step.what}")
 
     def wait_streams(self, octets: int) -> None:
-        """Wait until every stream has carried this much since now, and bytes are right."""
+        """Wait until every surviving stream has carried `octets` more correct bytes."""
         before = self.probes.snapshot()
         streams = [
             probe.spec.flow
@@ -360,7 +381,10 @@ class Conductor:
     # ---- the end ------------------------------------------------------------------------------
 
     def finish(self, drill: str, variant: str, problem: str = "") -> DrillResult:
-        """Stop looking and judge. `problem`: why the drill could not go on, if it could not."""
+        """Collect the records of probes and checkers, and return the drill's evaluated result.
+
+        `problem` is the reason why the drill was aborted, if it was.
+        """
         self._strict += self.sight.strict("at the end")
         record = self.gate_judge.take()
         last = self.probes.final()
@@ -399,6 +423,8 @@ class Conductor:
         return judge_drill(result, [problem, *self._problems] if problem else self._problems)
 
     def _timeline(self, record: GateRecord, last: Snapshot) -> Timeline:
+        """Build the report's timeline: UDP answers, ACTIVE periods, faults and replication lag."""
+
         def ms(at_ns: int) -> float:
             return (at_ns - self._began_ns) / 1e6
 
@@ -412,7 +438,7 @@ class Conductor:
         active = {}
         for node in self.lab.gateways:
             proved, _ = open_spans(record.changes(node), end_ns, "announce")
-            proved += record.devices.unguarded[node][DRILL_GROUP]  # No gate is an open one.
+            proved += record.devices.unguarded[node][DRILL_GROUP]  # A missing gate counts as open.
             active[node] = [(ms(span.start_ns), ms(span.end_ns)) for span in proved]
         return Timeline(
             counted="answers",
@@ -425,6 +451,7 @@ class Conductor:
     def _probe_result(
         self, probe: Probe, last: Snapshot, windows: Sequence[tuple[int, int]]
     ) -> ProbeResult:
+        """Return the result of one probe flow over all steps of the drill."""
         flow = probe.spec.flow
         return probe_result(
             probe,

@@ -1,7 +1,7 @@
-"""The table of `docs/operating/failures.md`: the drills' words, and what runs measured. Pure.
+"""Generate the table of `docs/operating/failures.md` from the drill catalogue and measurements.
 
-`python -m hafw.lab.drills.failures_table REPORT...` writes it, from what `hafwctl drill run
---json` left.
+`python -m hafw.lab.drills.failures_table REPORT...` prints it from the files written by `hafwctl
+drill run --json`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ HEAD = ("drill", "fault", "outage ms")
 
 
 def table_lines(results: Iterable[DrillResult]) -> list[str]:
-    """Markdown. Rows with one outcome stand together, below a line that names it. A row without a
-    result has a dash."""
+    """Return the Markdown table of all drills with their measured outages, grouped by outcome."""
     found: dict[tuple[str, str], list[DrillResult]] = {}
     for result in results:
         found.setdefault((result.drill, result.variant), []).append(result)
@@ -39,7 +38,7 @@ def table_lines(results: Iterable[DrillResult]) -> list[str]:
 
 
 def _figures(runs: list[DrillResult]) -> str:
-    """The outage of one good run is a bare number. What is not so is said beside it."""
+    """Format the table cell for a variant's runs: the outage, any lost flows or split brain."""
     if not runs:
         return "-"
     words = [_outage(runs)]
@@ -55,6 +54,7 @@ def _figures(runs: list[DrillResult]) -> str:
 
 
 def _outage(runs: list[DrillResult]) -> str:
+    """Format the median and maximum outage of the runs, or the startup time for a cold start."""
     steps = [step for run in runs for step in run.steps]
     cold = [step.takeover_ms or 0.0 for step in steps if step.holder_before == NO_NODE.node]
     worst = cold or [max((step.outage_ms for step in run.steps), default=0.0) for run in runs]
@@ -66,11 +66,12 @@ def _outage(runs: list[DrillResult]) -> str:
 
 
 def _line(cells: Iterable[str]) -> str:
+    """Format cells as one row of a Markdown table."""
     return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells)
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Print the table for the JSON reports named on the command line."""
     parser = argparse.ArgumentParser(prog="failures_table")
     parser.add_argument("reports", nargs="+", type=Path)
     arguments = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Drills that cut, pull or slow down cables, of gateways and of the witness. Shell."""
+"""Drills that cut, unplug or delay the cables of gateways and of the witness."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from hafw.lab.patience import wait_until
 from hafw.lab.switch import Direction
 
 OUT_S = 1.0
-"""How long a fault that moves something lasts after the takeover."""
+"""How long a fault stays in place after the failover."""
 PAUSE_S = 10.0
 SLOW_MS = 20.0
-"""Each way, so that an answer takes 40 ms."""
+"""The delay in each direction, so that a round trip takes 40 ms."""
 SHOWN_BOUND_S = 5.0
 RESTART_BOUND_S = 20.0
 
 
 def carrier(conductor: Conductor, variant: str) -> None:
+    """Unplug the ACTIVE node's cable to segment `variant`; require a failover and no failback."""
     lab, faults = conductor.lab, conductor.faults
     active = conductor.sight.holder().node
     device = lab.config.nodes[active].segments[variant].device
@@ -29,7 +30,7 @@ def carrier(conductor: Conductor, variant: str) -> None:
         f"carrier loss of {device} on {active}",
         lambda node: faults.unplug(node, device),
         takeover="must",
-        # It gives its lease up, as in a move: until the deadline it may accept.
+        # As in a planned move, the node releases its lease and may accept until the deadline.
         commanded=True,
     )
     time.sleep(OUT_S)
@@ -40,7 +41,11 @@ def carrier(conductor: Conductor, variant: str) -> None:
 
 
 def segment(conductor: Conductor, variant: str) -> None:
-    """Which side of a silent segment is dead an upstream check tells, or a person does."""
+    """Cut the ACTIVE node off the LAN while it keeps carrier, and require a failover.
+
+    Variant `checked` relies on an upstream check. Variant `unchecked` moves the group by command,
+    as an operator would.
+    """
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     checked = "lan" in lab.config.groups[DRILL_GROUP].upstream
     if variant == "checked" and not checked:
@@ -87,7 +92,7 @@ def segment(conductor: Conductor, variant: str) -> None:
 
 
 def _check_upstream(conductor: Conductor) -> None:
-    """Configure one, and start the gateways anew, one after the other."""
+    """Configure an upstream check of the LAN and restart the gateways one at a time."""
     lab, sight = conductor.lab, conductor.sight
     active = sight.holder().node
     conductor.machine.check_upstream("lan", conductor.client_address)
@@ -104,6 +109,7 @@ def _check_upstream(conductor: Conductor) -> None:
 
 
 def sync_link(conductor: Conductor, variant: str) -> None:
+    """Cut the ACTIVE node's sync link `variant`; require no failover and working replication."""
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     active = sight.holder().node
     (backup,) = sight.others(active)
@@ -127,6 +133,7 @@ def sync_link(conductor: Conductor, variant: str) -> None:
 
 
 def sync_links(conductor: Conductor, variant: str) -> None:
+    """Cut all sync links of one gateway, and require that replication continues over a segment."""
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     active = sight.holder().node
     node = active if variant == "active" else sight.others(active)[0]
@@ -146,8 +153,10 @@ def sync_links(conductor: Conductor, variant: str) -> None:
 
 
 def sync_links_power(conductor: Conductor, _variant: str) -> None:
-    """All flows begin while the links are cut: what the other gateway knows of them, it knows by
-    way of a segment."""
+    """Cut all sync links, open the flows, then cut the ACTIVE node's power.
+
+    The flows survive only if they were replicated over a segment.
+    """
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     active = sight.holder().node
     (backup,) = sight.others(active)
@@ -168,6 +177,7 @@ def sync_links_power(conductor: Conductor, _variant: str) -> None:
 
 
 def one_way(conductor: Conductor, variant: str) -> None:
+    """Drop a gateway's traffic in one direction; require a failover only if it was ACTIVE."""
     sight, faults = conductor.sight, conductor.faults
     way, _, role = variant.partition("-")
     direction: Direction = "from" if way == "from" else "to"
@@ -191,6 +201,10 @@ def one_way(conductor: Conductor, variant: str) -> None:
 
 
 def witness(conductor: Conductor, variant: str) -> None:
+    """Disconnect, pause or delay the witness, and require that the group stays in place.
+
+    With a delayed witness, also cut the ACTIVE node's power and require a failover.
+    """
     lab, faults = conductor.lab, conductor.faults
     name = next((n for n, node in lab.config.nodes.items() if node.role == "witness"), None)
     if name is None:

@@ -1,10 +1,9 @@
-"""What drills do to what is below a node, CPU, disk, wall clock, and to its configuration. Shell.
+"""Faults of a node's machine (CPU, disk, wall clock) and changes to its configuration.
 
-Each is undone by `mend`.
-
-Full disk: a tmpfs of 1 MiB is laid over the node's state folder, with what was in it, and filled.
-raftd works in its folder and would stay in the old one, so it is killed and comes back by itself;
-the others open by name. It stays until the lab goes: an era must not go back.
+For a full disk, a 1 MiB tmpfs is mounted over the node's state directory, given a copy of its
+content, and filled. hafw-raftd would keep the old directory as its working directory, so it is
+killed and restarts; the other daemons open files by path. The tmpfs stays until the lab is
+removed, because the stored era must never go back.
 """
 
 from __future__ import annotations
@@ -35,7 +34,9 @@ _FILLER = "filled-by-a-drill"
 
 
 class MachineFaults:
-    """What a drill does to the machine under the lab's nodes."""
+    """An injector of CPU overload, full disks, clock steps and configuration changes for
+    drills.
+    """
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -43,12 +44,12 @@ class MachineFaults:
         self._filled: set[str] = set()
         self._stepped: set[str] = set()
         self._config_text = ""
-        """What the lab's cluster.yaml was, if a drill has changed it."""
+        """The original text of the lab's cluster.yaml, if a drill has changed it."""
 
     # ---- CPU --------------------------------------------------------------------------------
 
     def starve(self) -> int:
-        """Two busy loops a core, of ordinary priority. CLOCK_BOOTTIME ns just before."""
+        """Start two busy loops per CPU at normal priority. Return the time just before."""
         before_ns = now_ns()
         for _ in range(LOOPS_A_CPU * len(os.sched_getaffinity(0))):
             self._loops.append(
@@ -59,11 +60,12 @@ class MachineFaults:
         return before_ns
 
     def is_starving(self) -> bool:
-        """All of the loops run."""
+        """Return True if all busy loops are still running."""
         running = sum(loop.poll() is None for loop in self._loops)
         return running == LOOPS_A_CPU * len(os.sched_getaffinity(0))
 
     def feed(self) -> None:
+        """Stop the busy loops that overload the CPUs."""
         for loop in self._loops:
             loop.kill()
             loop.wait()
@@ -72,15 +74,17 @@ class MachineFaults:
     # ---- disk -------------------------------------------------------------------------------
 
     def shrink_disk(self, node: str) -> None:
-        """Put the node's state on a small disk of its own, for the rest of the lab's life; raftd
-        restarts. No daemon of the node may be starting. Raises KernelError, StateError."""
+        """Move the node's state directory to a small tmpfs for the rest of the lab's life.
+
+        This restarts hafw-raftd. No daemon of the node may be starting at the time.
+        """
         folder = NodePaths(node).lib
         if os.path.ismount(folder):
             return
         pid = self._lab.pids(node).get("raftd")
         if pid is None:
             raise StateError(f"hafw-raftd is not running on {node}, so its disk is left alone")
-        os.kill(pid, signal.SIGSTOP)  # It must not promise what would stay on the old disk.
+        os.kill(pid, signal.SIGSTOP)  # It must not commit anything to the old disk.
         below = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             mount_tmpfs(folder, DISK_BYTES)
@@ -90,7 +94,7 @@ class MachineFaults:
             os.kill(pid, signal.SIGKILL)
 
     def fill_disk(self, node: str) -> int:
-        """Leave no block free. CLOCK_BOOTTIME ns, just after. Raises StateError."""
+        """Fill the node's small state disk completely. Return the time just after."""
         folder = NodePaths(node).lib
         if not os.path.ismount(folder):
             raise StateError(f"{node} has no small disk that could be filled")
@@ -103,7 +107,7 @@ class MachineFaults:
         return now_ns()
 
     def free_disks(self) -> None:
-        """There is room again."""
+        """Delete the filler files from all disks that `fill_disk` filled."""
         for node in self._filled:
             (NodePaths(node).lib / _FILLER).unlink(missing_ok=True)
         self._filled.clear()
@@ -111,38 +115,42 @@ class MachineFaults:
     # ---- clock ------------------------------------------------------------------------------
 
     def step_clock(self, node: str, step_s: int) -> None:
-        """The node's wall clock is this far off from now on. Raises StateError."""
+        """Offset the node's wall clock by `step_s` seconds from the machine's clock."""
         self._stepped.add(node)
         lab_clock.step_clock(node, step_s)
 
     def clock_off_s(self, node: str) -> int:
-        """How far off the node's wall clock is. Raises StateError."""
+        """Return the offset of the node's wall clock, in seconds."""
         return lab_clock.clock_off_s(node)
 
     def clock_reads(self, node: str) -> int:
-        """How often the node has looked at its wall clock. Raises StateError."""
+        """Return how often the node's processes have read the wall clock."""
         return lab_clock.clock_reads(node)
 
     # ---- configuration ----------------------------------------------------------------------
 
     def check_upstream(self, segment: str, address: str) -> None:
-        """The drills' group gets an upstream check of a segment, on each node that starts anew
-        from now on."""
+        """Add an upstream check to the lab's cluster.yaml. Each node applies it at its next
+        start.
+        """
         text = self._lab.config_file.read_text()
         self._config_text = self._config_text or text
         self._configure(with_upstream(text, DRILL_GROUP, segment, address))
 
     def _configure(self, text: str) -> None:
+        """Replace the lab's cluster.yaml with `text`."""
         write_atomically(self._lab.config_file, text.encode(), mode=0o644)
 
     def _unconfigure(self) -> None:
-        """As it was; all gateways start anew. Raises StateError if they do not."""
+        """Restore the original cluster.yaml and restart all gateways. Raises StateError on
+        timeout.
+        """
         text, self._config_text = self._config_text, ""
         self._configure(text)
         faults = Faults(self._lab)
         old = {node: self._lab.pids(node).get("hafwd") for node in self._lab.gateways}
         for node, pid in old.items():
-            if pid is not None:  # One that is dead starts with the file that is there.
+            if pid is not None:  # A dead hafwd reads the restored file when it starts.
                 faults.restart(node)
 
         def anew() -> bool:
@@ -152,7 +160,7 @@ class MachineFaults:
             raise StateError(f"hafwd did not start anew within {RESTART_BOUND_S:g} s")
 
     def mend(self) -> None:
-        """Undo everything. Safe at any time, also without a lab."""
+        """Undo all injected faults and changes. Safe to call at any time, even without a lab."""
         self.feed()
         if not self._lab.exists():
             return
@@ -165,7 +173,7 @@ class MachineFaults:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """A folder's content with owners and modes; what has been written there since is newer."""
+    """Copy a directory tree with owners and modes, keeping files that `target` already has."""
     for entry in sorted(source.iterdir()):
         place = target / entry.name
         if place.exists() and not entry.is_dir():

@@ -1,7 +1,7 @@
-"""Drills of planned moves: nothing is broken, and not one packet may be lost. Shell.
+"""Drills of planned moves, in which nothing is broken.
 
-They do what `hafwctl node drain`, a restart by the init system and `hafwctl node online` do, as
-docs/operating/operate.md tells people to.
+They follow the procedure in docs/operating/operate.md: `hafwctl node drain`, a restart by the init
+system, and `hafwctl node online`.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ MOVES = 4
 MEGABYTES_BETWEEN_MOVES = 10
 AGREE_BOUND_S = 10.0
 BETWEEN_S = 0.3
-"""Between two moves, so that each is of flows that have settled. All flows exchange something
-before and after it, which takes most of a second."""
+"""The pause between two moves, so that the flows settle. Checking them adds most of a second."""
 
 
 def planned_move(conductor: Conductor, _variant: str) -> None:
+    """Move the group to the other gateway and back."""
     for _ in range(2):
         _move(conductor)
         time.sleep(BETWEEN_S)
@@ -38,6 +38,7 @@ def planned_move(conductor: Conductor, _variant: str) -> None:
 
 
 def there_and_back(conductor: Conductor, _variant: str) -> None:
+    """Move the group four times, letting each stream carry 10 MB before and after every move."""
     octets = MEGABYTES_BETWEEN_MOVES * 1_000_000
     conductor.wait_streams(octets)
     for _ in range(MOVES):
@@ -47,6 +48,7 @@ def there_and_back(conductor: Conductor, _variant: str) -> None:
 
 
 def _move(conductor: Conductor) -> None:
+    """Move the group from the ACTIVE node to another gateway, as one drill step."""
     target = conductor.sight.others(conductor.sight.holder().node)[0]
     conductor.fault(
         f"move to {target}",
@@ -57,6 +59,7 @@ def _move(conductor: Conductor) -> None:
 
 
 def drain(conductor: Conductor, _variant: str) -> None:
+    """Drain the ACTIVE node and set it online again, twice, so that the group moves each time."""
     for _ in range(2):
         node = conductor.sight.holder().node
         drain_active(conductor, node)
@@ -66,6 +69,7 @@ def drain(conductor: Conductor, _variant: str) -> None:
 
 
 def rolling_restart(conductor: Conductor, _variant: str) -> None:
+    """Drain, restart and set online each gateway in turn, then restart the witnesses."""
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     gateways = [*sight.others(sight.holder().node), sight.holder().node]
     witnesses = [name for name in lab.config.nodes if name not in gateways]
@@ -79,7 +83,7 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
             f"restart of {node}",
             lambda _active, node=node: faults.restart(node),  # type: ignore[misc]
             takeover="stays",
-            # It may not move until the next step either, and the node takes seconds to come back.
+            # No extra observation is needed: the node takes seconds to come back.
             hold_s=0.0,
         )
         conductor.returned(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
@@ -88,7 +92,7 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
 
 
 def drain_active(conductor: Conductor, node: str) -> None:
-    """The ACTIVE node: its hafwd hands the group over as soon as it has heard of it."""
+    """Drain the ACTIVE node as a drill step, and require that it hands the group over."""
 
     def act(_active: str) -> int:
         before_ns = now_ns()
@@ -99,7 +103,7 @@ def drain_active(conductor: Conductor, node: str) -> None:
 
 
 def agree(conductor: Conductor, node: str, state: Literal["online", "draining"]) -> None:
-    """Have the cluster agree, whichever raftd answers. Raises RefusedError."""
+    """Set a node's member state through Raft, trying each node. Raises RefusedError on timeout."""
     problem = ""
 
     def agreed() -> bool:

@@ -1,4 +1,4 @@
-"""A run of drills as one page: what `hafwctl drill run --report` writes. Pure."""
+"""Render a drill report as the HTML page that `hafwctl drill run --report` writes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hafw.report import charts
 from hafw.report.page import Html, figures, page, reasons, table, tag, verdict
 
 REASONS_MAX = 3
-"""Of each drill at the head of the page; its own section has all."""
+"""The most failure reasons per drill at the top of the page. The drill's section lists all."""
 SUMMARY_LEGEND = (
     "Outage, packets and unanswered are of the UDP probes; TCP stands still until its next "
     "retransmission. Dual: two nodes were ACTIVE, by (a) their gates and (b) forwarded frames."
@@ -23,10 +23,12 @@ LEGEND = (
 
 
 def drill_page(report: DrillReport) -> bytes:
+    """Render a drill report as a complete HTML page."""
     return page("hafw drill", "passed" if report.passed else "failed", _parts(report))
 
 
 def _parts(report: DrillReport) -> Iterator[Html]:
+    """Yield the body of the page: summary, distributions, and a section for each drill."""
     steps = [step for result in report.drills for step in result.steps]
     without = f" UNSAFE: without {', '.join(report.without)}." if report.without else ""
     again = f" {report.unjudged} had no verdict and were made again." if report.unjudged else ""
@@ -62,12 +64,14 @@ def _parts(report: DrillReport) -> Iterator[Html]:
 
 
 def _first_reasons(result: DrillResult) -> list[str]:
+    """Return the first few reasons why a drill failed, each prefixed with its title."""
     more = len(result.reasons) - REASONS_MAX
     lines = [*result.reasons[:REASONS_MAX], *([f"and {more} more, below"] if more > 0 else [])]
     return [f"{result.title}: {line}" for line in lines]
 
 
 def _figures(results: Sequence[DrillResult], steps: Sequence[StepResult]) -> Html:
+    """Render the headline numbers: drills passed, longest outage, flows lost, dual-ACTIVE time."""
     probes = [probe for result in results for probe in result.probes]
     duals = [
         max(result.gate.dual_ms, result.frames.dual_ms if result.frames else 0)
@@ -85,6 +89,7 @@ def _figures(results: Sequence[DrillResult], steps: Sequence[StepResult]) -> Htm
 
 
 def _distributions(results: Sequence[DrillResult], steps: Sequence[StepResult]) -> Iterator[Html]:
+    """Yield histograms of outages, failover times and TCP stalls."""
     taken = [step.takeover_ms for step in steps if step.takeover_ms is not None]
     tcp = [
         probe.outage_ms
@@ -98,6 +103,7 @@ def _distributions(results: Sequence[DrillResult], steps: Sequence[StepResult]) 
 
 
 def _drill(result: DrillResult, which: str) -> Iterator[Html]:
+    """Yield the HTML for one run of a drill: verdict, steps, timelines and probes."""
     yield tag("h2", f"{result.title}{which}: ", verdict("passed" if result.passed else "failed"))
     yield reasons(result.reasons)
     faults = text.step_rows(result.steps)

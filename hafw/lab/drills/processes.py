@@ -1,4 +1,4 @@
-"""Drills that end or stop processes: power cut, freeze, kill, Raft. Shell."""
+"""Drills that kill or stop processes: power cut, freeze, kill and Raft."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ from hafw.lab.patience import wait_until
 THAW_AFTER_S = 1.0
 BACK_AFTER_S = 0.5
 LEADER_BOUND_S = 10.0
-"""For a new Raft leader, or for all to have noticed that there is none."""
+"""How long to wait for a new Raft leader, or for the nodes to notice that there is none."""
 
 
 def power_cut(conductor: Conductor, variant: str) -> None:
-    """Restart: processes and kernel state are destroyed too. Heal: the node just comes back."""
+    """Cut the ACTIVE node off the network, require a failover, and bring the node back.
+
+    Variant `restart` also destroys its processes and kernel state. Variant `heal` only reconnects
+    it.
+    """
     faults = conductor.faults
     cut: list[str] = []
 
@@ -37,10 +41,11 @@ def power_cut(conductor: Conductor, variant: str) -> None:
 
 
 def freeze(conductor: Conductor, _variant: str) -> None:
+    """Stop all processes of the ACTIVE node, require a failover, then resume them."""
     active = conductor.sight.holder().node
     conductor.fault(f"SIGSTOP of all of {active}", conductor.faults.freeze, takeover="must")
     time.sleep(THAW_AFTER_S)
-    # From here on a gate of the thawed node that opens, for however short, is a move.
+    # If the resumed node opens its gate even briefly, that counts as a move.
     conductor.fault(
         f"SIGCONT of all of {active}", lambda _: conductor.faults.thaw(), takeover="never"
     )
@@ -48,9 +53,12 @@ def freeze(conductor: Conductor, _variant: str) -> None:
 
 
 def kill(conductor: Conductor, _variant: str) -> None:
-    """leased of the ACTIVE node is back at once and may win the very next epoch itself: `anew`.
-    A dead syncd there asks for a new epoch when it is back, and a restarted voter may make one
-    necessary: `stays`."""
+    """Kill each daemon of each node in turn, and require that the flows survive.
+
+    The ACTIVE node's hafw-leased restarts at once and may win the next epoch itself. A restarted
+    hafw-syncd on that node requests a new epoch, and a restarted voter may make one necessary, but
+    in these two cases the group must stay on its node.
+    """
     lab, sight = conductor.lab, conductor.sight
     witnesses = [n for n, node in lab.config.nodes.items() if node.role == "witness"]
     daemons = ["leased", "syncd", "raftd", "hafwd"]
@@ -82,6 +90,7 @@ def kill(conductor: Conductor, _variant: str) -> None:
 
 
 def raft(conductor: Conductor, variant: str) -> None:
+    """Kill the Raft leader, or stop a Raft quorum, depending on the variant."""
     if variant == "leader":
         _raft_leader(conductor)
     else:
@@ -89,6 +98,7 @@ def raft(conductor: Conductor, variant: str) -> None:
 
 
 def _raft_leader(conductor: Conductor) -> None:
+    """Kill the Raft leader, and require a new leader and no failover."""
     sight = conductor.sight
     leader, term = sight.raft_leader()
     conductor.fault(
@@ -103,6 +113,7 @@ def _raft_leader(conductor: Conductor) -> None:
 
 
 def _raft_quorum(conductor: Conductor) -> None:
+    """Stop hafw-raftd on all but the ACTIVE node, and require that failover still works."""
     sight, faults = conductor.sight, conductor.faults
     active = sight.holder().node
     mute = [node for node in conductor.lab.config.nodes if node != active]

@@ -1,7 +1,7 @@
-"""Running drills: a ready lab, one drill after another, what each found. Shell.
+"""Run a list of drills in a lab and collect the results.
 
-Which drills there are: `hafw.lab.drills.catalogue`. One lab serves all drills of a run; probes and
-judges are started anew for each drill.
+The drills are defined in `hafw.lab.drills.catalogue`. One lab serves the whole run, while probes
+and checkers are restarted for each drill.
 """
 
 from __future__ import annotations
@@ -45,8 +45,11 @@ def lab_for_drills(
     without: frozenset[str] = frozenset(),
     keep: bool = False,
 ) -> Iterator[Lab]:
-    """A ready lab. One that was up already must have the same parameters and be whole; it is left
-    up. One made here is removed at the end, however the drills end, unless `keep`."""
+    """Yield a ready lab, building one if necessary.
+
+    An existing lab must have the same parameters and no faults, and is left up. A lab built here
+    is always removed afterwards, unless `keep` is set.
+    """
     existed = lab.exists()
     say("building the lab" if not existed else "using the lab that is up")
     built = lab.up(heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=without)
@@ -69,7 +72,7 @@ def lab_for_drills(
 
 @contextmanager
 def _only_drill() -> Iterator[None]:
-    """Two drills in one lab would measure each other. Raises RefusedError."""
+    """Hold the lock that allows one drill at a time. Raises RefusedError if it is taken."""
     fd = os.open(lab_folder() / "drill.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
@@ -84,11 +87,11 @@ def _only_drill() -> Iterator[None]:
 
 
 def save_logs(lab: Lab) -> Path:
-    """Copy the logs of the lab and its nodes to a new folder, before the lab goes."""
+    """Copy the logs of the lab and its nodes to a new temporary directory, and return it."""
     folder = Path(tempfile.mkdtemp(prefix="hafw-drill-logs-"))
     for source in (lab_folder(), *(NodePaths(node).run for node in lab.config.nodes)):
         for log in sorted(source.glob("*.log")):
-            with suppress(OSError):  # A node that is switched off has no folder any more.
+            with suppress(OSError):  # A powered-off node has no run directory.
                 shutil.copyfile(log, folder / f"{source.name}.{log.name}")
     return folder
 
@@ -102,8 +105,11 @@ def run_drills(
     *,
     timeline: bool = False,
 ) -> DrillReport:
-    """Run them one after another in a ready lab; `show` gets each result as it comes, of a run
-    that had no verdict too. Raises RefusedError for what this lab cannot do."""
+    """Run the planned drills one after another in a ready lab, and return the report.
+
+    `show` receives each result as it arrives, including inconclusive ones. Raises RefusedError if
+    the lab consists of containers and a drill needs namespaces.
+    """
     refused = {drill for drill, _ in plan if not drills[drill].in_containers}
     if refused and lab.in_containers:
         raise RefusedError(
@@ -136,7 +142,7 @@ def run_drills(
 
 
 def tell_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None:
-    """For `hafwctl status`, while this lab is up."""
+    """Send the run's outcome to each gateway's hafwd, so that `hafwctl status` shows it."""
     entry = Entry(
         at=datetime.now(UTC),
         what=first_few(list(dict.fromkeys(result.drill for result in report.drills)), 4),
@@ -149,7 +155,7 @@ def tell_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None
 
 
 def joined(reports: Sequence[DrillReport]) -> DrillReport:
-    """Runs in several labs with the same timers, as one."""
+    """Merge the reports of several labs with the same timers into one report."""
     return replace(
         reports[0],
         seconds=sum(report.seconds for report in reports),
@@ -160,6 +166,7 @@ def joined(reports: Sequence[DrillReport]) -> DrillReport:
 
 
 def _prefixed(say: Say, prefix: str) -> Say:
+    """Return a progress callback that puts `prefix` before each message."""
     return lambda text: say(f"{prefix}: {text}")
 
 
@@ -167,7 +174,7 @@ def run_judged(
     lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
 ) -> Iterator[DrillResult]:  # fmt: skip
-    """`run_drill`, and once more if that gave no verdict (`unjudged`). The last result counts."""
+    """Run a drill and yield its result; if that is inconclusive, run it and yield once more."""
     result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
     if unjudged(result):
@@ -179,8 +186,11 @@ def run_drill(
     lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
 ) -> DrillResult:  # fmt: skip
-    """One drill. An error that ends it early is its first reason; what was measured so far is
-    still reported."""
+    """Run one variant of a drill and return its result.
+
+    An error that aborts the drill becomes its first failure reason, and the measurements so far
+    are still reported.
+    """
     began = time.monotonic()
     wanted = drills[drill]
     try:

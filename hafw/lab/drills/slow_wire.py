@@ -1,17 +1,18 @@
-"""A wire that takes its time: frames from and to one host reach the others late. Shell.
+"""Delay all frames between one lab host and the others, without needing netem.
 
-`python -m hafw.lab.drills.slow_wire --config FILE --host NAME --delay-ms 20` in the root
-namespace; each line on stdin names the hosts that are cut off (``["gw1"]``), whose frames a tap
-would see all the same, and is answered with the number of frames carried. The end of stdin ends
-it. This kernel has no netem. So the host's fast way is cut as by any drill (`Switch.fault`, the
-caller's part), and this process carries its frames around the cut::
+Run as `python -m hafw.lab.drills.slow_wire --config FILE --host NAME --delay-ms 20` in the root
+namespace. The caller cuts the host off in the switch (`Switch.fault`), and this process relays its
+frames around the cut::
 
     host --- port [tap] ---- cut ---- bridge          a tap is in front of the ingress hook
-               |   ^                     other ports   (net/core/dev.c); what is sent to the host
-               +-- 20 ms late -----------[tap, send]   carries the mark that passes the cut
+                   |   ^                other ports   (net/core/dev.c); what is sent to the host
+                   +-- 20 ms late ------[tap, send]   carries the mark that passes the cut
 
-From the host to every other port of the same bridge; to the host what is for its MAC or for
-groups. Checksums and segments that the sender left to its device travel as struct virtio_net_hdr.
+Frames from the host go to every other port of the same bridge. The host receives frames for its
+MAC and multicast. Checksum and segmentation offload are preserved through struct virtio_net_hdr.
+
+Each line on stdin lists the other hosts that are cut off (``["gw1"]``), since a tap would still
+see their frames. The reply is the number of frames relayed. The process exits at end of input.
 """
 
 from __future__ import annotations
@@ -37,11 +38,13 @@ _ETH_P_ALL = 3
 _FRAME_BYTES_MAX = 70_000
 _READ_BURST = 64
 QUEUE_MAX = 100_000
-"""Frames on their way; what comes beyond is lost, as on any wire."""
+"""The most frames in transit. Further frames are dropped."""
 
 
 class SlowWire:
-    """Carries frames between one port and the other ports of its bridge."""
+    """A relay that forwards frames, with a fixed delay, between a host and its bridges' other
+    ports.
+    """
 
     def __init__(
         self,
@@ -49,8 +52,9 @@ class SlowWire:
         ports: Sequence[tuple[str, str, Sequence[tuple[str, str]]]],
         delay_ns: int,
     ) -> None:
-        """`ports`: the host's port, the host's MAC there, and (host, port) of the others of the
-        bridge."""
+        """Open the taps. Each item of `ports` has a port of the host, its MAC there, and the
+        (host, port) pairs of the rest of that bridge.
+        """
         self.carried = 0
         self.cut: frozenset[str] = frozenset()
         self._delay_ns = delay_ns
@@ -71,11 +75,15 @@ class SlowWire:
         host: str,
         mac: bytes | None,
     ) -> None:
+        """Register a tap with the event loop, so that its frames are relayed to the `to`
+        sockets.
+        """
         loop.watch(sock.fileno(), lambda _mask: self._take(sock, to, host, mac))
 
     def _take(
         self, sock: socket.socket, to: list[socket.socket], host: str, mac: bytes | None
     ) -> None:
+        """Read frames from a tap and queue those that should be delivered after the delay."""
         for _ in range(_READ_BURST):
             try:
                 frame = sock.recv(_FRAME_BYTES_MAX)
@@ -87,6 +95,7 @@ class SlowWire:
                 self._waiting.append((now_ns() + self._delay_ns, to, frame))
 
     def _tick(self, now: int) -> None:
+        """Send the queued frames whose delay has elapsed."""
         while self._waiting and self._waiting[0][0] <= now:
             _, to, frame = self._waiting.popleft()
             self.carried += 1
@@ -94,10 +103,12 @@ class SlowWire:
                 try:
                     sock.send(frame)
                 except OSError:
-                    continue  # A port that is down: lost, as on any wire.
+                    continue  # The port is down, so the frame is lost.
 
 
 def _tap(port: str, *, through: bool) -> socket.socket:
+    """Open a packet socket on a switch port. With `through`, its frames bypass injected faults."""
+
     def opened() -> socket.socket:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
         for option in (_PACKET_VNET_HDR, _PACKET_IGNORE_OUTGOING):
@@ -113,7 +124,7 @@ def _tap(port: str, *, through: bool) -> socket.socket:
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Relay the host's frames with a delay until stdin ends."""
     parser = argparse.ArgumentParser(prog="slow_wire")
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--host", required=True)

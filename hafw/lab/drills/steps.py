@@ -1,4 +1,4 @@
-"""What a drill notes of its faults, and what is made of the notes at its end. Pure."""
+"""The record of each drill step, and pure functions that turn the records into results."""
 
 from __future__ import annotations
 
@@ -14,27 +14,36 @@ from hafw.lab.probes.plan import Probe
 from hafw.lab.probes.record import FlowReport, outage_ns
 
 Takeover = Literal["must", "anew", "stays", "never"]
-"""Whether another node must be ACTIVE after a fault or must not. Anew: some node, also the former
-one, in a new epoch. Never: the epoch stays too. Stays: the ACTIVE node may win the next one
-itself, as it must when its votes were those of voters that have restarted since
-(`cluster.lease.acceptor`)."""
+"""What must happen to the group after a fault.
+
+- must: another node becomes ACTIVE.
+- anew: any node, possibly the same one, becomes ACTIVE in a new epoch.
+- stays: the ACTIVE node stays, but may win a new epoch, as it must when its voters have restarted
+  (`cluster.lease.acceptor`).
+- never: both the ACTIVE node and the epoch stay.
+"""
 HELD_UP_T, GIVEN_UP_T, TAKEN_T = 2, 3, 4
-"""For how many leases packets may be held up: where nothing moves, where a lease is given up, and
-where it runs out. Seen are 0.3, 0.8 and 1.8 (with a slow witness) at most; what must not be takes
-longer: an unsynced node waits for five leases before it claims, a restarted voter for M (2 s)."""
+"""The allowed outage in leases: if nothing moves, if the lease is released, and if it expires.
+
+The measured maxima are 0.3, 0.8 and 1.8 (with a slow witness). Real failures take longer: an
+unsynced node waits five leases before it claims, and a restarted voter waits M (2 s).
+"""
 UPSTREAM_T, COMMAND_T = 20, 10
-"""Until an upstream check has failed, and until a command has been given and obeyed."""
+"""The allowed outage in leases until an upstream check fails, and until a command takes effect."""
 T_MS_MIN = 100
-"""A shorter lease counts as this: the machine's own noise does not get shorter with it."""
+"""The shortest lease used to compute outage bounds. Scheduling noise does not shrink with it."""
 SHOWN_MAX = 6
 NO_NODE = Holder("no node", 0)
-"""Who is ACTIVE before a cold start."""
+"""The placeholder for the ACTIVE node before a cold start."""
 
 
 @dataclass(slots=True)
 class Step:
-    """One fault, until the next one. `notes`: what was found as it should be. `within_ms`: for how
-    long packets may be held up. `commanded`: the ACTIVE node must give its lease up."""
+    """The record of one fault of a drill, from its injection until the next fault.
+
+    `notes` lists the requirements that were met. `within_ms` is the allowed outage. `commanded`
+    means that the ACTIVE node must release its lease.
+    """
 
     what: str
     fault_ns: int
@@ -49,13 +58,15 @@ class Step:
 
 
 def fault_windows(starts_ns: Sequence[int], end_ns: int) -> list[tuple[int, int]]:
-    """From each fault to the next, the last one to the end; none if a drill came to no fault."""
+    """Return the time intervals from each fault to the next, the last ending at `end_ns`."""
     return list(pairwise([*starts_ns, end_ns]))
 
 
 def allowed_ms(takeover: Takeover, leases: float | None, lease_ms: int, *, given: bool) -> float:
-    """For how long packets may be held up; `leases` if a row says so, `given`: a lease is given
-    up."""
+    """Return the longest outage allowed for a step, in milliseconds.
+
+    `leases` overrides the default number of leases. `given` means that the lease is released.
+    """
     if leases is None:
         moves = GIVEN_UP_T if given else TAKEN_T
         leases = HELD_UP_T if takeover in ("stays", "never") else moves
@@ -63,12 +74,12 @@ def allowed_ms(takeover: Takeover, leases: float | None, lease_ms: int, *, given
 
 
 def all_new(old: Mapping[str, int], fresh: Mapping[str, int]) -> bool:
-    """Of the daemons by name, with their process ids: all run, and none of them did before."""
+    """Return True if every daemon in `old` runs in `fresh` with a new process ID."""
     return set(fresh) == set(old) and not set(fresh.values()) & set(old.values())
 
 
 def gave_up(changes: Sequence[Change], after_ns: int) -> bool:
-    """A gateway shut its gate after this moment while its lease was still running."""
+    """Return True if a gateway closed its gate after `after_ns`, before its lease expired."""
     return any(
         new.seen_ns > after_ns and old.announce_ns > new.seen_ns >= new.announce_ns
         for old, new in pairwise(changes)
@@ -79,8 +90,11 @@ def step_result(
     step: Step, window: tuple[int, int], *, began_ns: int, taken_ns: int | None, outage_ms: float,
     given: bool = False,
 ) -> StepResult:  # fmt: skip
-    """`taken_ns`: when another gate was first open after the fault, in whichever window. `given`:
-    the ACTIVE node gave its lease up."""
+    """Convert a step's record to its result, including problems with how the group moved.
+
+    `taken_ns` is when another gate first opened after the fault, even in a later window. `given`
+    means that the ACTIVE node released its lease.
+    """
     took_ms = None
     if taken_ns is not None and taken_ns < window[1]:
         took_ms = (taken_ns - step.fault_ns) / 1e6
@@ -99,13 +113,13 @@ def step_result(
         ),
         note="; ".join(step.notes),
         within_ms=step.within_ms,
-        # Of a commanded step it counts from when somebody began to bring it about.
+        # A commanded step is timed from before the command, so it has no failover bound.
         taken_within_ms=None if step.commanded else step.within_ms,
     )
 
 
 def _moved(step: Step, *, taken_over: bool, given: bool) -> list[str]:
-    """What moved although nothing might, or otherwise than it had to."""
+    """Return the problems if the group did not move, or did not stay, as the step required."""
     if step.commanded and not given:
         return [f"{step.before.node} did not give its lease up"]
     if step.takeover == "anew" and step.after.epoch <= step.before.epoch:
@@ -120,7 +134,7 @@ def _moved(step: Step, *, taken_over: bool, given: bool) -> list[str]:
 
 
 def dark_ns(steps: Sequence[StepResult]) -> int:
-    """How long nobody could be ACTIVE, as in a cold start."""
+    """Return the total time for which no node could be ACTIVE because of cold starts."""
     dark = [step.takeover_ms or 0.0 for step in steps if step.holder_before == NO_NODE.node]
     return int(sum(dark) * 1e6)
 
@@ -130,8 +144,11 @@ def probe_result(
     windows: Sequence[tuple[int, int]], *,
     established_ns: int | None, replica: bool | None, lost: str,
 ) -> ProbeResult:  # fmt: skip
-    """`before`: the flow just before the first fault; None: it was opened after the last one, and
-    no fault can have held it up."""
+    """Summarize one probe flow's reports as its result.
+
+    `before` is the report just before the first fault, or None if the flow was opened after the
+    last fault.
+    """
     worst_ns = max((outage_ns(last, *window) for window in windows), default=0)
     since = before or last
     first_ns = windows[0][0] if windows else None
@@ -157,8 +174,10 @@ def probe_result(
 def packets_lost(
     plan: Sequence[Probe], flows: Mapping[int, FlowReport], steps: Sequence[Step]
 ) -> list[str]:
-    """A line for each datagram flow that lost one, from its first packet to its last: in which
-    direction, and when after which step. An echo request's own end is not counted."""
+    """Describe each UDP or ICMP flow that lost packets: how many, and when they were sent.
+
+    For UDP the text also tells lost requests from lost answers.
+    """
     found = []
     for probe in plan:
         flow = flows.get(probe.spec.flow)
@@ -174,6 +193,7 @@ def packets_lost(
 
 
 def _when(at_ns: int, steps: Sequence[Step]) -> str:
+    """Describe a time relative to the latest step before it, as "N ms after STEP"."""
     before = [step for step in steps if step.fault_ns <= at_ns]
     if not before:
         return "before anything was done"
@@ -183,13 +203,13 @@ def _when(at_ns: int, steps: Sequence[Step]) -> str:
 def worst_udp_ms(
     plan: Sequence[Probe], flows: Mapping[int, FlowReport], window: tuple[int, int]
 ) -> float:
-    """The headline: the longest gap of any 1 kHz UDP probe in a window."""
+    """Return the longest gap in answers of any 1 kHz UDP probe within a time window."""
     gaps = [outage_ns(flows[p.spec.flow], *window) for p in plan if p.spec.kind == "udp"]
     return max(gaps, default=0) / 1e6
 
 
 def _ended(report: FlowReport) -> str:
-    """Why a flow that passed every check is not alive at the very end."""
+    """Return why a flow is broken at the end of the drill, or "" if it is intact."""
     if report.wrong:
         return f"{report.wrong} wrong: {report.wrong_why}"
     return report.error or "failed" if report.state == "failed" else ""

@@ -1,4 +1,4 @@
-"""Drills in which a node loses something that it needs to forward. Shell."""
+"""Drills in which a node loses something that it needs in order to forward."""
 
 from __future__ import annotations
 
@@ -16,14 +16,20 @@ from hafw.lab.probes.plan import lab_addresses
 
 OUT_S = 1.0
 SAID_S = 5.0
-"""For a busy machine; leased hears it within some milliseconds."""
+"""How long to wait for the condition. hafw-leased needs milliseconds unless the machine is
+busy.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Of one thing: `words` for people, the commands that take it away and put it back (empty:
-    hafwd does), and the code leased gives. `route`: the lab's gateways have it for this drill
-    alone, and what takes it from them again. `found_by_hafwd`: and by nobody else."""
+    """One way to make a gateway unfit to forward.
+
+    `words` describes it. `lose` is the command that causes it, and `mend` the command that repairs
+    it, or "" if hafwd does. `said` is the condition code that hafw-leased reports. If `route` is
+    set, the drill first adds a default route, and this command removes it afterwards.
+    `found_by_hafwd` means that only hafwd detects the fault.
+    """
 
     words: str
     lose: str
@@ -62,7 +68,7 @@ LOSSES = {
     "device": Loss(
         "virtual MAC device down",
         "ip link set {virtual} down",
-        "",  # Without its IPv6 addresses it would be a half repair: hafwd's.
+        "",  # hafwd repairs this, because the IPv6 addresses must be restored too.
         fitness.VMAC_DOWN.code,
     ),
     "policy": Loss("nftables ruleset flushed", "nft flush ruleset", "", fitness.NO_POLICY.code),
@@ -98,12 +104,13 @@ LOSSES = {
 
 
 class _Commands:
-    """Run on a gateway, with the lab's names in them."""
+    """A runner for a fault's command templates on the lab's gateways."""
 
     def __init__(self, conductor: Conductor, loss: Loss) -> None:
         self._conductor, self._loss = conductor, loss
 
     def fill(self, text: str, node: str) -> str:
+        """Substitute a node's interface names and addresses into a command template."""
         config = self._conductor.lab.config
         group, port = config.groups[DRILL_GROUP], config.nodes[node].segments["lan"]
         four, six = lab_addresses(config)
@@ -118,18 +125,21 @@ class _Commands:
         )
 
     def run(self, text: str, node: str) -> int:
-        """CLOCK_BOOTTIME ns just before; nothing is done if there is no command."""
+        """Run a command template on a node and return the time just before; 0 if it is empty."""
         return self._conductor.faults.run(node, self.fill(text, node)) if text else 0
 
     def gateways(self) -> list[str]:
-        """The ACTIVE one first."""
+        """Return the names of all gateways, the ACTIVE one first."""
         active = self._conductor.sight.holder().node
         return [active, *self._conductor.sight.others(active)]
 
     @contextmanager
     def routes(self) -> Iterator[None]:
-        """Both have the route. Who has none while the other has one is unfit: never the ACTIVE
-        node, or the group would move before the fault or after it."""
+        """Give all gateways the default route that the drill needs while the block runs.
+
+        A gateway is unfit if it lacks a route that its peer has. The ACTIVE node therefore gets
+        the route first and loses it last, or the group would move outside the fault.
+        """
         for node in self.gateways() if self._loss.route else ():
             self.run(self._loss.mend, node)
         try:
@@ -140,7 +150,7 @@ class _Commands:
 
 
 def unfit(conductor: Conductor, variant: str) -> None:
-    """The ACTIVE node loses it."""
+    """Make the ACTIVE node unfit to forward, and require a failover and no failback."""
     loss = LOSSES[variant]
     commands = _Commands(conductor, loss)
     with commands.routes():
@@ -149,7 +159,7 @@ def unfit(conductor: Conductor, variant: str) -> None:
             f"{loss.words}, on {active}",
             lambda node: commands.run(loss.lose, node),
             takeover="must",
-            # It gives its lease up, as in a move: until the deadline it may accept.
+            # As in a planned move, the node releases its lease and may accept until the deadline.
             commanded=True,
         )
         time.sleep(OUT_S)
@@ -160,8 +170,10 @@ def unfit(conductor: Conductor, variant: str) -> None:
 
 
 def unfit_backup(conductor: Conductor, variant: str) -> None:
-    """The BACKUP loses it, and its hafwd, which might mend it, does not run: unless it is needed
-    to find out."""
+    """Make the BACKUP unfit, and require that it reports why and that a move to it is refused.
+
+    Its hafwd is stopped so that it cannot repair the fault, unless hafwd is needed to detect it.
+    """
     loss, sight, faults = LOSSES[variant], conductor.sight, conductor.faults
     commands = _Commands(conductor, loss)
     with commands.routes():

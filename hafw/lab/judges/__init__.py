@@ -1,1 +1,1 @@
-"""Independent witnesses of who forwarded when: two nodes at once would be seen."""
+"""Checkers that detect split brain independently of hafw's own daemons."""

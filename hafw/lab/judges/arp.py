@@ -1,13 +1,12 @@
-"""Who answers for the VIP: ARP requests into every gateway's switch port. Shell.
+"""The ARP checker's process: find out which gateways answer ARP requests for the VIP.
 
-`python -m hafw.lab.judges.arp --config FILE --switch hafw-sw --vip V4`. Every millisecond one
-sequence number is asked, as one request per gateway (`hafw.lab.judges.numbering`). A gateway that
-holds the address says so; two that answer one number are two ACTIVE nodes, whatever either calls
-itself.
+Run as `python -m hafw.lab.judges.arp --config FILE --switch hafw-sw --vip V4`. Every millisecond
+it sends one numbered request to each gateway (`hafw.lab.judges.numbering`). If two gateways answer
+the same number, both are ACTIVE, whatever they report themselves.
 
-The request's sender has the number as MAC and no IP address (RFC 5227, a probe), so nobody keeps a
-neighbour of it. The answers are seen, then dropped in front of the bridge: its forwarding table
-must learn where the virtual MAC is from the system that is measured, not from its judge.
+The request carries the number in its sender MAC and has no sender IP address (an RFC 5227 probe),
+so it creates no neighbour entry. The replies are captured and then dropped before the bridge, so
+that the checker does not teach the switch where the virtual MAC is.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from hafw.socket_filter import assemble
 
 TABLE = "netdev hafw_answers"
 MARK = 0x6A68
-"""The first two bytes of the asking MAC; locally administered, unicast."""
+"""The first two bytes of the requests' sender MAC: locally administered, unicast."""
 _HEADER = struct.Struct("!6s6sH")
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
 _ETH_P_ARP, _ETH_P_IP = 0x0806, 0x0800
@@ -43,11 +42,11 @@ _FILTER = assemble(
         (_JEQ, "pass", "drop", MARK),
     ]
 )
-"""ARP replies to a MAC of ours."""
+"""The socket filter that accepts only ARP replies to this checker's MACs."""
 
 
 def build_request(vip: str, seq: int) -> bytes:
-    """Broadcast: who has the VIP? Asked by number `seq`."""
+    """Build a broadcast ARP request for the VIP, with `seq` encoded in the sender MAC."""
     asker = struct.pack("!HI", MARK, seq & 0xFFFFFFFF)
     body = _ARP.pack(
         1, _ETH_P_IP, 6, 4, _REQUEST, asker, bytes(4), bytes(6), ip_address(vip).packed
@@ -56,7 +55,7 @@ def build_request(vip: str, seq: int) -> bytes:
 
 
 def parse_answer(frame: bytes, vip: str) -> int | None:
-    """The number that an answer for the VIP is to."""
+    """Return the sequence number in an ARP reply for the VIP, or None for any other frame."""
     if len(frame) < _HEADER.size + _ARP.size:
         return None
     fields = _ARP.unpack_from(frame, _HEADER.size)
@@ -66,7 +65,9 @@ def parse_answer(frame: bytes, vip: str) -> int | None:
 
 
 class Asker(Numbering):
-    """Asks one number a tick of every gateway and notes who answered."""
+    """An injector that sends each gateway a numbered ARP request per tick and records who
+    replies.
+    """
 
     def __init__(self, loop: Loop, config: ClusterConfig, switch: str, vip: str) -> None:
         self._vip = vip
@@ -80,16 +81,20 @@ class Asker(Numbering):
         self._sent_ns.clear()
 
     def frames(self, seq: int, now: int) -> list[bytes]:
+        """Return one ARP request with this sequence number for each gateway."""
         self._sent_ns[seq] = now
         return [build_request(self._vip, seq)] * len(self.gateways)
 
     def on_frame(self, frame: bytes, number: int, stamp_ns: int) -> None:
+        """Record that gateway `number` replied, if the frame answers a request of this checker."""
         seq = parse_answer(frame, self._vip)
-        if seq is not None and seq in self._sent_ns:  # Else not ours, or asked before the report.
+        # Ignore replies to requests from before the last report.
+        if seq is not None and seq in self._sent_ns:
             self.note(seq, self._sent_ns[seq], number, stamp_ns)
 
 
 def _drop_answers(ports: list[str]) -> None:
+    """Install nftables rules that drop replies to this checker before they reach the bridge."""
     devices = ", ".join(f'"{port}"' for port in ports)
     with Nftables() as nft:
         nft.text_cmd(
@@ -103,7 +108,7 @@ def _drop_answers(ports: list[str]) -> None:
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Run the ARP checker, answering each line on stdin with its record."""
     parser = argparse.ArgumentParser(prog="probe_answers")
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--switch", required=True)

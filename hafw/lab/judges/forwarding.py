@@ -1,14 +1,14 @@
-"""Judge (b)'s hands: marked frames into every gateway's switch port, and who forwards them. Shell.
+"""The frame checker's process: inject numbered frames and record which gateways forward them.
 
-`python -m hafw.lab.judges.forwarding --config FILE --switch hafw-sw --server V4 --server V6 ...`.
-Every millisecond one sequence number is sent, as one frame per gateway, to the group's virtual MAC
-(`hafw.lab.judges.numbering`). What comes in at the gateways' WAN ports shows who forwarded the
-number. Numbers alternate between IPv4 and IPv6.
+Run as `python -m hafw.lab.judges.forwarding --config FILE --switch hafw-sw --server V4 ...`. Every
+millisecond it sends one frame with the same sequence number to each gateway, addressed to the
+virtual MAC (`hafw.lab.judges.numbering`). A capture at the WAN ports shows who forwarded it. The
+numbers alternate between IPv4 and IPv6.
 
-And every `SPEAK_TICKS` each gateway is made to say a number of its own to the server with the VIP
-of the WAN as source, as a VPN daemon does: two that say the same one speak as one address.
+Every tenth tick, each gateway also sends a numbered datagram of its own with the WAN VIP as
+source, as a VPN daemon would. Only one gateway's copy may get out.
 
-Payload, 32 bytes: magic 4, run 4, gateway 4, zero 4, seq 8, send time (CLOCK_BOOTTIME ns) 8.
+The payload has 32 bytes: magic 4, run 4, gateway 4, zero 4, seq 8, CLOCK_BOOTTIME ns 8.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from hafw.socket_filter import assemble
 SPORT = 40009
 SPEAK_TICKS = 10
 SPOKEN = 1 << 62
-"""Added to the numbers that gateways say themselves."""
+"""The offset added to the sequence numbers of datagrams that the gateways originate."""
 _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 TEST_MAC = bytes.fromhex("026861667701")
 _MAGIC = b"hfdj"
@@ -63,7 +63,7 @@ _FILTER = assemble(
 def build_frame(
     virtual_mac: bytes, source: str, server: str, payload: bytes, sport: int = SPORT
 ) -> bytes:
-    """Ethernet, IPv4 or IPv6, UDP with a right checksum, as a host of the LAN would send it."""
+    """Build an Ethernet frame with an IPv4 or IPv6 UDP datagram from a LAN host to the server."""
     begin, covered = _beginning(virtual_mac, source, server, len(payload), sport)
     return begin + (checksum(covered + payload) or 0xFFFF).to_bytes(2) + payload
 
@@ -72,7 +72,7 @@ def build_frame(
 def _beginning(
     virtual_mac: bytes, source: str, server: str, payload_bytes: int, sport: int
 ) -> tuple[bytes, bytes]:
-    """A frame up to its UDP checksum, and the sum of what that covers beside the payload."""
+    """Return the frame's headers up to the UDP checksum, and their partial checksum."""
     src, dst = ip_address(source).packed, ip_address(server).packed
     length = 8 + payload_bytes
     udp = struct.pack("!HHH", sport, MARKED_PORT, length)
@@ -89,7 +89,7 @@ def _beginning(
 
 
 def parse_frame(frame: bytes, run: int) -> tuple[int, int, int] | None:
-    """(gateway number, seq, send time) of a frame of ours of this run."""
+    """Return (gateway number, seq, send time) of a test frame of this run, or else None."""
     start = 14 + (20 if frame[12:14] == b"\x08\x00" else 40) + 8
     if len(frame) < start + _PAYLOAD.size:
         return None
@@ -98,7 +98,9 @@ def parse_frame(frame: bytes, run: int) -> tuple[int, int, int] | None:
 
 
 class Injector(Numbering):
-    """Sends one number a tick to every gateway and notes who forwarded it."""
+    """An injector that sends each gateway a numbered frame per tick and records who forwards
+    it.
+    """
 
     def __init__(
         self,
@@ -123,11 +125,13 @@ class Injector(Numbering):
         self._speakers = [call_in(home + name, _speakers) for name in self.gateways]
 
     def tick(self, now: int) -> None:
+        """Inject the next frames, and periodically send a datagram from each gateway's VIP."""
         super().tick(now)
         if self.seq % SPEAK_TICKS == 0:
             self._speak(self.seq // SPEAK_TICKS, now)
 
     def frames(self, seq: int, now: int) -> list[bytes]:
+        """Return one UDP frame with this sequence number for each gateway."""
         source, server = self._routes[seq % len(self._routes)]
         return [
             build_frame(self._mac, source, server, self._payload(number, seq, now))
@@ -135,16 +139,23 @@ class Injector(Numbering):
         ]
 
     def _payload(self, number: int, seq: int, now: int) -> bytes:
+        """Pack the payload of a test frame for gateway `number`."""
         return _PAYLOAD.pack(_MAGIC, self._run, number, 0, seq, now)
 
     def _speak(self, turn: int, now: int) -> None:
+        """Try to send the same numbered datagram from every gateway, with the WAN VIP as
+        source.
+        """
         family, source, server = self._says[turn % len(self._says)]
         for number, speakers in enumerate(self._speakers):
             payload = self._payload(number, SPOKEN + turn, now)
-            with suppress(OSError):  # Its gate drops it, or the node does not have the VIP now.
+            with suppress(OSError):  # The gate drops it, or the node does not have the VIP.
                 speakers[family].sendmsg([payload], source, 0, server)
 
     def on_frame(self, frame: bytes, number: int, stamp_ns: int) -> None:
+        """Record a test frame that came out of gateway `number`; count it if it was sent
+        elsewhere.
+        """
         found = parse_frame(frame, self._run)
         if found is None:
             return
@@ -156,7 +167,7 @@ class Injector(Numbering):
 
 
 def _speakers() -> dict[int, socket.socket]:
-    """One a family, in the caller's namespace."""
+    """Open a non-blocking UDP socket for each address family in the current namespace."""
     speakers = {int(f): socket.socket(f, socket.SOCK_DGRAM) for f in _FAMILY.values()}
     for speaker in speakers.values():
         speaker.setblocking(False)
@@ -164,8 +175,7 @@ def _speakers() -> dict[int, socket.socket]:
 
 
 def from_vip(vip: str) -> list[tuple[int, int, bytes]]:
-    """Ancillary data of a datagram that leaves with this source, if the node has the address:
-    `struct in_pktinfo`, `in6_pktinfo`."""
+    """Return the `sendmsg` ancillary data (PKTINFO) that sets a datagram's source to the VIP."""
     octets = ip_address(vip).packed
     if len(octets) == 4:
         return [(socket.IPPROTO_IP, 8, bytes(4) + octets + bytes(4))]  # IP_PKTINFO
@@ -173,7 +183,7 @@ def from_vip(vip: str) -> list[tuple[int, int, bytes]]:
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Run the frame checker, answering each line on stdin with its record."""
     parser = argparse.ArgumentParser(prog="probe_frames")
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--switch", required=True)

@@ -1,9 +1,9 @@
-"""A number a millisecond to every gateway, and who took it: what judges that send share. Shell.
+"""The common base of the checkers that inject a numbered frame into every gateway each
+millisecond.
 
-Frames go straight out of the gateway's own port of the switch: past the bridge and its forwarding
-table, which learns nothing from frames that leave by a port. AF_PACKET sockets with a filter see
-what comes back. The clock of "together" is the kernel's receive stamp, not this process's. Each
-line on stdin is answered by a `FrameRecord`, a line of JSON on stdout.
+Frames are sent directly out of each gateway's switch port, so the bridge neither forwards them nor
+learns from them. Filtered packet sockets capture the responses, with the kernel's receive
+timestamps. Each line on stdin is answered with a `FrameRecord` as one line of JSON.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ _SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
 _SO_TIMESTAMPNS = 35
 _ETH_P_ALL = 3
 _DUAL_MAX = 100_000
-"""Numbers noted as forwarded twice; those beyond are counted and blind the judge."""
+"""The most duplicate numbers recorded. Further ones are only counted, and void the verdict."""
 _READ_BURST = 64
 
 
 class FrameRecord(msgspec.Struct, frozen=True):
-    """Since the last report. `forwarded` by gateway; `strayed` counts frames seen at another
-    gateway's WAN port than the one they were given to; `refused` sends the kernel refused;
-    `unnoted` numbers forwarded twice that had no room in `dual`."""
+    """What a frame-injecting checker observed since its last report.
+
+    `dual` lists the numbers that two gateways forwarded, and `unnoted` counts those that did not
+    fit. `forwarded` counts frames by gateway. `strayed` counts frames that came out of a different
+    gateway than they went into. `refused` counts failed sends.
+    """
 
     dual: list[DualFrame]
     injected: int
@@ -47,7 +50,7 @@ class FrameRecord(msgspec.Struct, frozen=True):
 
 
 class Forwardings:
-    """Who forwarded which number first, and which were forwarded by a second. Pure."""
+    """A record of the first gateway to forward each sequence number, and of duplicates."""
 
     def __init__(self, dual_max: int = _DUAL_MAX) -> None:
         self._dual_max = dual_max
@@ -57,14 +60,16 @@ class Forwardings:
 
     @property
     def dual(self) -> list[DualFrame]:
+        """The sequence numbers that two different gateways forwarded."""
         return list(self._dual.values())
 
     @property
     def distinct(self) -> int:
+        """The count of different sequence numbers that any gateway forwarded."""
         return len(self._first)
 
     def note(self, seq: int, sent_ns: int, number: int, stamp_ns: int) -> None:
-        """Gateway `number` forwarded it at `stamp_ns`."""
+        """Record that gateway `number` forwarded sequence number `seq` at `stamp_ns`."""
         first = self._first.setdefault(seq, (number, stamp_ns))
         if first[0] == number or seq in self._dual:
             return
@@ -75,8 +80,11 @@ class Forwardings:
 
 
 class Numbering:
-    """Gives one number a tick to every gateway by its LAN port, and notes who took it by what
-    comes in at its port of the segment `back`."""
+    """A base class that injects a numbered frame into every gateway per tick and records
+    responses.
+
+    Frames go in at the LAN ports, and responses are captured at the ports of segment `back`.
+    """
 
     def __init__(
         self, loop: Loop, config: ClusterConfig, switch: str, back: str, program: bytes
@@ -94,14 +102,15 @@ class Numbering:
         loop.every_tick(self.tick)
 
     def frames(self, seq: int, now: int) -> Sequence[bytes]:
-        """What gives this number to each gateway."""
+        """Return the frames that carry sequence number `seq`, one for each gateway."""
         raise NotImplementedError
 
     def on_frame(self, frame: bytes, number: int, stamp_ns: int) -> None:
-        """This came back from the gateway `number`."""
+        """Handle a frame captured from gateway `number`."""
         raise NotImplementedError
 
     def reset(self) -> None:
+        """Clear all counters and records."""
         self._notes = Forwardings()
         self._taken = [0] * len(self.gateways)
         self._injected = self._refused = self.strayed = 0
@@ -110,10 +119,12 @@ class Numbering:
     def note(
         self, seq: int, sent_ns: int, number: int, stamp_ns: int, *, counts: bool = True
     ) -> None:
+        """Record a response of gateway `number`, adding it to that gateway's total if `counts`."""
         self._taken[number] += counts
         self._notes.note(seq, sent_ns, number, stamp_ns)
 
     def take(self) -> FrameRecord:
+        """Return the record of everything since the last call, and reset it."""
         record = FrameRecord(
             dual=self._notes.dual,
             injected=self._injected,
@@ -128,9 +139,11 @@ class Numbering:
         return record
 
     def serve(self) -> None:
+        """Run the loop, answering each line on stdin with a record, until stdin ends."""
         serve_records(self._loop, self.take)
 
     def tick(self, now: int) -> None:
+        """Send the next sequence number to every gateway."""
         for sender, frame in zip(self._senders, self.frames(self.seq, now), strict=True):
             try:
                 sender.send(frame)
@@ -140,6 +153,7 @@ class Numbering:
         self._injected += 1
 
     def _read(self, catcher: socket.socket, number: int, _mask: int) -> None:
+        """Pass the frames queued on a gateway's capture socket to `on_frame`."""
         for _ in range(_READ_BURST):
             try:
                 frame, ancillary, _, _ = catcher.recvmsg(2048, 64)
@@ -149,7 +163,7 @@ class Numbering:
 
 
 def serve_records(loop: Loop, take: Callable[[], FrameRecord]) -> None:
-    """Answer each line on stdin with a record on stdout, in real time, until stdin ends."""
+    """Run the loop at real-time priority, answering each line on stdin with `take()`."""
 
     def on_request(_mask: int) -> None:
         if os.read(0, 4096):
@@ -163,14 +177,14 @@ def serve_records(loop: Loop, take: Callable[[], FrameRecord]) -> None:
 
 
 def port_of(config: ClusterConfig, node: str, segment: str) -> str:
-    """The switch's port that this node is plugged into."""
+    """Return the name of the switch port that connects a node to a segment."""
     return port_name(node, config.nodes[node].segments[segment].device)
 
 
 def _open_sender(port: str) -> socket.socket:
-    """Frames straight out of this port of the caller's namespace; receives nothing."""
+    """Open a send-only packet socket on a switch port of the current namespace."""
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)  # Protocol 0: receives nothing.
-    # Through a drill's silence: a silenced gateway is judged like any other.
+    # Bypass injected faults, so that a silenced gateway is checked like any other.
     sock.setsockopt(socket.SOL_SOCKET, SO_MARK, PASS_MARK)
     sock.bind((port, 0))
     sock.setblocking(False)
@@ -178,7 +192,7 @@ def _open_sender(port: str) -> socket.socket:
 
 
 def _open_catcher(port: str, program: bytes) -> socket.socket:
-    """Frames that come in at this port and that the filter lets through, stamped."""
+    """Open a socket that captures, with timestamps, the filtered frames entering a port."""
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     attach_filter(sock, program)
     sock.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
@@ -190,7 +204,7 @@ def _open_catcher(port: str, program: bytes) -> socket.socket:
 
 
 def _stamp_ns(ancillary: list[tuple[int, int, bytes]]) -> int:
-    """The kernel's receive time, CLOCK_REALTIME; only differences of it are used."""
+    """Return the kernel's receive timestamp (CLOCK_REALTIME) from a frame's ancillary data."""
     for level, kind, octets in ancillary:
         if level == socket.SOL_SOCKET and kind == _SO_TIMESTAMPNS:
             seconds, rest = struct.unpack_from("@ll", octets)

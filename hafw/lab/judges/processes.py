@@ -1,4 +1,4 @@
-"""The judges' processes, as the conductor has them: start, take a record, get a verdict. Shell."""
+"""Start the checkers' child processes, collect their records, and compute verdicts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _ASK = b'{"op": "report"}'
 
 
 class GateRecord(msgspec.Struct, frozen=True):
-    """What judge (a) saw of one group since the last record."""
+    """What the gate checker observed for one group since its previous record."""
 
     deadlines: DeadlineRecord
     devices: DeviceRecord
@@ -37,10 +37,11 @@ class GateRecord(msgspec.Struct, frozen=True):
     lease_ns: int
 
     def changes(self, node: str) -> list[Change]:
+        """Return the recorded changes of a node's gate deadlines for this group."""
         return self.deadlines.changes[node][self.group]
 
     def takeover_ns(self, after_ns: int, not_by: str) -> int | None:
-        """When another gateway's gate opened after a fault."""
+        """Return when a gateway other than `not_by` first opened its gate after `after_ns`."""
         moments = [
             moment
             for node in self.deadlines.changes
@@ -50,7 +51,7 @@ class GateRecord(msgspec.Struct, frozen=True):
         return min(moments, default=None)
 
     def verdict(self, moves: Sequence[MoveWindow], *, dark: bool = False) -> GateVerdict:
-        """`dark`: all nodes have started at once."""
+        """Evaluate the record for split brain. `dark` means that the drill had a cold start."""
         nodes = sorted(self.deadlines.changes)
         return judge_gates(
             [self.changes(node) for node in nodes],
@@ -66,8 +67,10 @@ class GateRecord(msgspec.Struct, frozen=True):
 
 
 class _Judge:
-    """Children that record until they are asked. Each command is a module and its arguments beside
-    the configuration."""
+    """A base class for checkers: child processes that record observations until queried.
+
+    Each command is a module name and its arguments; `--config` is added.
+    """
 
     def __init__(self, config_file: Path, *commands: tuple[str, ...]) -> None:
         self._children: list[LineProcess] = []
@@ -84,20 +87,23 @@ class _Judge:
 
     @property
     def pids(self) -> list[int]:
-        """The judge's processes."""
+        """The PIDs of the checker's child processes."""
         return [child.pid for child in self._children]
 
     def _ask(self) -> list[bytes]:
-        """What each has recorded since it was asked last."""
+        """Return each child's raw record of the time since the previous request."""
         return [child.ask(_ASK, timeout_s=ASK_S) for child in self._children]
 
     def close(self) -> None:
+        """Stop the checker's child processes."""
         for child in self._children:
             child.close()
 
 
 class GateJudge(_Judge):
-    """Judge (a): the sampler of deadlines and the watch over devices."""
+    """The checker that detects split brain by sampling every gateway's gate state in the
+    kernel.
+    """
 
     def __init__(self, config_file: Path, group: str, prefix: str = "hafw-") -> None:
         self._group = group
@@ -107,7 +113,7 @@ class GateJudge(_Judge):
         )
 
     def take(self) -> GateRecord:
-        """What was seen since the last call."""
+        """Return what the checker has observed since the last call."""
         deadlines, devices = self._ask()
         return GateRecord(
             msgspec.json.decode(deadlines, type=DeadlineRecord),
@@ -118,9 +124,10 @@ class GateJudge(_Judge):
 
 
 class _NumberJudge(_Judge):
-    """A child that gives a number a millisecond to every gateway and notes who took it."""
+    """A base class for checkers whose child injects numbered frames into every gateway."""
 
     def take(self) -> FrameRecord:
+        """Return what the checker has observed since the last call."""
         return msgspec.json.decode(self._ask()[0], type=FrameRecord)
 
     def verdict(
@@ -131,8 +138,11 @@ class _NumberJudge(_Judge):
         share_min: float = FORWARDED_SHARE_MIN,
         dark_ns: int = 0,
     ) -> FrameVerdict:
-        """Over everything since the last `take` or `verdict`. `faults_ns`: when, ascending;
-        `dark_ns`: how long nobody could forward."""
+        """Evaluate everything since the last `take` or `verdict` for split brain.
+
+        `faults_ns` has the times of the faults in ascending order. `dark_ns` is how long no node
+        could forward.
+        """
         record = self.take()
         problem = ""
         if record.strayed:
@@ -152,7 +162,7 @@ class _NumberJudge(_Judge):
 
 
 class FrameJudge(_NumberJudge):
-    """Judge (b): marked frames into every gateway's port."""
+    """The checker that detects split brain by injecting frames and seeing who forwards them."""
 
     def __init__(
         self, config_file: Path, addresses: Sequence[Addresses], switch: str = "hafw-sw"
@@ -164,8 +174,10 @@ class FrameJudge(_NumberJudge):
 
 
 class AnswerJudge(_NumberJudge):
-    """Who answers for the LAN's VIP: the one question that any system of virtual addresses can be
-    asked."""
+    """The checker that detects split brain by seeing who answers ARP requests for the LAN's VIP.
+
+    It works with any system of virtual addresses, not only hafw.
+    """
 
     def __init__(self, config_file: Path, vip: str, switch: str = "hafw-sw") -> None:
         super().__init__(config_file, ("hafw.lab.judges.arp", "--switch", switch, "--vip", vip))

@@ -1,1 +1,1 @@
-"""Traffic through the lab whose every byte is checked, and the record of it."""
+"""Probes: test traffic through the lab in which every byte is verified and gaps are recorded."""

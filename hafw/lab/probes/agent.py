@@ -1,18 +1,18 @@
-"""The probe agent: one process in a namespace, all its flows in one loop.
+"""The probe agent: one process per namespace that runs all its probe flows in one event loop.
 
-`python -m hafw.lab.probes.agent`: requests are JSON lines on stdin, each answered by one JSON line
-on stdout (`{"ok": ...}` or `{"error": ...}`); the end of stdin ends the agent. Requests:
+Run as `python -m hafw.lab.probes.agent`. Each JSON line on stdin is a `Request`, and is answered
+by one JSON line on stdout. The agent exits at end of input. The operations are:
 
-====== ===================================================================================
-serve   addresses, port, peers: answer TCP and UDP there
-sink    addresses, port: take UDP there and say nothing (no ICMP error either)
-open    flows (list of FlowSpec): open them
-idle    make the idle flows exchange
-quiet   send no datagram any more; what is under way still counts
-report  the state of every flow opened and accepted, and how late the loop was
-forget  forget the gaps noted so far, and how late the loop was
+======  =====================================================================
+serve   answer TCP and UDP on `addresses` and `port`, from `peers` only
+sink    discard UDP on `addresses` and `port`, without ICMP errors
+open    open `flows`
+idle    make the idle flows exchange data
+quiet   stop sending datagrams; those in transit are still counted
+report  return the state of every flow, and the loop's worst delay
+forget  clear the recorded gaps and the loop's worst delay
 clear   close all flows and servers
-====== ===================================================================================
+======  =====================================================================
 """
 
 from __future__ import annotations
@@ -33,10 +33,12 @@ from hafw.lab.probes.server import DatagramServer, TcpServer
 from hafw.lab.probes.tcp import EchoFlow, StreamFlow
 
 _NICE = -5
-"""Ahead of ordinary load, behind the lease loop's real-time class."""
+"""The agent's priority: above ordinary load, below the real-time lease loop."""
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A command to a probe agent: the operation and its arguments."""
+
     op: str
     addresses: list[str] = []
     peers: list[str] = []
@@ -45,18 +47,22 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AgentReport(msgspec.Struct, frozen=True):
+    """The state of the flows that an agent opened and accepted, and its worst tick delay."""
+
     opened: list[FlowReport] = []
     accepted: list[FlowReport] = []
     late_ns_max: int = 0
 
 
 class Answer(msgspec.Struct, frozen=True):
+    """A probe agent's reply to a request: an error text or a report."""
+
     error: str = ""
     report: AgentReport = AgentReport()
 
 
 class Agent:
-    """Owns the loop, the flows and the servers."""
+    """The probe agent, which runs probe flows and servers as commanded over a pipe."""
 
     def __init__(self, reader: int, writer: int) -> None:
         self._reader = reader
@@ -71,15 +77,18 @@ class Agent:
         self._loop.every_tick(self._tick)
 
     def run(self) -> None:
+        """Serve requests until the input ends, then close all flows."""
         self._loop.run()
         self._clear()
         self._loop.close()
 
     def _tick(self, now: int) -> None:
+        """Let every flow send what is due."""
         for flow in self._flows:
             flow.tick(now)
 
     def _on_request(self, _mask: int) -> None:
+        """Read request lines, execute them and write the replies. Stop at end of input."""
         octets = os.read(self._reader, 65536)
         if not octets:
             self._loop.stop()
@@ -93,6 +102,7 @@ class Agent:
             write_line(answer, self._writer)
 
     def _carry_out(self, request: Request) -> Answer:
+        """Execute one request and return its reply."""
         match request.op:
             case "serve":
                 peers = frozenset(request.peers)
@@ -122,6 +132,7 @@ class Agent:
         return Answer()
 
     def _report(self) -> AgentReport:
+        """Return the current state of all opened and accepted flows."""
         return AgentReport(
             opened=[flow.report() for flow in self._flows],
             accepted=[report for server in self._servers for report in server.reports()],
@@ -129,6 +140,7 @@ class Agent:
         )
 
     def _clear(self) -> None:
+        """Close all flows, servers and sinks."""
         for owner in (*self._flows, *self._servers, *self._sinks):
             owner.close()
         self._flows, self._servers, self._sinks = [], [], []
@@ -140,11 +152,12 @@ def main() -> None:
     with suppress(OSError):
         os.nice(_NICE)
     gc.freeze()
-    gc.disable()  # Nothing here makes cycles; a collection would look like an outage.
+    gc.disable()  # There are no reference cycles, and a collection would look like an outage.
     Agent(sys.stdin.fileno(), sys.stdout.fileno()).run()
 
 
 def _open_flow(loop: Loop, spec: FlowSpec) -> Flow:
+    """Create the probe flow of the kind that `spec` names."""
     match spec.kind:
         case "udp":
             return DatagramFlow(loop, spec)
@@ -159,6 +172,7 @@ def _open_flow(loop: Loop, spec: FlowSpec) -> Flow:
 
 
 def _sink(address: str, port: int) -> socket.socket:
+    """Bind a UDP socket that is never read, so that datagrams to it cause no ICMP error."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_DGRAM)
     sock.bind((address, port))

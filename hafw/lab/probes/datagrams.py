@@ -1,4 +1,4 @@
-"""Datagram probes: UDP frames and ICMP echo at a fixed rate, every answer checked. Shell."""
+"""Datagram probes: UDP and ICMP echo requests at a fixed rate, with every answer verified."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from hafw.lab.probes.record import FlowReport
 from hafw.lab.probes.stream import ANSWER, REQUEST, Frame, decode_frame, encode_frame
 
 RESOLUTION_NS = 2_000_000
-"""Gaps up to this are not noted: a frame a millisecond has them all the time."""
+"""The longest gap that is not recorded. At one frame per millisecond, such gaps are normal."""
 MISSING_MAX = 100
-"""Frames without an answer whose time is told."""
+"""The most unanswered frames whose send times are reported."""
 _ICMP_FILTER = 1  # linux/icmp.h, level SOL_RAW
 _SOL_RAW = 255
 _ICMP6_FILTER = 1  # linux/icmpv6.h, level SOL_ICMPV6
@@ -27,7 +27,7 @@ _ICMP6_ECHO, _ICMP6_ECHOREPLY = 128, 129
 
 
 class DatagramFlow(BaseFlow):
-    """UDP frames at a fixed rate; every answer is checked for content and for being the first."""
+    """A UDP probe that sends requests at a fixed rate and detects wrong or duplicate answers."""
 
     def __init__(self, loop: Loop, spec: FlowSpec, sock: socket.socket | None = None) -> None:
         if sock is None:
@@ -44,9 +44,10 @@ class DatagramFlow(BaseFlow):
         loop.watch(self._fd, self._on_event)
 
     def tick(self, now: int) -> None:
+        """Send the next request if it is due."""
         if self._quiet or self._state != "open" or not self._due(now):
             return
-        # A frame the kernel refuses (no route, no buffer) is a lost frame, not an error.
+        # A frame that the kernel refuses (no route, no buffer) counts as lost, not as an error.
         self._answered.append(0)
         self._sent_ns.append(now)
         frame = encode_frame(REQUEST, Frame(self.spec.flow, self._sent, now))
@@ -57,10 +58,11 @@ class DatagramFlow(BaseFlow):
             return
 
     def quiet(self) -> None:
+        """Stop sending requests."""
         self._quiet = True
 
     def report(self) -> FlowReport:
-        """While it still sends, what is under way is not missing."""
+        """Return the flow's state, including unanswered requests once it has stopped sending."""
         report = super().report()
         if not self._quiet:
             return report
@@ -71,16 +73,19 @@ class DatagramFlow(BaseFlow):
         )
 
     def _send(self, frame: bytes) -> None:
+        """Send one request frame."""
         self._socket.send(frame)
 
     def _unwrap(self, octets: bytes) -> Frame | None:
+        """Decode a received datagram as an answer frame, or return None if it is invalid."""
         return decode_frame(ANSWER, octets)
 
     def _on_event(self, _mask: int) -> None:
+        """Read one answer and record it as correct, duplicate or unexpected."""
         try:
             octets = self._socket.recv(2048)
         except OSError:
-            return  # An ICMP error about an earlier frame: the missing answer says it all.
+            return  # An ICMP error for an earlier frame, which already counts as unanswered.
         now = now_ns()
         frame = self._unwrap(octets)
         if frame is None or frame.flow != self.spec.flow or frame.seq >= self._sent:
@@ -96,7 +101,7 @@ class DatagramFlow(BaseFlow):
 
 
 class IcmpFlow(DatagramFlow):
-    """ICMP or ICMPv6 echo with one identifier: one conntrack flow."""
+    """A ping probe (ICMP or ICMPv6) with a fixed identifier, so that it is one conntrack flow."""
 
     def __init__(self, loop: Loop, spec: FlowSpec) -> None:
         self._v6 = spec.family == 6
@@ -114,19 +119,22 @@ class IcmpFlow(DatagramFlow):
         super().__init__(loop, msgspec.structs.replace(spec, port=0), sock)
 
     def report(self) -> FlowReport:
+        """Return the flow's state, with the echo identifier in place of the local port."""
         report = super().report()
         return msgspec.structs.replace(report, local=(report.local[0], self._ident))
 
     def _send(self, frame: bytes) -> None:
+        """Send a frame as the payload of an echo request."""
         kind = _ICMP6_ECHO if self._v6 else _ICMP_ECHO
         seq = (self._sent - 1) & 0xFFFF
         message = struct.pack("!BBHHH", kind, 0, 0, self._ident, seq) + frame
-        if not self._v6:  # The kernel fills in ICMPv6's own.
+        if not self._v6:  # The kernel computes the ICMPv6 checksum.
             message = message[:2] + struct.pack("!H", checksum(message)) + message[4:]
         self._socket.send(message)
 
     def _on_event(self, mask: int) -> None:
-        # Every raw socket gets every echo reply of its peer: only ours are looked at.
+        """Process an echo reply if it has this flow's identifier, and discard it otherwise."""
+        # Every raw socket receives every echo reply from its peer.
         try:
             octets = self._socket.recv(2048, socket.MSG_PEEK)
         except OSError:
@@ -138,5 +146,6 @@ class IcmpFlow(DatagramFlow):
         super()._on_event(mask)
 
     def _unwrap(self, octets: bytes) -> Frame | None:
+        """Decode the frame in an echo reply's payload, or return None if it is invalid."""
         start = 0 if self._v6 else (octets[0] & 0xF) * 4
         return decode_frame(REQUEST, octets[start + 8 :])

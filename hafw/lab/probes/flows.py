@@ -1,7 +1,7 @@
-"""What every opening side of a probe flow shares: its specification, state and report. Shell.
+"""The specification, state and report shared by the client side of all probe flows.
 
-Each flow owns one socket and a `Record`. It never raises for what the network does: a refused or
-reset connection makes it `failed` with the errno's name, and that is a lost flow.
+Each flow owns one socket and a recorder. Network failures never raise: a refused or reset
+connection puts the flow in state `failed` with the errno's name, and it counts as lost.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ MS = 1_000_000
 
 
 class FlowSpec(msgspec.Struct, frozen=True):
-    """What to open. `kind`: udp, icmp, tcp-echo, tcp-idle, tcp-up, tcp-down."""
+    """The parameters of a probe flow. `kind` is udp, icmp, tcp-echo, tcp-idle, tcp-up or
+    tcp-down.
+    """
 
     flow: int
     kind: str
@@ -33,7 +35,7 @@ class FlowSpec(msgspec.Struct, frozen=True):
 
 
 class Flow(Protocol):
-    """What the agent needs of any flow."""
+    """The interface through which the agent drives any probe flow."""
 
     def tick(self, now: int) -> None: ...
     def exchange(self) -> None: ...
@@ -44,11 +46,12 @@ class Flow(Protocol):
 
 
 def error_name(error: OSError) -> str:
+    """Return the symbolic name of an error's errno, such as ECONNRESET."""
     return errno.errorcode.get(error.errno or 0, str(error.errno))
 
 
 class BaseFlow:
-    """State and report that all kinds share."""
+    """The base class of client-side probe flows, with their socket, state and report."""
 
     def __init__(
         self, loop: Loop, spec: FlowSpec, sock: socket.socket, resolution_ns: int
@@ -66,12 +69,13 @@ class BaseFlow:
         self._next_ns = 0
 
     def exchange(self) -> None:
-        """Only idle flows wait to be asked."""
+        """Trigger a burst of requests. Only idle flows implement this."""
 
     def quiet(self) -> None:
-        """Only what sends datagrams has to stop before what is under way can be counted."""
+        """Stop sending, so that losses can be counted. Only datagram flows implement this."""
 
     def report(self) -> FlowReport:
+        """Return the flow's current state and counters."""
         record = self._record
         local = ("", 0)
         if self._state != "failed":
@@ -95,7 +99,7 @@ class BaseFlow:
         )
 
     def forget(self) -> None:
-        """The gaps so far have been judged."""
+        """Clear the recorded gaps."""
         self._record.gaps = []
 
     def close(self) -> None:
@@ -103,14 +107,16 @@ class BaseFlow:
         self._socket.close()
 
     def _due(self, now: int) -> bool:
+        """Return True if the next request is due, and if so schedule the one after it."""
         if now < self._next_ns:
             return False
         interval_ns = self.spec.interval_ms * MS
-        # A late tick does not cause a burst: the schedule starts afresh.
+        # After a late tick, restart the schedule instead of sending a burst.
         self._next_ns = max(self._next_ns + interval_ns, now + interval_ns // 2)
         return True
 
     def _fail(self, why: str) -> None:
+        """Mark the flow as failed, keeping the first reason, and stop watching its socket."""
         if self._state != "failed":
             self._state = "failed"
             self._error = why
@@ -118,4 +124,5 @@ class BaseFlow:
 
 
 def family_of(spec: FlowSpec) -> socket.AddressFamily:
+    """Return the socket address family for a flow's IP version."""
     return socket.AF_INET6 if spec.family == 6 else socket.AF_INET

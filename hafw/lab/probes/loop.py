@@ -1,7 +1,7 @@
-"""The agents' event loop: epoll for descriptors and a timerfd for the 1 ms tick.
+"""The event loop of probe agents and checkers: epoll, with a timerfd for the 1 ms tick.
 
-Not `selectors`: its epoll rounds timeouts up to whole milliseconds, and its select costs as much
-as a probe packet at these rates. One thread; handlers are called with the event mask.
+`selectors` is not used, because it rounds timeouts up to whole milliseconds and each call costs as
+much as a probe packet. The loop has one thread, and handlers receive the event mask.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ Tick = Callable[[int], None]
 
 
 def now_ns() -> int:
-    """CLOCK_BOOTTIME: one clock for all namespaces of the machine, and the gates' own."""
+    """Return CLOCK_BOOTTIME in nanoseconds, the clock that all namespaces and the gates share."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 def become_realtime(keep_to: int | None = None) -> None:
-    """For judges: the lowest real-time priority; what is not allowed is left out."""
+    """Switch to the lowest real-time priority and pin to CPU `keep_to`, as far as permitted."""
     with suppress(OSError):
         if keep_to is not None:
             os.sched_setaffinity(0, {keep_to})
@@ -42,14 +42,17 @@ def become_realtime(keep_to: int | None = None) -> None:
 
 
 def write_line(answer: msgspec.Struct, to: int = 1) -> None:
-    """To who started this process (`hafw.lab.probes.process.LineProcess`)."""
+    """Write a struct as one line of JSON to a file descriptor, by default stdout."""
     view = memoryview(msgspec.json.encode(answer) + b"\n")
     while view:
         view = view[os.write(to, view) :]
 
 
 class Loop:
-    """Runs until `stop`. Notes how late ticks came: a late probe is not an outage."""
+    """An epoll event loop with a 1 ms tick.
+
+    It records the worst tick delay, so that a late probe is not mistaken for an outage.
+    """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -71,19 +74,21 @@ class Loop:
         self._handlers[fd] = handler
 
     def forget(self, fd: int) -> None:
-        """Stop watching; call it before the descriptor is closed."""
+        """Stop watching a file descriptor. Call this before closing it."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def every_tick(self, tick: Tick) -> None:
+        """Register a callback that is called every millisecond with the current time."""
         self._ticks.append(tick)
 
     def run(self) -> None:
+        """Dispatch events and ticks until `stop` is called."""
         self._running = True
         while self._running:
             for fd, mask in self._epoll.poll():
                 handler = self._handlers.get(fd)
-                if handler is not None:  # Forgotten by a handler of the same batch.
+                if handler is not None:  # An earlier handler of this batch may have removed it.
                     handler(mask)
 
     def stop(self) -> None:
@@ -94,6 +99,7 @@ class Loop:
         os.close(self._timer)
 
     def _on_timer(self, _mask: int) -> None:
+        """Record how late this tick is, and call the tick callbacks."""
         os.read(self._timer, 8)
         now = now_ns()
         if self._last_tick_ns:
@@ -104,7 +110,7 @@ class Loop:
 
 
 def _timerfd(interval_ns: int) -> int:
-    """A periodic timer descriptor; Python has no os.timerfd_create before 3.13."""
+    """Create a periodic timerfd. Python has no os.timerfd_create before 3.13."""
     fd: int = _libc.timerfd_create(_CLOCK_MONOTONIC, _TFD_NONBLOCK | _TFD_CLOEXEC)
     if fd < 0:
         raise OSError(ctypes.get_errno(), "timerfd_create")

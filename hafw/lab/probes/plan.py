@@ -1,9 +1,10 @@
-"""The probes of a drill: which flows there are, and the two agents that carry them. Shell.
+"""The probe flows of a drill, and the two agents that run them.
 
-Per address family, client to server through SNAT: udp (1 kHz), icmp (100 Hz), tcp-echo (100 Hz),
-tcp-idle (silent but when asked), tcp-up and tcp-down (paced streams); server to the WAN VIP's port
-8080 through DNAT: udp (1 kHz) and tcp-echo. The server expects the WAN VIP as peer of the former,
-the client the server as peer of the latter; another peer address is wrong.
+For each address family, the client opens these flows to the server through SNAT: udp (1 kHz), icmp
+(100 Hz), tcp-echo (100 Hz), tcp-idle (silent until triggered), tcp-up and tcp-down (paced
+streams). The server opens udp (1 kHz) and tcp-echo to port 8080 of the WAN VIP, through DNAT. The
+server must see the WAN VIP as its peer, and the client must see the server. Any other peer address
+is an error.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ SERVER_PORT = 7001
 WAN_PORT = 8080
 ASK_S = 5.0
 UNDER_WAY_S = 0.4
-"""A datagram that is not back by then is lost: the lab's network takes less than a millisecond."""
+"""The time after which a datagram counts as lost. The lab's round trip is under a millisecond."""
 _ICMP_ECHO, _ICMP6_ECHO = 8, 128
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """Who talks to whom, for one address family."""
+    """The addresses that probes use in one address family: client, server, DNAT target and VIP."""
 
     family: int
     client: str
@@ -49,26 +50,28 @@ class Addresses(msgspec.Struct, frozen=True):
     inside: str
     """The client's second address, behind DNAT."""
     vip: str
-    """The group's address on the WAN."""
+    """The group's VIP on the WAN."""
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """One flow of a drill. `path`: snat (opened by the client) or dnat (by the server)."""
+    """One probe flow of a drill. `path` is snat (opened by the client) or dnat (by the server)."""
 
     spec: FlowSpec
     path: str
 
     @property
     def name(self) -> str:
+        """The probe's display name, such as "snat udp"."""
         return f"{self.path} {self.spec.kind}"
 
     @property
     def exchanges_min(self) -> int:
-        """Right answers after a fault that make the flow alive."""
+        """The number of correct answers needed after a fault for the flow to count as alive."""
         return 20 if self.spec.kind == "udp" else 5
 
     @property
     def is_stream(self) -> bool:
+        """True if the probe is a bulk TCP upload or download."""
         return self.spec.kind in ("tcp-up", "tcp-down")
 
     @property
@@ -77,11 +80,16 @@ class Probe(msgspec.Struct, frozen=True):
 
     @property
     def measures_outage(self) -> bool:
+        """True if the probe sends continuously, so that gaps in its answers show an outage."""
         return self.spec.kind != "tcp-idle"
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """All flows at one moment. `late_ms`: the worst tick of an agent since it was cleared."""
+    """The state of all probe flows at one time.
+
+    `strangers` describes traffic that belongs to no flow. `late_ms` is the agents' worst tick
+    delay.
+    """
 
     taken_ns: int
     flows: Mapping[int, FlowReport]
@@ -90,7 +98,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def lab_addresses(config: ClusterConfig) -> tuple[Addresses, ...]:
-    """The lab's, with the VIPs that its cluster file has."""
+    """Return the probe addresses for IPv4 and IPv6, with the WAN VIPs of the configuration."""
     vips = [vip for group in config.groups.values() for vip in group.vips.get("wan", [])]
     found = []
     for family, client, server, inside in (
@@ -107,7 +115,7 @@ def lab_addresses(config: ClusterConfig) -> tuple[Addresses, ...]:
 def plan_probes(
     addresses: tuple[Addresses, ...], *, octets_s: int, kinds: frozenset[str] | None = None
 ) -> tuple[Probe, ...]:
-    """The flows of a drill; `kinds` keeps only some, e.g. ``{"snat udp"}``."""
+    """Return the probe flows of a drill. `kinds` selects a subset, such as ``{"snat udp"}``."""
     probes: list[Probe] = []
     intervals_ms = {"udp": 1, "icmp": 10, "tcp-echo": 10}
     for place in addresses:
@@ -135,7 +143,7 @@ def plan_probes(
 
 
 def tuple_of(probe: Probe, report: FlowReport) -> Tuple:
-    """The flow's original tuple, as a gateway's conntrack table has it."""
+    """Return the probe flow's original-direction tuple as it appears in conntrack."""
     from ipaddress import ip_address
 
     v6 = probe.spec.family == 6
@@ -151,7 +159,7 @@ def tuple_of(probe: Probe, report: FlowReport) -> Tuple:
 
 
 class ProbeSet:
-    """Two agents and their flows. `close` ends them; nothing of them stays."""
+    """The probe agents on the client and the server, controlled together."""
 
     def __init__(
         self, spawn: Spawn, addresses: tuple[Addresses, ...], probes: tuple[Probe, ...]
@@ -167,7 +175,7 @@ class ProbeSet:
             raise
 
     def start(self) -> None:
-        """Serve on both sides, then open all flows."""
+        """Start the servers on both sides, then open all flows."""
         servers = [place.server for place in self._addresses]
         vips = [place.vip for place in self._addresses]
         inside = list(dict.fromkeys(place.inside for place in self._addresses))
@@ -180,16 +188,17 @@ class ProbeSet:
                 self._ask(host, Request("open", flows=flows))
 
     def exchange(self) -> None:
-        """Make the idle flows exchange."""
+        """Make the idle flows exchange a burst of data."""
         for host in self._agents:
             self._ask(host, Request("idle"))
 
     def forget(self) -> None:
-        """Gaps up to now have been judged: thousands of faults would fill the records."""
+        """Clear the gaps recorded so far, so that long runs do not fill the records."""
         for host in self._agents:
             self._ask(host, Request("forget"))
 
     def snapshot(self) -> Snapshot:
+        """Return the current state of all flows, merging the reports of both ends."""
         taken_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         reports = {host: self._ask(host, Request("report")) for host in self._agents}
         opened = {r.flow: r for report in reports.values() for r in report.opened}
@@ -214,7 +223,7 @@ class ProbeSet:
         return Snapshot(taken_ns, flows, tuple(strangers), late_ms)
 
     def final(self) -> Snapshot:
-        """The last snapshot: dated now, and taken when nothing is under way any more."""
+        """Stop sending, wait for packets in transit, and return a snapshot dated at the stop."""
         taken_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         for host in self._agents:
             self._ask(host, Request("quiet"))
@@ -222,11 +231,15 @@ class ProbeSet:
         return replace(self.snapshot(), taken_ns=taken_ns)
 
     def close(self) -> None:
+        """Stop both agents."""
         for agent in self._agents.values():
             agent.close()
         self._agents = {}
 
     def _ask(self, host: str, request: Request) -> AgentReport:
+        """Send a request to a host's agent and return its report. Raises StateError on an
+        error.
+        """
         octets = self._agents[host].ask(msgspec.json.encode(request), timeout_s=ASK_S)
         answer = msgspec.json.decode(octets, type=Answer)
         if answer.error:

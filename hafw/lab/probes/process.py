@@ -1,4 +1,6 @@
-"""A child that answers JSON lines, as agents and judges do: the conductor's end. Shell."""
+"""The parent's handle on a child process that answers JSON lines, such as an agent or a
+checker.
+"""
 
 from __future__ import annotations
 
@@ -22,22 +24,25 @@ if TYPE_CHECKING:
 
 
 CLOSE_WAIT_S = 2.0
-"""How long a child may take to end after its stdin was closed, before SIGKILL."""
+"""How long a child may take to exit after its stdin is closed, before it is killed."""
 
 Spawn = Callable[[str, Sequence[str], dict[str, Any]], "subprocess.Popen[bytes]"]
-"""(host, argv, Popen options) -> process, in the namespace of the host."""
+"""A function (host, argv, Popen options) that starts a process in the host's namespace."""
 
 
 def spawn_here(
     _host: str, argv: Sequence[str], options: dict[str, Any]
 ) -> subprocess.Popen[bytes]:
-    """A `Spawn` that stays in the caller's own namespace."""
+    """Start a process in the caller's own namespace, ignoring the host."""
     return subprocess.Popen(argv, **options)
 
 
 class LineProcess:
-    """One child, `python -m MODULE ARGUMENTS`. It ends when its stdin is closed. One that is given
-    the `cluster` need not read the file."""
+    """A child process, `python -m MODULE ARGUMENTS`, that answers each input line with one line.
+
+    The child exits when its stdin is closed. If `cluster` is given, the child inherits the parsed
+    configuration and need not read the file.
+    """
 
     def __init__(
         self,
@@ -55,7 +60,7 @@ class LineProcess:
             "stdin": subprocess.PIPE,
             "stdout": subprocess.PIPE,
             "stderr": self._stderr,
-            # Ctrl-C is the conductor's to handle: it still needs its children's reports.
+            # Shield the child from Ctrl-C, because the parent still needs its report.
             "start_new_session": True,
         }
         if cluster is None:
@@ -73,7 +78,7 @@ class LineProcess:
         return self._process.pid
 
     def ask(self, line: bytes, *, timeout_s: float) -> bytes:
-        """Send one line and wait for one. Raises StateError if the child is dead or silent."""
+        """Send one line and return the reply. Raises StateError if the child died or timed out."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(line + b"\n")
@@ -95,7 +100,7 @@ class LineProcess:
         return answer
 
     def close(self) -> None:
-        """End the child: by closing its stdin, then by SIGKILL. Idempotent."""
+        """Stop the child by closing its stdin, then by SIGKILL. Safe to call twice."""
         process = self._process
         if process.stdin is not None:
             with suppress(BrokenPipeError):
@@ -110,6 +115,7 @@ class LineProcess:
         self._stderr.close()
 
     def _died(self) -> StateError:
+        """Return an error with the dead child's exit code and its last line of stderr."""
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_WAIT_S)
         self._stderr.seek(0)

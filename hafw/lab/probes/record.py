@@ -1,8 +1,8 @@
-"""What a probe flow saw, and the verdict on it: outage, alive, lost. Pure.
+"""Record what a probe flow received, and decide from that its outage and whether it survived.
 
-A `Record` lives in the agent and notes every right exchange; it keeps the gaps between them that
-are longer than its resolution. A `FlowReport` is its state at one moment, as it crosses to the
-conductor. `outage_ns`, `progressed` and `why_lost` judge reports; they see nothing else.
+The recorder runs in the agent. It counts correct exchanges and keeps the gaps between them that
+exceed its resolution. A `FlowReport` is its state at one time, as sent to the conductor. The
+functions here evaluate such reports and do no I/O.
 """
 
 from __future__ import annotations
@@ -10,17 +10,20 @@ from __future__ import annotations
 import msgspec
 
 GAPS_MAX = 4096
-"""Gaps kept per flow. At the bound the resolution doubles and shorter gaps are forgotten."""
+"""The most gaps kept per flow. At the limit the resolution doubles and shorter gaps are
+dropped.
+"""
 
 
 class FlowReport(msgspec.Struct, frozen=True):
-    """One flow as its agent knows it. Times are CLOCK_BOOTTIME ns; 0 = never.
+    """The state and counters of one probe flow. Times are CLOCK_BOOTTIME ns, and 0 means never.
 
-    `exchanges` counts right answers (streams: pieces read), `octets` right bytes received,
-    `written` stream bytes given to the kernel, `sent` requests sent. `wrong` counts what must
-    never happen: wrong bytes, duplicates, answers nobody asked for, a peer address that is not
-    the expected one. `state`: connecting, open, failed. Of datagrams: `arrived` requests at the
-    other end, and when the first unanswered ones were sent (`missing_ns`), once it is quiet.
+    `state` is connecting, open or failed. `exchanges` counts correct answers (for streams, reads),
+    `octets` correct bytes received, `written` stream bytes passed to the kernel, and `sent`
+    requests. `wrong` counts corrupt, duplicate or unsolicited answers and unexpected peer
+    addresses. For datagrams, `arrived` counts the requests that reached the other end, and
+    `missing_ns` has the send times of the first unanswered ones, once the flow has stopped
+    sending.
     """
 
     flow: int
@@ -41,11 +44,11 @@ class FlowReport(msgspec.Struct, frozen=True):
     arrived: int = 0
     missing_ns: list[int] = []
     answers_ns: list[int] = []
-    """When each answer came; also only once it is quiet."""
+    """The arrival time of each answer, reported once the flow has stopped sending."""
 
 
 class Record:
-    """Counts right exchanges and remembers the gaps between them."""
+    """A recorder of one flow's correct exchanges, the gaps between them, and its errors."""
 
     def __init__(self, resolution_ns: int) -> None:
         self.resolution_ns = resolution_ns
@@ -57,7 +60,7 @@ class Record:
         self.wrong_why = ""
 
     def right(self, now_ns: int, octets: int = 0) -> None:
-        """A right exchange at `now_ns`."""
+        """Count a correct exchange, and record the gap since the previous one if it is long."""
         if self.last_ns and now_ns - self.last_ns > self.resolution_ns:
             self._note_gap(self.last_ns, now_ns)
         self.last_ns = now_ns
@@ -65,12 +68,15 @@ class Record:
         self.octets += octets
 
     def mark_wrong(self, why: str) -> None:
-        """Something that must never happen; the first reason is kept."""
+        """Count a protocol violation, such as corrupt or duplicate data, keeping the first
+        reason.
+        """
         self.wrong += 1
         if not self.wrong_why:
             self.wrong_why = why
 
     def _note_gap(self, start_ns: int, end_ns: int) -> None:
+        """Store a gap. If there are too many, coarsen the resolution and drop the short ones."""
         self.gaps.append((start_ns, end_ns))
         while len(self.gaps) > GAPS_MAX:
             self.resolution_ns *= 2
@@ -78,10 +84,10 @@ class Record:
 
 
 def outage_ns(report: FlowReport, start_ns: int, end_ns: int) -> int:
-    """The longest gap in answers that touches [start_ns, end_ns]; 0 = none above the resolution.
+    """Return the longest gap in answers that overlaps the interval, or 0 if none was recorded.
 
-    A gap still open at `end_ns` counts as far as `end_ns`: what comes of a fault began at the last
-    answer before it, and is not the doing of the fault before.
+    A gap that is still open at `end_ns` is counted only up to `end_ns`, because the rest belongs
+    to the next fault.
     """
     longest = 0
     for gap_start, gap_end in report.gaps:
@@ -94,15 +100,18 @@ def outage_ns(report: FlowReport, start_ns: int, end_ns: int) -> int:
 
 
 def progressed(before: FlowReport, after: FlowReport, *, exchanges: int) -> bool:
-    """True if at least `exchanges` right exchanges lie between two reports, none wrong, and for a
-    stream everything that had been written at `before` has arrived."""
+    """Return True if a flow made at least `exchanges` correct exchanges between two reports.
+
+    The flow must also have no new errors, and a stream must have delivered all that was written at
+    `before`.
+    """
     if after.state != "open" or after.wrong > before.wrong:
         return False
     return after.exchanges - before.exchanges >= exchanges and after.octets >= before.written
 
 
 def lost_reason(before: FlowReport, after: FlowReport, *, exchanges: int, bound_s: float) -> str:
-    """Why a flow counts as lost between two reports; empty if it is alive."""
+    """Return why a flow counts as lost between two reports, or "" if it is alive."""
     if after.wrong:
         return f"{after.wrong} wrong: {after.wrong_why}"
     if after.state != "open":
@@ -120,8 +129,10 @@ def lost_reason(before: FlowReport, after: FlowReport, *, exchanges: int, bound_
 def merge_sides(
     opener: FlowReport, accepter: FlowReport | None, *, accepter_receives: bool
 ) -> FlowReport:
-    """One report of a flow from both ends: progress is the receiver's, `written` the sender's,
-    addresses and requests the opener's; an error or a wrong byte on either side counts.
+    """Merge the reports from both ends of a flow into one.
+
+    Progress comes from the receiver, `written` from the sender, and addresses and request counts
+    from the opener. An error on either side counts.
     """
     if accepter is None:
         return opener

@@ -1,7 +1,7 @@
-"""The accepting side of probe flows: answers UDP frames, echoes, swallows or produces streams.
+"""The server side of probe flows: answer UDP and TCP requests, and receive or send streams.
 
-It looks at who is talking: a peer address that is not one of those expected (the WAN VIP, behind
-SNAT) is wrong, is never answered, and is reported. Shell.
+The servers also verify NAT. A peer address other than the expected ones (the WAN VIP, behind SNAT)
+is reported as an error, and its datagrams are not answered.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from hafw.lab.probes.stream import (
 from hafw.lab.probes.tcp import READ_BYTES, StreamSource, stream_resolution_ns, tune_receiver
 
 _READ_BURST = 8
-"""With one a turn, a busy agent would fall behind a faster one and lose its requests itself."""
+"""Datagrams read per event. With only one, a busy agent would fall behind and drop requests."""
 _ACCEPTED_MAX = 256
-"""Connections of one server; one more is refused by closing it."""
+"""The most connections per server. Further connections are closed at once."""
 
 
 class DatagramServer:
-    """Answers right frames from expected peers. One UDP socket."""
+    """A UDP server that answers valid probe requests from the expected peer addresses."""
 
     def __init__(self, loop: Loop, address: str, port: int, peers: frozenset[str]) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -50,7 +50,7 @@ class DatagramServer:
         loop.watch(self._socket.fileno(), self._on_event)
 
     def reports(self) -> list[FlowReport]:
-        """One per flow seen; flow 0 holds what belongs to none."""
+        """Return one report per flow seen. Flow 0 collects datagrams that belong to no flow."""
         records = {0: self._strangers, **self._records}
         return [_report(flow, record, "open") for flow, record in records.items()]
 
@@ -59,6 +59,7 @@ class DatagramServer:
         self._socket.close()
 
     def _on_event(self, _mask: int) -> None:
+        """Read and answer a batch of datagrams."""
         for _ in range(_READ_BURST):
             try:
                 octets, peer = self._socket.recvfrom(2048)
@@ -67,6 +68,9 @@ class DatagramServer:
             self._answer(octets, peer)
 
     def _answer(self, octets: bytes, peer: tuple[str, int]) -> None:
+        """Verify a request and its source address, record it, and send the answer if it is
+        valid.
+        """
         frame = decode_frame(REQUEST, octets)
         if frame is None:
             self._strangers.mark_wrong(f"{len(octets)} bytes from {peer[0]} are no request")
@@ -81,11 +85,11 @@ class DatagramServer:
         try:
             self._socket.sendto(encode_frame(ANSWER, frame), peer)
         except OSError:
-            return  # No route or no buffer: a lost answer, which the asker counts.
+            return  # No route or no buffer. The client counts the answer as lost.
 
 
 class Accepted:
-    """One accepted connection, of the kind that its hello asks for."""
+    """The server side of one TCP probe: echoes, receives or sends data, as the hello requests."""
 
     def __init__(self, loop: Loop, sock: socket.socket, wrong_peer: str) -> None:
         self._loop = loop
@@ -105,7 +109,7 @@ class Accepted:
         loop.watch(self._fd, self._on_event)
 
     def report(self) -> FlowReport:
-        """Flow 0 until the hello has come."""
+        """Return the connection's state. Its flow number is 0 until the hello has arrived."""
         report = _report(self._hello.flow if self._hello else 0, self._record, self._state)
         written = self._source.written if self._source else 0
         return msgspec.structs.replace(report, error=self._error, written=written)
@@ -115,6 +119,7 @@ class Accepted:
         self._socket.close()
 
     def _on_event(self, mask: int) -> None:
+        """Read from the socket and write stream data to it, as the event mask allows."""
         try:
             if mask & (select.EPOLLIN | select.EPOLLHUP | select.EPOLLERR):
                 octets = self._socket.recv(READ_BYTES)
@@ -130,6 +135,7 @@ class Accepted:
             self._fail(error_name(error))
 
     def _on_octets(self, octets: bytes) -> None:
+        """Process received bytes: first the hello, then echo requests or stream data."""
         if self._hello is None:
             self._buffer += octets
             if len(self._buffer) < HELLO_BYTES:
@@ -151,6 +157,7 @@ class Accepted:
                 self._record.right(now_ns(), len(octets))
 
     def _begin(self, hello: Hello) -> None:
+        """Set the connection up to receive or to send a stream, as the hello requests."""
         if hello.kind is HelloKind.UP:
             self._check = StreamCheck(hello.salt)
             self._record.resolution_ns = stream_resolution_ns(hello.octets_s)
@@ -160,6 +167,7 @@ class Accepted:
             self._loop.watch(self._fd, self._on_event, write=True)
 
     def _echo(self, octets: bytes) -> None:
+        """Answer each complete request frame in the received bytes."""
         self._buffer += octets
         while len(self._buffer) >= FRAME_BYTES:
             frame = decode_frame(REQUEST, self._buffer[:FRAME_BYTES])
@@ -171,10 +179,14 @@ class Accepted:
             self._socket.send(encode_frame(ANSWER, frame))
 
     def _wrong(self, why: str) -> None:
+        """Record corrupt data and mark the connection as failed."""
         self._record.mark_wrong(why)
         self._fail("wrong content")
 
     def _fail(self, why: str) -> None:
+        """Mark the connection as failed, keeping the first reason, and stop watching its
+        socket.
+        """
         if self._state != "failed":
             self._state = "failed"
             self._error = why
@@ -182,7 +194,7 @@ class Accepted:
 
 
 class TcpServer:
-    """Accepts probe connections on one address."""
+    """A TCP listener that accepts probe connections on one address."""
 
     def __init__(self, loop: Loop, address: str, port: int, peers: frozenset[str]) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -197,6 +209,7 @@ class TcpServer:
         loop.watch(self._socket.fileno(), self._on_event)
 
     def reports(self) -> list[FlowReport]:
+        """Return one report for each accepted connection."""
         return [accepted.report() for accepted in self._accepted]
 
     def close(self) -> None:
@@ -206,10 +219,11 @@ class TcpServer:
         self._socket.close()
 
     def _on_event(self, _mask: int) -> None:
+        """Accept one connection, recording an error if the peer address is unexpected."""
         try:
             sock, peer = self._socket.accept()
         except OSError:
-            return  # Gone before it was accepted.
+            return  # The connection was closed before it was accepted.
         if len(self._accepted) >= _ACCEPTED_MAX:
             sock.close()
             return
@@ -220,10 +234,12 @@ class TcpServer:
 
 
 def _expected(peers: frozenset[str]) -> str:
+    """Format the expected peer addresses as "A or B"."""
     return " or ".join(sorted(peers))
 
 
 def _report(flow: int, record: Record, state: str) -> FlowReport:
+    """Build the server side's `FlowReport` from a flow's recorder."""
     return FlowReport(
         flow=flow,
         state=state,

@@ -1,14 +1,14 @@
-"""What probes send, so that a wrong byte is seen: streams and frames of known content.
+"""The wire formats of probes. All content is predictable, so that any wrong byte is detected.
 
-Stream of a salt: chunks of `CHUNK_BYTES`; chunk i is 16 bytes (salt, i; big-endian), then a slice
-of a fixed block of noise whose offset depends on both. So every byte depends on its position, and
-checking is a memory comparison.
+A stream is determined by its salt and consists of chunks of `CHUNK_BYTES`. Chunk i starts with 16
+bytes (salt, i; big-endian), followed by a slice of a fixed noise block at an offset that depends
+on both. Every byte thus depends on its position, and verifying is a memory comparison.
 
-Frame, `FRAME_BYTES` = 64 bytes, for echo, UDP and ICMP probes:
-magic 4, flow 4, seq 8, send time (CLOCK_BOOTTIME ns) 8, noise by (flow, seq) 40.
+A frame of the echo, UDP and ICMP probes has 64 bytes: magic 4, flow 4, seq 8, send time
+(CLOCK_BOOTTIME ns) 8, and 40 bytes of noise chosen by flow and seq.
 
-Hello, `HELLO_BYTES` = 24 bytes, the first of a TCP probe: magic 4, kind 4, flow 4, salt 8, bytes a
-second 4 (for the side that produces a stream).
+A TCP probe starts with a hello of 24 bytes: magic 4, kind 4, flow 4, salt 8, and the stream's rate
+in bytes per second 4.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CHUNK_BYTES = 16384
 FRAME_BYTES = 64
 HELLO_BYTES = 24
 MARKED_PORT = 9
-"""Discard, of the frames that show who forwards; the server listens and says nothing."""
+"""The UDP discard port, to which the frame checker sends. The server never replies on it."""
 REQUEST = b"hfq1"
 ANSWER = b"hfa1"
 _HELLO = b"hfhi"
@@ -39,7 +39,7 @@ _FLOW_STEP = 104729
 
 
 class HelloKind(IntEnum):
-    """What the accepting side of a TCP probe does: answer frames, swallow or produce a stream."""
+    """The server's role in a TCP probe: echo frames, receive a stream, or send a stream."""
 
     ECHO = 1
     UP = 2
@@ -47,13 +47,15 @@ class HelloKind(IntEnum):
 
 
 class Hello(msgspec.Struct, frozen=True):
+    """The first message of a TCP probe, which tells the server the flow's kind and parameters."""
+
     kind: HelloKind
     flow: int
     salt: int
     octets_s: int = 0
 
 
-class Frame(NamedTuple):  # Made thousands of times a second: a dataclass takes thrice as long.
+class Frame(NamedTuple):  # A NamedTuple, because a dataclass is three times slower to create.
     flow: int
     seq: int
     sent_ns: int
@@ -64,7 +66,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(octets: bytes) -> Hello | None:
-    """None for anything that is not a hello."""
+    """Decode the hello of a TCP probe, or return None if the bytes are not a valid hello."""
     if len(octets) != HELLO_BYTES:
         return None
     magic, kind, flow, salt, octets_s = _HELLO_FORMAT.unpack(octets)
@@ -74,12 +76,13 @@ def decode_hello(octets: bytes) -> Hello | None:
 
 
 def encode_frame(magic: bytes, frame: Frame) -> bytes:
+    """Encode a probe request or answer as 64 bytes: a header and predictable noise."""
     header = _FRAME_HEADER.pack(magic, frame.flow, frame.seq, frame.sent_ns)
     return header + _frame_noise(frame.flow, frame.seq)
 
 
 def decode_frame(magic: bytes, octets: bytes) -> Frame | None:
-    """None if the magic, the length or any byte of the noise is wrong."""
+    """Decode a probe frame, or return None if its magic, length or noise is wrong."""
     if len(octets) != FRAME_BYTES:
         return None
     found, flow, seq, sent_ns = _FRAME_HEADER.unpack_from(octets)
@@ -89,7 +92,7 @@ def decode_frame(magic: bytes, octets: bytes) -> Frame | None:
 
 
 def stream_slice(salt: int, position: int, size: int) -> bytes:
-    """Bytes [position, position + size) of the stream of `salt`."""
+    """Return `size` bytes, starting at `position`, of the test stream that `salt` determines."""
     pieces = []
     while size > 0:
         index, inside = divmod(position, CHUNK_BYTES)
@@ -101,14 +104,16 @@ def stream_slice(salt: int, position: int, size: int) -> bytes:
 
 
 class StreamCheck:
-    """Compares what arrives with the stream of a salt. `position` counts right bytes."""
+    """A verifier of received bytes against a test stream. `position` counts the correct bytes."""
 
     def __init__(self, salt: int) -> None:
         self._salt = salt
         self.position = 0
 
     def feed(self, octets: bytes) -> str | None:
-        """None, or which byte of the stream is the first wrong one."""
+        """Verify the next received bytes. Return None, or a description of the first wrong
+        byte.
+        """
         expected = stream_slice(self._salt, self.position, len(octets))
         if octets == expected:
             self.position += len(octets)
@@ -121,11 +126,13 @@ class StreamCheck:
 
 
 def _chunk(salt: int, index: int) -> bytes:
+    """Return chunk number `index` of the test stream that `salt` determines."""
     size = CHUNK_BYTES - _CHUNK_HEADER.size
     offset = (salt + index * _STEP) % (len(_NOISE) - size)
     return _CHUNK_HEADER.pack(salt, index) + _NOISE[offset : offset + size]
 
 
 def _frame_noise(flow: int, seq: int) -> bytes:
+    """Return the predictable filler bytes of the frame with this flow and sequence number."""
     offset = (flow * _FLOW_STEP + seq * _STEP) % (len(_NOISE) - _FRAME_NOISE_BYTES)
     return _NOISE[offset : offset + _FRAME_NOISE_BYTES]

@@ -1,4 +1,4 @@
-"""TCP probes: echo (steady or idle until asked) and paced streams, both checked. Shell."""
+"""TCP probes: echo flows (periodic or idle) and rate-limited streams, all verified."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from hafw.lab.probes.stream import (
 )
 
 BURST_FRAMES = 64
-"""Frames of one exchange of an idle flow."""
+"""The number of requests that an idle flow sends each time it is triggered."""
 SEND_BUFFER_BYTES = 1 << 20
-"""A stream keeps this much written and not yet delivered: that is what is in flight at a cut."""
+"""The amount of undelivered data that a stream keeps buffered, and thus has pending at a cut."""
 READ_BYTES = 128 * 1024
 _RECEIVE_LOW_WATER_BYTES = 8192
 _SO_SNDBUFFORCE = 32
@@ -34,7 +34,7 @@ _RESOLUTION_NS = 2 * MS
 
 
 class TcpFlow(BaseFlow):
-    """A TCP connection: opened without blocking, its hello sent first."""
+    """The base class of TCP probes: connects without blocking and sends the hello first."""
 
     kind: HelloKind = HelloKind.ECHO
 
@@ -51,19 +51,20 @@ class TcpFlow(BaseFlow):
         loop.watch(self._fd, self._on_event, write=True)
 
     def tick(self, now: int) -> None:
-        """Only echo flows have a rhythm."""
+        """Send periodic requests. Only echo flows implement this."""
 
     def on_open(self) -> None:
-        """The connection stands and the hello is sent."""
+        """Start the probe's traffic. Called after the connection is up and the hello is sent."""
 
     def on_octets(self, octets: bytes) -> None:
-        """Something was received."""
+        """Handle received bytes. By default any data is unexpected and is recorded as an error."""
         self._record.mark_wrong(f"{len(octets)} bytes that nobody asked for")
 
     def on_writable(self) -> None:
-        """Only sources write when they can."""
+        """Write more data when the socket has room. Only upload streams implement this."""
 
     def _on_event(self, mask: int) -> None:
+        """Handle a socket event: finish connecting, read or write. An error fails the flow."""
         try:
             if self._state == "connecting":
                 self._finish_connect()
@@ -82,6 +83,7 @@ class TcpFlow(BaseFlow):
             self._fail(error_name(error))
 
     def _finish_connect(self) -> None:
+        """Complete the non-blocking connect and send the hello, or fail the flow."""
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
             self._fail(errno.errorcode.get(code, str(code)))
@@ -96,7 +98,11 @@ class TcpFlow(BaseFlow):
 
 
 class EchoFlow(TcpFlow):
-    """Frames, one outstanding; every `interval_ms`, or `BURST_FRAMES` when asked (interval 0)."""
+    """A TCP probe that sends one request at a time and verifies each echo.
+
+    It sends every `interval_ms`. With an interval of 0 it is idle, and sends a burst when
+    triggered.
+    """
 
     def __init__(self, loop: Loop, spec: FlowSpec) -> None:
         self._buffer = b""
@@ -106,6 +112,7 @@ class EchoFlow(TcpFlow):
         super().__init__(loop, spec, resolution_ns)
 
     def tick(self, now: int) -> None:
+        """Send the next periodic request, if it is due and the previous one was answered."""
         if (
             self.spec.interval_ms
             and self._state == "open"
@@ -115,15 +122,18 @@ class EchoFlow(TcpFlow):
             self._ask()
 
     def on_open(self) -> None:
+        """Start the first burst of requests if this is an idle flow."""
         if self._burst:
             self._ask()
 
     def exchange(self) -> None:
+        """Start a burst of requests if this is an idle flow and no burst is running."""
         if self.spec.interval_ms == 0 and self._state == "open" and not self._burst:
             self._burst = BURST_FRAMES
             self._ask()
 
     def on_octets(self, octets: bytes) -> None:
+        """Verify a received echo, and send the next request if a burst is running."""
         self._buffer += octets
         if len(self._buffer) < FRAME_BYTES:
             return
@@ -141,6 +151,7 @@ class EchoFlow(TcpFlow):
                 self._ask()
 
     def _ask(self) -> None:
+        """Send the next request frame."""
         frame = encode_frame(REQUEST, Frame(self.spec.flow, self._sent, now_ns()))
         self._sent += 1
         self._waiting = True
@@ -151,7 +162,7 @@ class EchoFlow(TcpFlow):
 
 
 class StreamSource:
-    """Writes the stream of a salt into a socket as it takes it, paced by the kernel."""
+    """A writer of a test stream into a TCP socket, rate-limited by the kernel's pacing."""
 
     def __init__(self, sock: socket.socket, salt: int, octets_s: int) -> None:
         self._socket = sock
@@ -161,7 +172,9 @@ class StreamSource:
         sock.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, octets_s)
 
     def write(self) -> None:
-        """Raises OSError as the socket does, except for a full buffer."""
+        """Write as much of the stream as the socket accepts. Raises OSError unless it is just
+        full.
+        """
         try:
             self.written += self._socket.send(stream_slice(self._salt, self.written, READ_BYTES))
         except BlockingIOError:
@@ -169,12 +182,12 @@ class StreamSource:
 
 
 def tune_receiver(sock: socket.socket) -> None:
-    """Wake for pieces that are worth it."""
+    """Set SO_RCVLOWAT, so that a stream's receiver wakes only for sizeable reads."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _RECEIVE_LOW_WATER_BYTES)
 
 
 class StreamFlow(TcpFlow):
-    """A paced stream, up (this side writes) or down (this side checks)."""
+    """A TCP probe that uploads a rate-limited stream, or downloads and verifies one."""
 
     def __init__(self, loop: Loop, spec: FlowSpec) -> None:
         self.kind = HelloKind.UP if spec.kind == "tcp-up" else HelloKind.DOWN
@@ -183,6 +196,7 @@ class StreamFlow(TcpFlow):
         super().__init__(loop, spec, stream_resolution_ns(spec.octets_s))
 
     def on_open(self) -> None:
+        """Start sending the upload, or tune the socket for the download."""
         if self.kind is HelloKind.UP:
             self._source = StreamSource(self._socket, self.spec.salt, self.spec.octets_s)
             self._loop.watch(self._fd, self._on_event, write=True)
@@ -190,11 +204,13 @@ class StreamFlow(TcpFlow):
             tune_receiver(self._socket)
 
     def on_writable(self) -> None:
+        """Write more of the upload stream."""
         if self._source is not None:
             self._source.write()
             self._written = self._source.written
 
     def on_octets(self, octets: bytes) -> None:
+        """Verify downloaded bytes. On an upload, any received data is an error."""
         if self.kind is HelloKind.UP:
             super().on_octets(octets)
             return
@@ -207,6 +223,9 @@ class StreamFlow(TcpFlow):
 
 
 def stream_resolution_ns(octets_s: int) -> int:
-    """A paced stream arrives in pieces of up to 64 KiB (net/ipv4/tcp_output.c, tcp_tso_autosize:
-    the shorter the round trip, the longer the segments): up to one and a half is its rhythm."""
+    """Return the longest gap between reads that is normal for a stream at this rate.
+
+    A paced stream arrives in pieces of up to 64 KiB (tcp_tso_autosize in net/ipv4/tcp_output.c),
+    so the time for one and a half pieces is allowed.
+    """
     return max(10 * MS, 3 * 65536 * 1_000_000_000 // (2 * max(octets_s, 1)))

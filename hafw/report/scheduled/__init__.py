@@ -1,1 +1,1 @@
-"""A scheduled drill on real nodes: a planned move there and back, watched from one of them."""
+"""Scheduled drills on real nodes: a planned move and a move back, observed from one gateway."""

@@ -1,6 +1,7 @@
-"""Move a group to another gateway and back, as `hafwctl group move` does, and judge. Shell.
+"""Move a group to another gateway and back, as `hafwctl group move` does, and check the result.
 
-Nothing is forced. The node that runs this is one of the two, so it sees both roles.
+No move is forced. The node that runs the drill is one of the two gateways, so it observes both
+roles. The drill sends no probe traffic: its timeline comes from the node's own gate and counters.
 """
 
 from __future__ import annotations
@@ -32,17 +33,20 @@ from hafw.report.lag import ms_since
 from hafw.report.scheduled.watch import watched
 
 WELL_S = 60.0
-"""So long a node may take to be synced again, and the cluster to be well."""
+"""How long the node may take to be synced again, and the cluster to be healthy."""
 PASSING_S = 10.0
-"""A problem that is over by then only delays the drill."""
+"""How long to wait for a transient problem to clear before the drill is refused."""
 CHECK_S = 10.0
 MARGIN_S = 1.0
-"""Watched before the first move and after the last."""
+"""How long the timeline extends before the first move and after the last."""
 
 
 class ThereAndBack:
-    """`problems`: why it failed. `moves`: what, and how many ms until it was confirmed. `found`:
-    when, what was looked at, and how it was."""
+    """One run of a scheduled drill, which moves a group to another gateway and back.
+
+    `problems` lists why it failed. `moves` has each move's description and its duration in ms.
+    `found` has a (when, what was checked, result) row for each check.
+    """
 
     def __init__(self, config: ClusterConfig, node: str, entry: Entry) -> None:
         self._config, self._node, self._entry = config, node, entry
@@ -55,7 +59,10 @@ class ThereAndBack:
         self.timeline: Timeline | None = None
 
     def prepare(self) -> None:
-        """Changes nothing. Raises HafwError if the drill should not begin now."""
+        """Choose the target and check that the drill can start, without changing anything.
+
+        Raises HafwError if it should not start now.
+        """
         name = self._entry.group
         require_candidate(self._config, self._node, name)
         group = self._config.groups[name]
@@ -69,6 +76,7 @@ class ThereAndBack:
             raise RefusedError(problem)
 
     def run(self) -> None:
+        """Move the group away and back while recording a timeline, and collect any problems."""
         self._began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         with watched(self._config, self._node, self._index, self._began_ns) as self.timeline:
             time.sleep(MARGIN_S)
@@ -84,7 +92,7 @@ class ThereAndBack:
             self._note(f"the group is left on {holder}; to bring it back: {back}")
 
     def _stay(self) -> None:
-        """Not a moment longer, if traffic does not pass."""
+        """Leave the group on the other gateway for the planned time, unless the check fails."""
         when, end = f"on {self._away}", time.monotonic() + self._stay_s()
         if self._note(self._check(when)):
             return
@@ -96,7 +104,9 @@ class ThereAndBack:
             self._note(f"the group did not stay on {self._away}; why: hafwctl status -v")
 
     def _stay_s(self) -> float:
-        """It ends before preemption would end it."""
+        """Return how long the group stays away, shortened so that preemption cannot move it
+        first.
+        """
         raft = RaftClient(NodePaths(self._node)).status()
         groups = () if isinstance(raft, Unavailable) else decode_state(raft.state).groups
         limits = [
@@ -105,6 +115,7 @@ class ThereAndBack:
         return min([self._entry.stay_s, *limits])
 
     def _move(self, target: str, wait_s: float) -> bool:
+        """Move the group to `target` and record the attempt. Return True on success."""
         assert self.timeline is not None
         at_ms = ms_since(self._began_ns)
         problem = self._ask(target, wait_s)
@@ -114,6 +125,7 @@ class ThereAndBack:
         return not self._note(problem)
 
     def _ask(self, target: str, wait_s: float, *, dry_run: bool = False) -> str:
+        """Request a move of the group, and return why it was refused, or "" on success."""
         request = api.Move(self._entry.group, target, wait_s, dry_run=dry_run)
         try:
             reason = asyncio.run(move_group(self._config, self._node, request, "drill"))["reason"]
@@ -122,9 +134,11 @@ class ThereAndBack:
         return f"no move to {target}: {reason}" if reason else ""
 
     def _look(self, when: str) -> str:
+        """Run the user's check and verify the flows. Return the first problem, or ""."""
         return self._check(when) or self._compare(when)
 
     def _check(self, when: str) -> str:
+        """Run the user's check command, if there is one. Return the problem, or ""."""
         if not self._entry.check:
             return ""
         problem = run_check(self._entry.check)
@@ -132,7 +146,10 @@ class ThereAndBack:
         return problem and f"the check failed {when}: {problem}"
 
     def _compare(self, when: str) -> str:
-        """As `hafwctl sync verify`. Stale entries are usual after a move, and no loss."""
+        """Verify this node's flows like `hafwctl sync verify`. Return the problem, or "".
+
+        Stale entries are normal after a move and are ignored.
+        """
         reply = self._client.verify()
         if isinstance(reply, Unavailable):
             return f"flows were not compared {when}: {reply.reason}"
@@ -146,12 +163,16 @@ class ThereAndBack:
         return f"flows of {self._node} {when}: {one.error or words}" if wrong else ""
 
     def _holder(self) -> str:
+        """Return the name of the node that holds the group, or "no node"."""
         leased = self._client.ask_leased(2.0)
         groups = [] if isinstance(leased, Unavailable) else leased.groups
         ids = [group.holder_id for group in groups if group.group == self._index]
         return next((name for name, at in self._config.nodes.items() if at.id in ids), "no node")
 
     def _unwell(self, within_s: float) -> list[str]:
+        """Wait up to `within_s` for the cluster to be healthy, and return the remaining
+        problems.
+        """
         deadline = time.monotonic() + within_s
         while True:
             tables = collect_status(self._config, self._node, NodePaths(self._node))
@@ -161,13 +182,14 @@ class ThereAndBack:
             time.sleep(1.0)
 
     def _note(self, problem: str) -> bool:
+        """Record a problem unless it is empty. Return True if there was one."""
         if problem:
             self.problems.append(problem)
         return bool(problem)
 
 
 def require_candidate(config: ClusterConfig, node: str, name: str) -> None:
-    """Raises RefusedError if this node could never drill that group."""
+    """Raise RefusedError unless this node is able to run a drill of the named group."""
     if name not in config.groups:
         raise RefusedError(f"no group is named {name}; there are {', '.join(config.groups)}")
     order = config.groups[name].order
@@ -180,7 +202,7 @@ def require_candidate(config: ClusterConfig, node: str, name: str) -> None:
 
 
 def objections(document: Document) -> list[str]:
-    """All that `hafwctl status` complains of, and signs that somebody is at work."""
+    """Return the reasons not to run a drill: status problems and signs of ongoing maintenance."""
     states = {row["peer"]: row["state"] for row in document["peers"]}
     states |= {row["node"]: row["state"] for row in document["nodes"]}
     found = [f"{row['scope']}: {row['problem']}" for row in document["problems"]]
@@ -191,8 +213,11 @@ def objections(document: Document) -> list[str]:
 
 
 def run_check(command: Sequence[str]) -> str:
-    """Why it failed; empty if it did not. Nothing of it outlives this."""
-    # Those of hafwd's workers would make a hafwctl in it wait for a cluster on stdin.
+    """Run a check command with a timeout, and return why it failed, or "" on success.
+
+    Any processes that the command started are killed.
+    """
+    # The variables of hafwd's workers would make a hafwctl wait for a configuration on stdin.
     plain = {key: value for key, value in os.environ.items() if key not in GIVEN}
     with tempfile.TemporaryFile() as output:
         try:

@@ -19,7 +19,11 @@ EACH_S = 0.005
 
 @contextmanager
 def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iterator[Timeline]:
-    """Complete after the block, but for its marks. Raises HafwError without a gate."""
+    """Record this gateway's forwarding rate, gate state and replication lag during the block.
+
+    The yielded timeline is complete after the block, except for its marks. Raises HafwError if the
+    node has no gate.
+    """
     spans: list[Span] = []
     line = Timeline(f"packets through {node}", [], [], {node: spans}, {})
     over = threading.Event()
@@ -51,14 +55,14 @@ def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iter
     ends = [*(seen.at_ms for seen in lag[node][1:]), len(line.counts)]
     for seen, end in zip(lag[node], ends, strict=False):
         if seen.holder_id in others:
-            # Once its own gate is open, this node knows better than what it heard last.
+            # The node's own open gate overrides what it last heard about the holder.
             until = min([end, *(start for start, stop in spans if stop > seen.at_ms)])
             if until > seen.at_ms:
                 line.heard.setdefault(others[seen.holder_id], []).append((seen.at_ms, until))
 
 
 def _forwarded() -> int:
-    """Packets of both families so far."""
+    """Return the number of IPv4 and IPv6 packets that the kernel has forwarded so far."""
     names, values = map(str.split, Path("/proc/net/snmp").read_text().splitlines()[:2])
     count = int(values[names.index("ForwDatagrams")])
     with suppress(FileNotFoundError):  # IPv6 is switched off.

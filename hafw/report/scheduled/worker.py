@@ -1,6 +1,6 @@
-"""Run the drill that is due, and write its verdict and its page. Shell; a child of hafwd.
+"""The child process of hafwd that runs a due drill and writes its result and report.
 
-It holds a lock, so a drill that it finds running has lost its worker.
+The worker holds a lock, so any drill that it finds marked as running was interrupted.
 """
 
 from __future__ import annotations
@@ -29,11 +29,12 @@ from hafw.report.scheduled.moves import ThereAndBack
 from hafw.report.words import local
 
 START_S = 60.0
-"""A node whose hafwd is younger may still be starting: it is looked at again, not judged."""
+"""While hafwd is younger than this it may still be starting, so a refused drill is retried."""
 INTERRUPTED = "hafwd or the machine stopped meanwhile; the group may not have moved back"
 
 
 def work(config: ClusterConfig, node: str, _file: Path) -> None:
+    """Mark interrupted drills as failed, then run the earliest planned drill if it is due."""
     diary = Diary(NodePaths(node))
     with (diary.folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -56,6 +57,7 @@ def work(config: ClusterConfig, node: str, _file: Path) -> None:
 
 
 def _prepared(drill: ThereAndBack, entry: Entry) -> State:
+    """Check whether a drill can start, and return "running", "missed" or "refused"."""
     if (datetime.now(UTC) - entry.at).total_seconds() > entry.late_s:
         drill.problems.append(
             f"it could not begin within {entry.late_s / 60:g} min of {local(entry.at)}"
@@ -70,16 +72,17 @@ def _prepared(drill: ThereAndBack, entry: Entry) -> State:
 
 
 def _is_starting(node: str, plan: Path) -> bool:
-    """hafwd has started a moment ago, and after the plan was made."""
+    """Return True if hafwd started only recently, and after the drill was scheduled."""
     pid = running_pid(NodePaths(node), "hafwd")
     state = None if pid is None else process_state(pid)
     try:
         return state is not None and state[1] < min(START_S, time.time() - plan.stat().st_mtime)
     except FileNotFoundError:
-        return False  # It was cancelled.
+        return False  # The drill was cancelled.
 
 
 def _run(drill: ThereAndBack) -> State:
+    """Run a drill and return "passed" or "failed"."""
     try:
         drill.run()
     except HafwError as error:
@@ -88,7 +91,10 @@ def _run(drill: ThereAndBack) -> State:
 
 
 def _end(config: ClusterConfig, node: str, entry: Entry, drill: ThereAndBack) -> None:
-    """If the page cannot go where it is wanted, it goes to the diary."""
+    """Write a drill's HTML report and store the drill as finished.
+
+    If the requested path cannot be written, the report goes to the node's drill directory.
+    """
     diary = Diary(NodePaths(node))
     content = page(f"Drill of cluster {config.name}", entry.state, _parts(node, entry, drill))
     why, written = list(drill.problems), ""
@@ -105,6 +111,7 @@ def _end(config: ClusterConfig, node: str, entry: Entry, drill: ThereAndBack) ->
 
 
 def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
+    """Yield the body of a scheduled drill's report: problems, checks and timelines."""
     yield tag("p", f"{local(entry.at)}: {entry.what}, scheduled on {node} as {entry.id}.")
     yield reasons(drill.problems)
     if entry.state in ("refused", "missed"):
