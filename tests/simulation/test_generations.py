@@ -65,7 +65,7 @@ MISTAKES = {
         "trial",
     ),
     "a boot keeps the deadline": (Gateway, "__init__", takes_a_boot_for_a_restart, "trial"),
-    "success is told early": (Change, "_loaded", does_not_wait, "told"),
+    "success is told early": (Change, "_wait_until_loaded", does_not_wait, "told"),
 }
 
 

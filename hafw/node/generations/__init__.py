@@ -1,6 +1,7 @@
-"""One policy for the cluster, and address lists that change at run time (ADR 0026).
+"""hafwd's management of the policy: one policy for the cluster, and live lists (ADR 0026).
 
-Pure: how a gateway follows what is agreed on (`gateway`), and how that is changed (`changes`).
-Shells: between the gateways (`channel`), lists (`live_lists`), the files that operators edit
-(`policy_files`), all of it in hafwd (`keeper`), and what hafwctl asks for (`requests`).
+On this node, `hafw.node.keepers.policy` loads policies and `hafw.node.keepers.policy_care` decides
+when. For the cluster, the pure modules `gateway` and `changes` follow and change the agreed
+generation. `hafw.node.generations.keeper` runs them in hafwd, with `channel` between the gateways,
+`live_lists`, the `policy_files` that operators edit, and the `requests` of hafwctl.
 """

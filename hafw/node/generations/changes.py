@@ -1,7 +1,7 @@
-"""Apply, confirm and roll back, on the gateway where it was typed. Pure, as `gateway` is.
+"""Apply, confirm and roll back a policy, led by the gateway that got the command. Pure.
 
-Until Raft has agreed nothing has changed; afterwards every gateway goes on by itself. So whoever
-leads a change may die at any step, and holds no lock that would have to be broken.
+Until Raft has agreed, nothing has changed; afterwards every gateway continues by itself. So the
+gateway that leads a change may die at any step, and holds no lock that would have to be broken.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from hafw.policy.stored.terms import (
 )
 
 MEET_S = 6.0
-"""For a daemon that restarts, or an election."""
+"""How long a change waits for a daemon that restarts, or for an election."""
 AGREE_S = 10.0
 LOADED_S = 130.0
 POLL_S = 0.1
@@ -32,7 +32,9 @@ UNCHANGED = "(nothing was changed)"
 
 
 class NotTogetherError(RefusedError):
-    """The cluster cannot decide now: these gateways are `silent`, or else Raft has no leader."""
+    """The cluster cannot decide now: the `silent` gateways do not answer, or Raft has no
+    leader.
+    """
 
     def __init__(self, silent: Sequence[str]) -> None:
         self.silent = silent
@@ -50,21 +52,25 @@ class NotTogetherError(RefusedError):
 
 @dataclass
 class Change:
-    """One command. `names`: the gateways that are to take part, this one too. `id` is random.
-    `two_node`: a gateway that does not hear the other decides alone (ADR 0014). All methods raise
-    HafwError, and return the facts of the gateways that have done it."""
+    """One policy command for the whole cluster, with the steps that carry it out.
+
+    `names` are the gateways that should take part, this one included, and `id` is random. With
+    `two_node`, a gateway that cannot reach the other decides alone (ADR 0014). The public methods
+    raise HafwError, and return the facts of the gateways that have done the work.
+    """
 
     gateway: Gateway
     names: Sequence[str]
     id: str
     at_s: float
     two_node: bool = False
-    _there: list[str] = field(default_factory=list)
+    _present: list[str] = field(default_factory=list)
     _step: int = 0
     _alone: bool = False
 
     async def check(self, pack: str) -> dict[str, Facts]:
-        await self._meet(to_decide=False)
+        """Have every reachable gateway compile and test a pack, without loading it."""
+        await self._gather(to_decide=False)
         return await self._ask_all(Try(pack))
 
     async def apply(
@@ -73,9 +79,13 @@ class Change:
         own: Generation | None,
         check_base: Callable[[Decision], Awaitable[None]] | None = None,
     ) -> dict[str, Facts]:
-        """`own` is in force here and is no generation: it becomes the way back. `check_base` is
-        given the newest head that any gateway knows, and raises RefusedError to keep it."""
-        head = await self._meet()
+        """Test a new generation on all gateways, agree on it, and wait until they have loaded it.
+
+        `own` is a policy that is in force on this gateway alone; it becomes the rollback target.
+        `check_base` is given the newest head that any gateway knows, and raises RefusedError to
+        keep that head.
+        """
+        head = await self._gather()
         if head.on_trial:
             raise RefusedError(
                 f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
@@ -98,14 +108,15 @@ class Change:
             made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
             history += (replace(made, number=max(number, 1), at_s=self.at_s),)
         decided = await self._decide(history)
-        loaded = await self._loaded(decided, may_undo=bool(back) and not same)
+        loaded = await self._wait_until_loaded(decided, may_undo=bool(back) and not same)
         return {
             name: replace(tried[name], generation=facts.generation)
             for name, facts in loaded.items()
         }
 
     async def confirm(self) -> dict[str, Facts]:
-        head = await self._meet()
+        """Make the generation that is on trial permanent."""
+        head = await self._gather()
         last = head.last
         if last.undone:
             raise RefusedError(
@@ -115,45 +126,53 @@ class Change:
         if not head.on_trial:
             raise RefusedError("no generation waits for a confirmation")
         history = (*head.history[:-1], replace(last, confirm_s=0.0))
-        return await self._loaded(await self._decide(history), may_undo=False)
+        return await self._wait_until_loaded(await self._decide(history), may_undo=False)
 
     async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, Facts]:
-        """End the trial now. It takes no quorum."""
+        """End the trial now, and wait until the previous policy is loaded. This needs no
+        quorum.
+        """
         undone = self.gateway.head.undo(why, keep_flows=keep_flows)
         await self.gateway.learn(undone)
-        self._there = list(await self.gateway.exchange(self.names))
-        return await self._loaded(undone, may_undo=False)
+        self._present = list(await self.gateway.exchange(self.names))
+        return await self._wait_until_loaded(undone, may_undo=False)
 
-    async def _meet(self, *, to_decide: bool = True) -> Decision:
-        """Find who is there, and the newest head. Who is away is left out; who may forward not."""
+    async def _gather(self, *, to_decide: bool = True) -> Decision:
+        """Find the gateways that answer, and return the newest head that they know.
+
+        A gateway that is down is left out. Raises NotTogetherError if one that may be forwarding
+        does not answer, or if a decision is needed and Raft has no leader.
+        """
         gateway, machine = self.gateway, self.gateway.machine
         until = machine.now() + MEET_S
         while True:
             # Raft first: what it agrees on from now on makes this change fail.
             if agreed := await machine.agreed():
                 await gateway.learn_agreed(*agreed)
-            self._there = list(await gateway.exchange(self.names))
+            self._present = list(await gateway.exchange(self.names))
             heard = machine.heard()
-            silent = [name for name in self.names if name in heard and name not in self._there]
-            self._alone = self.two_node and not agreed and len(self._there) == 1
+            silent = [name for name in self.names if name in heard and name not in self._present]
+            self._alone = self.two_node and not agreed and len(self._present) == 1
             if not silent and (agreed or self._alone or not to_decide):
                 break
             if machine.now() >= until:
                 raise NotTogetherError(silent)
             await machine.sleep(POLL_S)
         await gateway.end_trial_if_due()
-        # Of two that decided alone, the later one is to count.
+        # If two gateways have decided alone, the later decision must win.
         self._step = 1 + max(gateway.head.step, agreed[0] if agreed else int(self.at_s))
         return gateway.head
 
     async def _ask_all(self, request: Try | Offer) -> dict[str, Facts]:
-        answers = await self.gateway.machine.ask(self._there, request)
+        """Send a request to all participating gateways. Raises RefusedError unless all succeed."""
+        answers = await self.gateway.machine.ask(self._present, request)
         lost = Answer("its hafwd stopped answering; try again")
-        if errors := _errors({name: answers.get(name, lost) for name in self._there}):
+        if errors := _errors({name: answers.get(name, lost) for name in self._present}):
             raise RefusedError(f"{errors} {UNCHANGED}")
         return {name: answer.facts for name, answer in answers.items()}
 
     async def _decide(self, history: tuple[Generation, ...]) -> Decision:
+        """Offer a new history to the gateways and have Raft choose it; return the decision."""
         gateway, machine = self.gateway, self.gateway.machine
         decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
         await self._ask_all(Offer(decision))
@@ -169,7 +188,7 @@ class Change:
             await machine.propose(decision.step, decision.id)
             if agreed := await machine.agreed():
                 await gateway.learn_agreed(*agreed)
-            await gateway.exchange(self._there)
+            await gateway.exchange(self._present)
             await machine.sleep(POLL_S)
         head = gateway.head
         if head.id == decision.id:
@@ -178,13 +197,15 @@ class Change:
             return head  # The same file, on several gateways at once.
         raise _overtaken(head)
 
-    async def _loaded(self, decision: Decision, *, may_undo: bool) -> dict[str, Facts]:
-        """Wait for the gateways. If one fails in spite of its try, all go back."""
+    async def _wait_until_loaded(self, decision: Decision, *, may_undo: bool) -> dict[str, Facts]:
+        """Wait until the gateways have loaded a decision; with `may_undo`, undo it if one
+        fails.
+        """
         gateway, machine = self.gateway, self.gateway.machine
         until = machine.now() + LOADED_S
         while True:
             on_trial = decision.on_trial and gateway.head.rank == decision.rank
-            answers = await gateway.exchange(self._there, restart_trial=on_trial)
+            answers = await gateway.exchange(self._present, restart_trial=on_trial)
             if gateway.head.pack != decision.pack:
                 raise _overtaken(gateway.head)
             done = {name: answer.facts for name, answer in answers.items() if answer.followed}
@@ -203,7 +224,7 @@ class Change:
 
 
 def _errors(answers: dict[str, Answer]) -> str:
-    """Each once, with who says it."""
+    """Join the errors in the answers, each once, with the gateways that reported it."""
     names: dict[str, list[str]] = {}
     for name, answer in answers.items():
         if answer.error:
@@ -212,6 +233,7 @@ def _errors(answers: dict[str, Answer]) -> str:
 
 
 def _overtaken(head: Decision) -> RefusedError:
+    """Return the error for a change that another generation, or an undo, has superseded."""
     last = head.last
     what = f"was undone: {last.undone}" if last.undone else "has come in between"
     return RefusedError(f"generation {last.number} of {last.by} {what}; see: hafwctl policy diff")

@@ -1,4 +1,5 @@
-"""Requests from one gateway's hafwd to another's: TCP `raft.port` on the links. Shell.
+"""Encrypted requests between the gateways' hafwd processes, on TCP `raft.port` of the links.
+Shell.
 
 ::
 
@@ -6,10 +7,10 @@
     client   32 random bytes, the proof (32), the request
     server   the answer
 
-Request and answer are a sealed length (4 + 16 bytes) and the sealed text: AES-256-GCM, with the
-nonces 0 to 3. Key and proof are derived from sync.key, which no witness has, raft.key, the
-cluster, the server's id and both random values. So a recording is worth nothing, and who lacks a
-key gets no more than 64 bytes read.
+Request and answer are each an encrypted length (4 + 16 bytes) and the encrypted text: AES-256-GCM,
+with the nonces 0 to 3. Key and proof are derived from sync.key, which no witness has, raft.key,
+the cluster, the server's id and both random values. So a recording cannot be replayed, and no more
+than 64 bytes are read from a client that lacks a key.
 """
 
 from __future__ import annotations
@@ -44,7 +45,11 @@ _BROKEN = (OSError, EOFError, InvalidTag, HafwError)
 
 
 class Channel:
-    """Of one gateway. Keys are read for each connection, so a rotation needs no word."""
+    """A gateway's server and client for authenticated requests to and from other gateways.
+
+    `answer` handles each incoming request. The keys are read for every connection, so a rotation
+    needs no notification.
+    """
 
     def __init__(
         self, config: ClusterConfig, paths: NodePaths, answer: Callable[[bytes], Awaitable[bytes]]
@@ -55,16 +60,17 @@ class Channel:
         self._servers: dict[str, asyncio.Server] = {}
         self._authenticated = self.refused = 0
         self._unauthenticated: list[asyncio.StreamWriter] = []
-        """Oldest first."""
+        """The connections that have not authenticated yet, oldest first."""
         self.error = ""
-        """Why it cannot listen."""
+        """Why the server cannot listen; empty if it can."""
 
     @property
     def has_keys(self) -> bool:
+        """True if both key files that the channel needs exist."""
         return self._paths.sync_key.exists() and self._paths.raft_key.exists()
 
     async def listen(self) -> None:
-        """On the links where it does not yet."""
+        """Start listening on every link that has no listener yet; store a failure in `error`."""
         self.error = ""
         for name, link in self._links.items():
             if name not in self._servers and self.has_keys:
@@ -76,11 +82,15 @@ class Channel:
                     self.error = f"cannot listen on TCP {address}:{port}: {error.strerror}"
 
     def close(self) -> None:
+        """Stop listening on all links."""
         for server in self._servers.values():
             server.close()
 
     async def ask(self, name: str, request: bytes, timeout_s: float) -> bytes | None:
-        """None without an answer. Over the next link if one breaks: it may arrive twice."""
+        """Send a request to a gateway and return its answer, or None if none comes in time.
+
+        If a link fails the next one is tried, so the request may arrive twice.
+        """
         theirs = self._config.nodes[name].links
         links = [link for link in self._links if link in theirs] if self.has_keys else []
         with suppress(TimeoutError):
@@ -93,6 +103,7 @@ class Channel:
         return None
 
     async def _ask_over(self, link: str, name: str, request: bytes) -> bytes:
+        """Send a request to a gateway over one link, and return the decrypted answer."""
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await asyncio.open_connection(
                 str(self._config.nodes[name].links[link].address.ip),
@@ -100,7 +111,7 @@ class Channel:
                 local_addr=(str(self._links[link].address.ip), 0),
             )
         with closing(writer):
-            _notice_death(writer)
+            _enable_keepalive(writer)
             async with asyncio.timeout(GREET_S):
                 greeting = await reader.readexactly(len(GREETING) + 32)
             own = os.urandom(32)
@@ -110,6 +121,7 @@ class Channel:
             return await _read(reader, cipher, 2)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Authenticate an incoming connection, and answer its one request."""
         try:
             cipher = await self._admit(reader, writer)
             self._authenticated += 1
@@ -134,7 +146,7 @@ class Channel:
             waiting.pop(0).transport.abort()
         waiting.append(writer)
         try:
-            _notice_death(writer)
+            _enable_keepalive(writer)
             async with asyncio.timeout(GREET_S):
                 return await self._greet(reader, writer)
         finally:
@@ -142,16 +154,18 @@ class Channel:
                 waiting.remove(writer)
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+        """Run the server's side of the handshake, and return the cipher. Raises PeerError."""
         greeting = GREETING + os.urandom(32)
         writer.write(greeting)
-        said = await reader.readexactly(64)
+        reply = await reader.readexactly(64)
         for key in read_keyring(self._paths.sync_key).keys:
-            proof, cipher = self._derive(key.key, self._paths.node, greeting + said[:32])
-            if hmac.compare_digest(proof, said[32:]):
+            proof, cipher = self._derive(key.key, self._paths.node, greeting + reply[:32])
+            if hmac.compare_digest(proof, reply[32:]):
                 return cipher
         raise PeerError("another key")
 
     def _derive(self, sync_key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
+        """Derive the client's proof and the cipher of one connection from the keys and randoms."""
         label = f"hafw policy {self._config.cluster_id} {self._config.nodes[server].id}\0"
         keys = sync_key + read_key(self._paths.raft_key)
         both = hmac.digest(keys, label.encode() + randoms, "sha512")
@@ -159,11 +173,13 @@ class Channel:
 
 
 def _seal(cipher: AESGCM, nonce: int, text: bytes) -> bytes:
+    """Encrypt a message as its length followed by its text, with `nonce` and the next one."""
     length = cipher.encrypt(nonce.to_bytes(12), len(text).to_bytes(4), None)
     return length + cipher.encrypt((nonce + 1).to_bytes(12), text, None)
 
 
 async def _read(reader: asyncio.StreamReader, cipher: AESGCM, nonce: int) -> bytes:
+    """Read and decrypt one message that `_seal` made with this nonce."""
     length = int.from_bytes(cipher.decrypt(nonce.to_bytes(12), await reader.readexactly(20), None))
     if length > MESSAGE_BYTES_MAX:
         raise PeerError("too long")
@@ -171,6 +187,7 @@ async def _read(reader: asyncio.StreamReader, cipher: AESGCM, nonce: int) -> byt
 
 
 def _bound(address: str, port: int) -> socket.socket:
+    """Return a TCP socket with a small MSS, bound to an address that need not exist yet."""
     with socket.socket() as made:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
@@ -180,10 +197,10 @@ def _bound(address: str, port: int) -> socket.socket:
         return made.dup()
 
 
-def _notice_death(writer: asyncio.StreamWriter) -> None:
-    """An answer may take minutes, and a power cut sends no reset."""
-    opened = writer.get_extra_info("socket")
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
-    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)
+def _enable_keepalive(writer: asyncio.StreamWriter) -> None:
+    """Enable TCP keepalives, because an answer may take minutes and a power cut sends no reset."""
+    connection = writer.get_extra_info("socket")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)

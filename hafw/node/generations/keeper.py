@@ -1,9 +1,8 @@
-"""The cluster's policy and live lists in hafwd: the `Machine` of a `Gateway`, its tasks, and
-what `status` says of it. Shell.
+"""Run the cluster's policy generations and live lists in hafwd, and report on them. Shell.
 
-A gateway that starts asks the others, and loads what they have before hafw-leased runs. One that
-runs and finds that it has missed a generation takes no group until it has loaded it. Neither waits
-for Raft, and neither holds back the only gateway that could forward.
+A gateway that starts asks the others, and loads their policy before hafw-leased runs. A running
+gateway that finds that it has missed a generation takes no group until it has loaded it. Neither
+waits for Raft, and neither holds back the only gateway that could forward.
 """
 
 from __future__ import annotations
@@ -58,9 +57,9 @@ from hafw.policy.stored.terms import (
 from hafw.untrusted import one_line
 
 ROUND_S = 10.0
-"""Between two questions to a gateway that had the same as this one."""
+"""How often a gateway is asked that had the same policy and lists as this one."""
 START_S = 3.0
-"""So long a start waits for any other gateway: links come up late."""
+"""How long a start waits for any other gateway, because links come up late."""
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
 TELL_S, SEND_S = 5.0, 30.0
@@ -71,8 +70,11 @@ FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
 
 
 class GenerationKeeper(Component):
-    """`decide` is called when a policy may have come into force, `hold` with the groups that this
-    gateway is not to carry, and why."""
+    """The component that keeps this gateway on the cluster's policy generation and live lists.
+
+    It is the `Machine` of a `Gateway`. `decide` is called when a policy may have come into force.
+    `hold` is called with the groups that this gateway must not carry, and the reasons.
+    """
 
     gateway_only = True
 
@@ -101,7 +103,7 @@ class GenerationKeeper(Component):
         self._leased: LeasedStatus | None = None
         self._raft_step = 0
         self._answers: dict[str, Answer] = {}
-        """The last of each gateway that answers."""
+        """The latest answer of each gateway that answers."""
         self._offered = self._logged = ""
         self._no_error_at = self._known_at = self.now()
         self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
@@ -120,9 +122,11 @@ class GenerationKeeper(Component):
     # ---- the machine -------------------------------------------------------------------------
 
     def now(self) -> float:
+        """Return the seconds since the boot."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
     def heard(self) -> list[str]:
+        """Return the names of the other nodes whose heartbeats arrive."""
         peers = self._leased.peers if self._leased else []
         return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
 
@@ -130,10 +134,12 @@ class GenerationKeeper(Component):
         await asyncio.sleep(seconds)
 
     async def ask(self, names: Collection[str], request: Request) -> dict[str, Answer]:
+        """Send a request to these gateways at once, possibly this one too; return the answers."""
         answers = await asyncio.gather(*(self._ask(name, request) for name in names))
         return {name: answer for name, answer in zip(names, answers, strict=True) if answer}
 
     async def agreed(self) -> tuple[int, str] | None:
+        """Return the step and id of the policy that Raft has agreed on; None without a quorum."""
         raft = await self._raft.status_async()
         if isinstance(raft, Unavailable) or raft.read_only or not raft.quorum:
             return None
@@ -143,9 +149,11 @@ class GenerationKeeper(Component):
         return state.policy_generation, state.policy_hash
 
     async def propose(self, step: int, id_: str) -> None:
+        """Propose to Raft that the offer with this step and id becomes the cluster's policy."""
         await self._raft.propose_async(SetPolicy(step, id_))
 
     async def keep(self) -> None:
+        """Write the gateway's ledger to disk, and wake the loops. Raises StateError."""
         head = self.gateway.head
         if head.step and head.rank != self._logged:
             self._logged, last = head.rank, head.last
@@ -161,6 +169,10 @@ class GenerationKeeper(Component):
             self._asking.wake()
 
     async def fetch(self, pack: str, *, durably: bool = False) -> None:
+        """Get a policy pack from another gateway unless it is here. Raises StateError.
+
+        With `durably`, it is also an error if the pack cannot be written to the disk.
+        """
         content = await asyncio.to_thread(self.store.pack, pack)
         if content and (not durably or self.store.on_disk(pack)):
             return
@@ -177,16 +189,18 @@ class GenerationKeeper(Component):
                 raise
 
     async def try_pack(self, pack: str) -> Facts:
+        """Compile and test a stored policy pack without loading it. Raises RefusedError."""
         tried = await self.policy.prepare(self.store.path(pack))
         return Facts(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
 
     async def load(self, pack: str) -> None:
+        """Load a stored policy pack, and update the configured files if it is the head's."""
         loaded = await self.policy.ensure(self.store.path(pack))
         if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
             await self._update_files()
-        # At a boot, what was edited before it is edited still.
+        # At a boot, files that were edited before it must still count as edited.
         if loaded or self.started or not self.gateway.ledger.file_hash:
             await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
 
@@ -204,6 +218,9 @@ class GenerationKeeper(Component):
                 await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
 
     async def _ask(self, name: str, request: Request) -> Answer | None:
+        """Send a request to one gateway, which may be this one; return None without a valid
+        answer.
+        """
         if name == self.paths.node:
             return await self._answer(request)
         within_s = {Tell: TELL_S, Try: LOAD_S_MAX + SEND_S}.get(type(request), SEND_S)
@@ -215,6 +232,7 @@ class GenerationKeeper(Component):
         return None
 
     async def _serve(self, encoded: bytes) -> bytes:
+        """Decode another gateway's request, handle it, and return the encoded answer."""
         try:
             answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
         except msgspec.DecodeError as error:
@@ -222,6 +240,7 @@ class GenerationKeeper(Component):
         return msgspec.msgpack.encode(answer)
 
     async def _answer(self, request: Request) -> Answer:
+        """Handle a request for a pack, for the live lists or about the policy's generations."""
         match request:
             case GetPack(pack):
                 content = await asyncio.to_thread(self.store.pack, pack)
@@ -251,7 +270,7 @@ class GenerationKeeper(Component):
     async def on_daemons_polled(
         self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
     ) -> None:
-        """With what the daemons have answered just now."""
+        """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
         self._leased = leased
         if not isinstance(raft, Unavailable):
             state = decode_state(raft.state)
@@ -259,8 +278,11 @@ class GenerationKeeper(Component):
             await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
-        """SIGHUP loads an edited file on this gateway alone. A file that is merely old, or an
-        edit of an old one, must not push the cluster's generation aside."""
+        """Choose the policy for SIGHUP and `load` it: an edited file, or else the generation.
+
+        An edited file is loaded on this gateway alone. A file that is merely old, or an edit of an
+        old one, must not replace the cluster's generation.
+        """
         ledger, file = self.gateway.ledger, self.policy.configured
         self._refused_reload = ""
         if ledger.head.step and not ledger.own_file:
@@ -275,6 +297,9 @@ class GenerationKeeper(Component):
             await self.record_local_load()
 
     def _edited(self) -> bool:
+        """Return True if the configured policy files have changed since a generation was
+        loaded.
+        """
         return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
 
     async def _is_stale(self) -> bool:
@@ -286,12 +311,14 @@ class GenerationKeeper(Component):
 
     @property
     def has_local_policy(self) -> bool:
-        """What is in force here is no generation."""
+        """True if the policy in force was loaded from a local file and is no generation."""
         record = self.policy.record
         return record is not None and not self.store.holds(Path(record.file))
 
     async def record_local_load(self) -> None:
-        """It stays until the next generation."""
+        """Record that an operator has loaded a local policy, which stays until the next
+        generation.
+        """
         if self.gateway.head.step and self.has_local_policy:
             self.gateway.error = self._refused_reload = ""
             own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
@@ -300,7 +327,9 @@ class GenerationKeeper(Component):
     # ---- the tasks ---------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Serve the other gateways, and run the loops that ask, follow and flush, until
+        cancelled.
+        """
         try:
             if self.gateway.head.step:
                 await self.gateway.note()
@@ -351,6 +380,9 @@ class GenerationKeeper(Component):
                 self._decide()
 
     def _flush_due(self, head: Decision) -> bool:
+        """Return True if a trial was undone by its timer or an error, and its flows still
+        exist.
+        """
         last, gateway = head.last, self.gateway
         expired = last.confirm_s and last.undone and not last.keeps_flows
         restored = (
@@ -413,16 +445,20 @@ class GenerationKeeper(Component):
 
     @property
     def _in_use(self) -> bool:
+        """True if the cluster has ever had a policy generation, or has entries in live lists."""
         return bool(self._packs() or self._raft_step or self.lists.hash)
 
     def _is_in_step(self, name: str) -> bool:
-        """As far as is known. Who is not heard is asked until it is back."""
+        """Return True if a gateway is reachable and last had the same head and lists as this
+        one.
+        """
         answer, head = self._answers.get(name), self.gateway.head
         settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
         same = answer and (answer.head.rank, answer.lists) == (head.rank, self.lists.hash)
         return bool(settled and same)
 
     async def _exchange(self, names: list[str]) -> None:
+        """Exchange heads with these gateways, and merge the live lists of those that differ."""
         before = self._answers
         answers = await self.gateway.exchange(names)
         self._answers = {name: old for name, old in before.items() if name not in names} | answers
@@ -434,7 +470,9 @@ class GenerationKeeper(Component):
                     await self.lists.merge(theirs.content)
 
     def _withhold_groups(self) -> None:
-        """Which groups this gateway leaves to one that has the generation."""
+        """Keep this gateway from carrying groups while it lacks a generation that a peer has
+        loaded.
+        """
         gateway, leased, now = self.gateway, self._leased, self.now()
         if not gateway.error:
             self._no_error_at = now
@@ -460,11 +498,13 @@ class GenerationKeeper(Component):
             )
 
     def _packs(self) -> set[str]:
+        """Return the names of all packs that the ledger's history and offers refer to."""
         ledger = self.gateway.ledger
         known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
         return {pack for one in known for pack in (one.pack, one.back) if pack}
 
     async def _maintain_store(self) -> None:
+        """Delete unused packs from the store, and restore a missing ledger and missing packs."""
         base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
         await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
         if not self.gateway.head.step:
@@ -479,6 +519,9 @@ class GenerationKeeper(Component):
     # ---- for status --------------------------------------------------------------------------
 
     def facts(self) -> PolicyFacts:
+        """Return the policy's state for the status, with its generation, trial and live
+        entries.
+        """
         facts, left_s = self.policy.facts(), self.gateway.trial_left_s
         if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
             number = None if facts.hash is None else loaded.number

@@ -1,7 +1,7 @@
-"""The live lists of this gateway: in memory, on the disk, in the kernel. Shell; hafwd's.
+"""Keep this gateway's live lists consistent in memory, on the disk and in the kernel. Shell.
 
-A load of the policy fills its sets from the disk, in its own transaction. So the disk is written
-first, and what changes during a load is written to the kernel once more after it.
+A policy load fills its sets from the disk, in its own transaction. So the disk is written first,
+and whatever changes during a load is written to the kernel again after it.
 """
 
 from __future__ import annotations
@@ -23,23 +23,29 @@ from hafw.policy.stored.spans import DELETED, Lists, listed, merged, said
 from hafw.policy.stored.store import LISTS, Store, sealed
 
 SPANS_MAX = 1_000_000
-"""Of all lists, with what is remembered as gone. To add more is refused."""
+"""The most address ranges in all lists together, including remembered deletions."""
 HEAVY_SPANS = 1024
-"""To change longer lists is heavy work (`hafw.node.keepers.long_lease`), even by one address: the
-kernel walks the whole set."""
+"""Changing longer lists is heavy work (`hafw.node.keepers.long_lease`), even by one address,
+because the kernel walks the whole set.
+"""
 CLOCK_STEP_S = 5.0
 COUNT_S = 10.0
 
 
 class LiveLists:
-    """Long lists take a second, so the work is done in threads, one piece at a time."""
+    """The address lists that `hafwctl set` changes at run time, on one gateway.
+
+    Long lists take a second, so the work is done in threads, one change at a time.
+    """
 
     def __init__(self, config: ClusterConfig, store: Store, policy: PolicyKeeper) -> None:
         self._config, self._store, self._policy = config, store, policy
         self._lists = elements.read_lists(store)
         self._lock = asyncio.Lock()
         self._stale = policy.in_force and bool(self._lists)
-        """The kernel may have something else: the last hafwd may have died in between."""
+        """True if the kernel's sets may differ, for example because the last hafwd died in a
+        change.
+        """
         self._clock = time.time() - time.monotonic()
         self._count_at = 0.0
         self.hash = _hash(self._lists, sealed(StoredLists(self._lists)))
@@ -47,10 +53,14 @@ class LiveLists:
         self.entries = self.blocked = 0
 
     def encoded(self) -> bytes:
+        """Return all lists as msgpack, for another gateway to merge."""
         return msgspec.msgpack.encode(self._lists)
 
     async def stamped(self, wanted: Lists) -> bytes:
-        """What every gateway is to `merge`. Raises RefusedError."""
+        """Version an operator's change, and encode it for every gateway to `merge`.
+
+        Raises RefusedError if the lists would grow too large.
+        """
         adds = any(span[2][1] != DELETED for spans in wanted.values() for span in spans)
         if adds and sum(map(len, (*self._lists.values(), *wanted.values()))) > SPANS_MAX:
             raise RefusedError(
@@ -65,6 +75,9 @@ class LiveLists:
         )
 
     async def merge(self, encoded: bytes) -> None:
+        """Merge encoded lists into this gateway's, and write any change to the disk and the
+        kernel.
+        """
         async with self._lock:
             old = self._lists
             self._lists, self.hash = await asyncio.to_thread(self._merged, encoded)
@@ -72,9 +85,9 @@ class LiveLists:
                 await self._write(None if self._stale else old)
 
     async def refresh(self) -> None:
-        """Each second."""
+        """Rewrite the kernel's sets if they may be stale, and recount the entries now and then."""
         clock, self._clock = self._clock, time.time() - time.monotonic()
-        # The kernel counts timeouts from when it was given them, by the clock as it was then.
+        # The kernel's timeouts are relative, so they are wrong after a step of the clock.
         self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
         due = time.monotonic() >= self._count_at
         if self._stale and not self._policy.loading and (due or not self.error):
@@ -84,12 +97,16 @@ class LiveLists:
             self._count()
 
     def _count(self) -> None:
+        """Recount the current entries of all lists, and those of the block lists."""
         self._count_at = time.monotonic() + COUNT_S
         counts = {name: len(listed(spans, now_ms())) for name, spans in self._lists.items()}
         self.entries = sum(counts.values())
         self.blocked = sum(counts.get(name, 0) for name in elements.BLOCKED.values())
 
     def _merged(self, encoded: bytes) -> tuple[Lists, str]:
+        """Merge encoded lists with the current ones and save them; return the result and its
+        hash.
+        """
         others, now = msgspec.msgpack.decode(encoded, type=Lists), now_ms()
         lists = {
             name: spans
@@ -98,12 +115,17 @@ class LiveLists:
         }
         content = sealed(StoredLists(lists))
         if lists != self._lists:
-            with suppress(StateError):  # An alarm; an attacker is to be blocked all the same.
+            # The store raises an alarm; the addresses are still blocked.
+            with suppress(StateError):
                 self._store.write(LISTS, content)
         return lists, _hash(lists, content)
 
     async def _write(self, old: Lists | None, *, refill_all: bool = False) -> None:
-        """What differs from `old`; without that, from what the kernel lists; `refill_all`: all."""
+        """Write the lists to the kernel's sets, and retry more thoroughly if that is refused.
+
+        Only the difference from `old` is written; if that is None, the difference from the
+        kernel's elements. With `refill_all`, every set is flushed and filled.
+        """
         policy = self._policy
         loading, loads = policy.loading, policy.loads
         heavy = sum(map(len, (*self._lists.values(), *(old or {}).values()))) > HEAVY_SPANS
@@ -115,11 +137,14 @@ class LiveLists:
             self._stale, self.error = loading or loads != policy.loads, ""
         except KernelError as error:
             self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
-            if not refill_all:  # One ran out just now, or somebody has changed the set.
+            if not refill_all:  # An entry has just expired, or somebody has changed the set.
                 await self._write(None, refill_all=old is None)
         self._count()
 
     def _batches(self, old: Lists | None, *, refill_all: bool) -> Iterator[bytes]:
+        """Yield the nftables transactions that bring the kernel's sets up to date; see
+        `_write`.
+        """
         for name in elements.live_sets():
             if old is None or old.get(name) != self._lists.get(name):
                 now = now_ms()
@@ -136,4 +161,7 @@ class LiveLists:
 
 
 def _hash(lists: Lists, content: bytes) -> str:
+    """Return the checksum at the start of the lists' stored content, or "" if there are no
+    lists.
+    """
     return content[:16].decode() if lists else ""

@@ -43,7 +43,9 @@ class Base(msgspec.Struct, frozen=True):
     number: int
     pack: str
     digests: dict[str, str] = {}
-    """Of each text, so that edits are recognized after the pack has left the history."""
+    """The digest of each text, so that edits are recognized after the pack has left the
+    history.
+    """
     written: bool = False
     """hafw wrote the files. Otherwise they are the operator's original."""
 
@@ -195,6 +197,7 @@ class PolicyFiles:
         return old if old and unedited else None
 
     def _why_not_writable(self, head: Decision, name: str, wanted: Texts, old: Texts) -> str:
+        """Return why hafwd must not replace or delete one of the policy's files, or ""."""
         directory = self.configured.parent.resolve()
         file = (directory / name if name else self.configured).resolve()
         if not file.is_relative_to(directory):
@@ -210,18 +213,24 @@ class PolicyFiles:
         return ""
 
     def _history(self, head: Decision) -> Iterator[Texts]:
+        """Yield the texts of each stored pack in the history, newest first."""
         packs = dict.fromkeys(one.pack for one in reversed(head.history))
         return filter(None, map(self._texts, packs))
 
     def _texts(self, pack: str) -> Texts | None:
+        """Return the files in a stored pack by name, or None if the pack is not available."""
         with suppress(HafwError):
             return by_name(unpack((pack and self._store.pack(pack)) or b""))
         return None
 
     def _bases(self) -> dict[str, Base]:
+        """Return the stored base generation of each known policy file, by its path."""
         return self._store.read(BASES, dict[str, Base]) or {}
 
     def _record(self, file: Path, generation: Generation, *, written: bool = False) -> None:
+        """Store `generation` as the base of a policy file, and forget the oldest working
+        copies.
+        """
         bases, name = self._bases(), str(file.resolve())
         known = bases.get(name)
         same = known and (known.number, known.pack) == (generation.number, generation.pack)
@@ -309,4 +318,5 @@ def _read(file: Path, names: Texts) -> dict[str, str]:
 
 
 def _digests(texts: Texts) -> dict[str, str]:
+    """Return the digest of each text, by name."""
     return {name: name_of(text.encode()) for name, text in texts.items()}

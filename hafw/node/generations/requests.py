@@ -1,5 +1,7 @@
-"""What `hafwctl policy` and `hafwctl set` ask of the cluster, carried out by hafwd: so it comes to
-its end when hafwctl or its ssh does not. Shell. Everything raises HafwError to refuse.
+"""Carry out `hafwctl policy` and `hafwctl set` for the whole cluster. Shell.
+
+hafwd does the work, so that it is completed even if hafwctl or its ssh session ends. Every
+function raises HafwError to refuse.
 """
 
 from __future__ import annotations
@@ -28,11 +30,14 @@ from hafw.policy.stored.terms import Decision, Facts, Generation, ShareLists
 async def change_policy(
     keeper: GenerationKeeper, request: api.PolicyChange, shares: Callable[[str], bool]
 ) -> dict[str, Any]:
-    """`shares`: whether a gateway is known to be of a release with generations."""
+    """Check, apply, confirm or roll back a policy on all gateways, and return the API's result.
+
+    `shares` returns whether a gateway is known to run a release that has generations.
+    """
     others = [name for name in keeper.names if name != keeper.paths.node]
     if unknown := sorted(set(request.without) - set(others)):
         raise RefusedError(f"--without {unknown[0]}: the other gateways are {', '.join(others)}")
-    # What has never had a generation and cannot make one does as releases without them.
+    # A cluster that has never had a generation, and cannot make one, behaves like older releases.
     may_apply_alone = request.verb == "apply" and not (
         request.confirm_s or keeper.gateway.head.step
     )
@@ -51,7 +56,7 @@ async def change_policy(
     except RefusedError as error:
         if not request.file:
             raise
-        # A pack does not know its folder.
+        # Errors name a packed file without its directory.
         inner = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
         raise RefusedError(re.sub(inner, lambda _: request.file, str(error))) from None
     return {
@@ -66,6 +71,9 @@ async def change_policy(
 async def _carry_out(
     keeper: GenerationKeeper, change: Change, request: api.PolicyChange, warnings: list[str]
 ) -> dict[str, Facts]:
+    """Run the request's verb on the cluster; return each gateway's facts, and add to
+    `warnings`.
+    """
     head, by = keeper.gateway.head, f"{request.user}@{keeper.paths.node}"
     if request.verb == "confirm":
         return await change.confirm()
@@ -85,6 +93,7 @@ async def _carry_out(
             raise RefusedError(f"{error} {UNCHANGED}") from None
 
     async def check_base(newest: Decision) -> None:
+        """Refuse, or warn, if the file would revert changes of a newer generation."""
         with suppress(StateError):
             if newest.step:
                 await keeper.fetch(newest.pack)
@@ -115,6 +124,7 @@ async def _carry_out(
 
 
 def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bool) -> Generation:
+    """Return the generation with this number, or else the previous one. Raises RefusedError."""
     if number is not None:
         return head.numbered(number)
     backs = [
@@ -127,7 +137,7 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
 
 
 async def _local_generation(keeper: GenerationKeeper) -> Generation | None:
-    """What is in force here if that is no generation, as it was when it was loaded."""
+    """Store the policy that is in force on this gateway alone as a generation; None if none is."""
     if keeper.has_local_policy and (record := keeper.policy.record):
         with suppress(OSError):
             pack = await asyncio.to_thread(
@@ -140,6 +150,7 @@ async def _local_generation(keeper: GenerationKeeper) -> Generation | None:
 
 
 async def change_lists(keeper: GenerationKeeper, request: api.SetChange) -> dict[str, Any]:
+    """Send a change of the live lists to all gateways; return their errors, and who is away."""
     try:
         wanted = msgspec.msgpack.decode(Path(request.file).read_bytes(), type=Lists)
     except (OSError, ValueError) as error:

@@ -1,1 +1,1 @@
-"""What hafwd keeps as the cluster wants it: the policy, keys, voters, and who holds what."""
+"""Cluster membership as hafwd and hafwctl maintain it: keys, voters and automatic moves."""

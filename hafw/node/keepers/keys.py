@@ -1,10 +1,10 @@
-"""The keys of a node: made once for the cluster, the same bytes on every node.
+"""Create or copy the key files of a node. Every node of a cluster has the same keys.
 
-`lease.key` authenticates heartbeats and votes (gateways and witness). `sync.key` seals the
-replicated entries: a witness never gets it, because it has no need to read anybody's flows.
-`raft.key` seals Raft's messages (gateways and witness).
-The first node makes the keys; every other node gets them copied (`--from DIR`, a folder brought
-over by a way you trust, e.g. scp to a tmpfs).
+`lease.key` authenticates heartbeats and votes, and `raft.key` encrypts Raft's messages; gateways
+and the witness have both. `sync.key` encrypts the replicated entries. A witness never gets it,
+because it has no need to read anybody's flows. The first node generates the keys. Every other node
+copies them (`--from DIR`) from a directory that was transferred securely, for example by scp to a
+tmpfs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ KEY_NAMES: dict[str, tuple[str, ...]] = {
     "gateway": ("lease.key", "sync.key", "raft.key"),
     "witness": ("lease.key", "raft.key"),
 }
-"""Which keys a node of a role has."""
+"""The names of the key files that a node of each role has."""
 
 
 def init_keys(
@@ -34,11 +34,11 @@ def init_keys(
     force: bool = False,
     missing: bool = False,
 ) -> list[Path]:
-    """Make a node's keys, or copy them from the folder `source`; return the files written.
+    """Generate a node's keys, or copy them from the directory `source`; return the files written.
 
-    All or nothing up to the first write: an existing key is RefusedError unless `force`, or left
-    as it is with `missing` (a release that has one key more), and every source key is checked as
-    a daemon would check it (StateError) before anything changes.
+    Everything is checked before the first write. An existing key raises RefusedError unless
+    `force` is set; with `missing` it is left as it is, for a release that adds a key. An invalid
+    source key raises StateError.
     """
     names = KEY_NAMES[role]
     if missing:
@@ -66,11 +66,12 @@ def init_keys(
 
 
 def _new_or_copied(name: str, source: Path | None) -> bytes:
+    """Return a new random key, or the validated content of that key file in `source`."""
     if source is None:
         return os.urandom(KEY_BYTES)
     if not (source / name).exists():
         raise RefusedError(
-            f"{source / name} does not exist: --from names a folder with copies of another "
+            f"{source / name} does not exist: --from names a directory with copies of another "
             "node's key files; nothing was changed"
         )
     if name != "sync.key":
@@ -79,7 +80,10 @@ def _new_or_copied(name: str, source: Path | None) -> bytes:
 
 
 def write_key(target: Path, key: bytes, *, force: bool) -> None:
-    """The file is the old one or the new one at any moment, on the disk too. Raises OSError."""
+    """Write a key file atomically and durably; replace an existing one only with `force`.
+
+    Raises OSError.
+    """
     temporary = target.with_name(f".{target.name}.{os.getpid()}")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

@@ -1,11 +1,11 @@
-"""Have leases last longer while a policy is loaded, which may hold up the lease loop.
+"""Lengthen this node's leases during heavy work, such as a policy load, that may stall them.
 
-An nft load is not preemptible. The lease loop has a CPU that the policy worker keeps off
-(`hafw.config.cpus`), but not on a machine with one CPU, nor from what a load of many rules locks.
-So leased is told before, a holder renews by the longest lease (`LEASE_MS_MAX`), agreed on by the
-voters like any other, and the load begins once it has that. Afterwards renewals ask for the usual
-lease again; what was granted last runs out within a second. If the node dies meanwhile, that is
-the outage.
+An nft load is not preemptible. The policy worker stays off the lease loop's CPU
+(`hafw.config.cpus`), but that helps neither on a machine with one CPU nor against the locks that a
+large load takes. So hafw-leased is told in advance. A holder then renews with the longest lease
+(`LEASE_MS_MAX`), which the voters grant like any other, and the load begins once that is granted.
+Afterwards renewals ask for the usual lease again, and the last long one runs out within a second.
+If the node dies meanwhile, the outage lasts that long.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from hafw.messages import HEAVY_S_MAX, LeasedStatus
 from hafw.node.local.client import Unavailable
 
 AGREED_S_MAX = 0.5
-"""How long the work waits for the long lease; then it begins without: a policy that is wanted in
-force matters more."""
+"""How long the work waits for the long lease. Then it begins anyway, as the policy matters
+more.
+"""
 REPEAT_S = HEAVY_S_MAX / 4
-"""Between two words that it still lasts. If hafwd dies, leased forgets after `HEAVY_S_MAX`."""
-_LOOK_S = 0.01
+"""How often the notice is repeated. If hafwd dies, hafw-leased forgets it after `HEAVY_S_MAX`."""
+_POLL_S = 0.01
 
 
 class Asked(Protocol):
-    """What is needed of `hafw.node.local.client.LocalClient`."""
+    """The methods of `hafw.node.local.client.LocalClient` that are needed to lengthen a lease."""
 
     def tell_heavy_work(self, for_s: float) -> bool: ...
 
@@ -35,7 +36,9 @@ class Asked(Protocol):
 
 
 class SharedWork:
-    """Of several pieces of heavy work at once: it is over with the last."""
+    """A counter of concurrent heavy tasks, which keeps leases long until the last one has
+    ended.
+    """
 
     def __init__(self, leased: Asked) -> None:
         self._leased = leased
@@ -43,6 +46,9 @@ class SharedWork:
 
     @asynccontextmanager
     async def piece(self) -> AsyncIterator[None]:
+        """Keep this node's leases long while the block runs, as one of possibly several such
+        blocks.
+        """
         self._pieces += 1
         try:
             async with heavy_work(self._leased, goes_on=lambda: self._pieces > 1):
@@ -52,8 +58,10 @@ class SharedWork:
 
 
 def holds_long(leased: LeasedStatus) -> bool:
-    """Whether every group held here is held by a lease as long as is asked for now. Half of it:
-    what is left right after a renewal."""
+    """Return True if every lease held here has more than half of the requested duration left.
+
+    That is the case right after a renewal with that duration.
+    """
     return all(
         group.lease_left_ms > leased.lease_ms / 2 for group in leased.groups if group.active
     )
@@ -61,14 +69,18 @@ def holds_long(leased: LeasedStatus) -> bool:
 
 @asynccontextmanager
 async def heavy_work(leased: Asked, goes_on: Callable[[], bool] = bool) -> AsyncIterator[None]:
-    """While the body runs. Does nothing without a leased: then this node holds no group."""
+    """Keep this node's leases long while the block runs, and wait briefly for that first.
+
+    The leases stay long afterwards if `goes_on` returns True. Without a running hafw-leased
+    nothing happens, because the node then holds no group.
+    """
     there = leased.tell_heavy_work(HEAVY_S_MAX)
-    repeating = asyncio.create_task(_repeat(leased))
+    repeating = asyncio.create_task(_repeat_notice(leased))
     try:
         if there:
             with suppress(TimeoutError):
                 async with asyncio.timeout(AGREED_S_MAX):
-                    await _agreed(leased)
+                    await _wait_for_long_lease(leased)
         yield
     finally:
         repeating.cancel()
@@ -76,15 +88,17 @@ async def heavy_work(leased: Asked, goes_on: Callable[[], bool] = bool) -> Async
             leased.tell_heavy_work(0.0)
 
 
-async def _agreed(leased: Asked) -> None:
+async def _wait_for_long_lease(leased: Asked) -> None:
+    """Wait until all leases held here are long, or hafw-leased stops answering."""
     while True:
         status = await leased.ask_leased_async(AGREED_S_MAX)
         if isinstance(status, Unavailable) or holds_long(status):
             return
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
 
 
-async def _repeat(leased: Asked) -> None:
+async def _repeat_notice(leased: Asked) -> None:
+    """Tell hafw-leased periodically that the heavy work continues, until cancelled."""
     while True:
         await asyncio.sleep(REPEAT_S)
         leased.tell_heavy_work(HEAVY_S_MAX)

@@ -1,23 +1,22 @@
-"""Which groups a node should hand over because somebody wants it: drain, maintenance, preemption,
-or that it votes no longer: who does not vote claims nothing, so it should hold nothing either.
+"""Decide which groups a node should hand over for a drain, maintenance or preemption. Pure.
 
-The holder decides for itself, from what Raft agreed on and what its leased hears. A wish is tried
-until it is done or nobody wants it any more; a refusal is waited out, so that a target that is
-never synced does not cost a move a second. Pure.
+A node that is to stop voting hands its groups over as well: it cannot claim a group, so it should
+not hold one. The holder decides for itself, from Raft's state and from its hafw-leased's status. A
+move is retried until it is done or no longer wanted. A refusal is followed by a back-off, so that
+a target that is never synced does not cost an attempt every second.
 
-Theory of operation
-    leased moves groups, too (`cluster.lease.handover`), and two who judge differently would hand a
-    group to and fro for ever. So both go by one order (`cluster.lease.candidacy.rank`): synced,
-    not drained, its far side answers, not damped, place in the group's order. Every move goes to a
-    node that comes before the holder in it. As long as no node and no wish changes, a group
-    therefore moves at most once for each node:
+hafw-leased moves groups too (`cluster.lease.handover`), and two deciders that ranked nodes
+differently would move a group back and forth for ever. So both use one ranking
+(`cluster.lease.candidacy.rank`): synced, not drained, upstream check passes, not damped, place in
+the group's order. Every move goes to a node that ranks above the holder. While nothing else
+changes, a group therefore moves at most once per node:
 
-    - a drained holder, or one that is not to vote, gives to whoever is online and synced, best
-      first; no leased gives the group back to it but for what makes the other one unsynced,
-    - preemption, a mere preference, takes a node with nothing against it.
+- A holder that is drained or is to stop voting hands over to the best node that is online and
+  synced. No hafw-leased gives the group back unless that node stops being synced.
+- Preemption is only a preference, so its target must have nothing against it.
 
-    Should something unforeseen bring the group back all the same, or a target not take what it
-    was given, the next try waits, twice as long each time, for up to `RETURNED_S`.
+If the group comes back all the same, or the target does not take it, the next attempt waits twice
+as long each time, for up to `RETURNED_S`.
 """
 
 from __future__ import annotations
@@ -32,21 +31,23 @@ from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus
 
 REFUSED_S = (2.0, 30.0)
-"""The first pause after a refused move, and the longest; each is twice the one before."""
+"""The first and the longest back-off after a refused move. It doubles each time."""
 RETURNED_S = (8.0, 3600.0)
-"""The same after a move that cost something and was in vain."""
+"""The first and the longest back-off after a move that released the group in vain."""
 BACK_SOON_S = 30.0
-"""A group that is back here so soon after it was handed over was handed over in vain."""
+"""A hand-over counts as futile if the group returns to this node within this time."""
 
 
 class Wish(msgspec.Struct, frozen=True):
+    """A move that this node should make: a group, the target node and the reason."""
+
     group: str
     target: str
     why: str
 
 
 def fit_problem(leased: LeasedStatus, group: int, member: Member) -> str:
-    """Why the group should not go to a node by itself; empty: it may."""
+    """Return why a group should not be moved to a member automatically, or "" if it may be."""
     if member.state != "online":
         words = {"draining": "being drained", "maintenance": "in maintenance"}
         return f"{member.name} is {words.get(member.state, 'no member any more')}"
@@ -61,15 +62,18 @@ def fit_problem(leased: LeasedStatus, group: int, member: Member) -> str:
 
 
 def _upstream_problem(leased: LeasedStatus, group: int, member: Member) -> str:
-    """Whether its far side is silent; nobody moves to it for a preference then."""
+    """Return a sentence if an upstream check of the member fails, else ""."""
     peer = next((peer for peer in leased.peers if peer.node_id == member.id), None)
     silent = peer is not None and not peer.upstream.get(group, True)
     return f"an upstream check of {member.name} fails" if silent else ""
 
 
 class _Candidates(msgspec.Struct, frozen=True):
-    """The other nodes of one group, best first: those that may get it, and of them those with
-    nothing against them, which are those a preference may be for."""
+    """The candidates of one group, best first, and which of the other nodes could take it.
+
+    `problems` says why a node cannot take the group. `fit` are those that can, and `well` those of
+    them that are neither damped nor failing an upstream check.
+    """
 
     members: list[Member]
     problems: dict[str, str]
@@ -78,50 +82,55 @@ class _Candidates(msgspec.Struct, frozen=True):
 
 
 class Mover:
-    """Of one node. Asked at every look; remembers who has been fit since when."""
+    """The planner of one node's automatic moves. It remembers back-offs and who is fit since
+    when.
+    """
 
     def __init__(self, config: ClusterConfig, node: str) -> None:
         self._config = config
         self._node = node
         self._fit_since: dict[tuple[str, str], float] = {}
         self._pause: dict[str, tuple[float, float]] = {}
-        """Until when no move of the group is tried, and how long that pause is."""
+        """The end and the length of each group's current back-off."""
         self._given_at: dict[str, float] = {}
-        """When a group was handed over from here."""
+        """When each group was last handed over from this node."""
         self._state: tuple[str, str] | None = None
-        """What this node was agreed to be, at the last look."""
+        """This node's member state and voting state in Raft, at the last call of `observe`."""
         self.stuck: dict[str, str] = {}
-        """Groups that should go away from here and cannot, with the reason."""
+        """The groups that should leave this node but cannot, with the reason."""
 
     def observe(self, leased: LeasedStatus, state: State, *, now: float) -> list[Wish]:
-        """What should be moved away now."""
+        """Return the moves that this node should start now, given its leases and Raft's state."""
         names = {group.index: name for name, group in self._config.groups.items()}
         held = [names[g.group] for g in leased.groups if g.active and g.group in names]
         own = find_member(state, self._node)
         self.stuck = {name: why for name, why in self.stuck.items() if name in held}
-        if own is not None and (own.state, own.votes) != self._state:  # Another wish.
+        if own is not None and (own.state, own.votes) != self._state:  # A new reason to move.
             self._state = (own.state, own.votes)
             self._pause, self._given_at = {}, {}
-        wishes = []
+        moves = []
         for name in held:
             group = find_group(state, name)
             if own is None or group is None:
                 continue
             self._note_return(name, now)
-            wish = self._wish(group, own, self._candidates(leased, state, group, now), now)
+            wish = self._due_move(group, own, self._candidates(leased, state, group, now), now)
             if wish is not None and now >= self._pause.get(name, (0.0, 0.0))[0]:
-                wishes.append(wish)
+                moves.append(wish)
         self._forget(held, now)
-        return wishes
+        return moves
 
     def done(self, group: str, *, now: float) -> None:
-        """The target holds the group."""
+        """Record that a group was handed over successfully."""
         self._given_at[group] = now
         self.stuck.pop(group, None)
         self._fit_since = {key: at for key, at in self._fit_since.items() if key[0] != group}
 
     def refused(self, group: str, reason: str, *, now: float, released: bool = False) -> None:
-        """Nothing changed, or (`released`) the target did not take what it was given."""
+        """Record a failed move and extend the group's back-off.
+
+        `released` is True if this node released the group and the target did not take it.
+        """
         first_s, most_s = RETURNED_S if released else REFUSED_S
         _, pause_s = self._pause.get(group, (0.0, 0.0))
         pause_s = max(pause_s, min(max(2 * pause_s, first_s), most_s))
@@ -129,7 +138,7 @@ class Mover:
         self.stuck[group] = reason
 
     def _note_return(self, group: str, now: float) -> None:
-        """The group is here. If it was handed over a moment ago, that was in vain."""
+        """Start a long back-off if a group held here was handed over only a moment ago."""
         given_at = self._given_at.pop(group, None)
         if given_at is not None and now - given_at < BACK_SOON_S:
             reason = f"it came back {now - given_at:.0f} s after it was handed over"
@@ -138,6 +147,7 @@ class Mover:
     def _candidates(
         self, leased: LeasedStatus, state: State, group: Group, now: float
     ) -> _Candidates:
+        """Sort a group's other candidates by whether they could take it now."""
         members = [m for m in (find_member(state, n) for n in group.ranked) if m is not None]
         others = [member for member in members if member.name != self._node]
         damped = {at.node_id for at in leased.damped if at.group == group.index}
@@ -149,7 +159,8 @@ class Mover:
         well = [m.name for m in fit if not silent[m.name] and m.id not in damped]
         return _Candidates(members, problems, [member.name for member in fit], well)
 
-    def _wish(self, group: Group, own: Member, others: _Candidates, now: float) -> Wish | None:
+    def _due_move(self, group: Group, own: Member, others: _Candidates, now: float) -> Wish | None:
+        """Return the move that is due for a group held here, or None; record if it is stuck."""
         if own.state != "online" or own.votes == "no":
             if not others.fit:
                 reasons = "; ".join(why for why in others.problems.values() if why)
@@ -173,6 +184,7 @@ class Mover:
         return None
 
     def _note_fit(self, group: str, problems: dict[str, str], now: float) -> None:
+        """Update since when each candidate of a group has been without a problem."""
         for name, why in problems.items():
             if why:
                 self._fit_since.pop((group, name), None)
@@ -180,7 +192,7 @@ class Mover:
                 self._fit_since.setdefault((group, name), now)
 
     def _forget(self, held: Iterable[str], now: float) -> None:
-        """What is not here, unless it may be back soon."""
+        """Drop the state of the groups that are not held here, unless they may return soon."""
         kept = set(held)
         self._fit_since = {key: at for key, at in self._fit_since.items() if key[0] in kept}
         kept.update(name for name, (at, _) in self._pause.items() if now < at + BACK_SOON_S)

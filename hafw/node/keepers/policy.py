@@ -1,10 +1,10 @@
-"""The policy in force on this node: load it, keep the old one if the new one fails, notice when
-somebody removes it. Shell over the policy worker.
+"""Load, verify and restore the policy on this node, by running the policy worker. Shell.
 
-What was loaded is recorded in ``RUN/policy.json``, so that a restarted hafwd knows what the
-kernel has. If its tables are still there and neither the policy nor the cluster file changed, it
-is taken as it is: restarting hafwd on the ACTIVE node must not disturb traffic. The record lies
-in /run and so never outlives the kernel that it speaks about.
+If a new policy fails to load, the old one stays in force. What was loaded is recorded in
+``RUN/policy.json``, so that a restarted hafwd knows what the kernel has. If the tables are still
+there and neither the policy nor cluster.yaml has changed, nothing is loaded, because restarting
+hafwd on the ACTIVE node must not disturb traffic. The record is in /run, so it never outlives the
+kernel that it describes.
 """
 
 from __future__ import annotations
@@ -41,16 +41,18 @@ from hafw.policy.sources import MAGIC
 from hafw.policy.stored.elements import filling
 
 HEAVY_BYTES = 1 << 18
-"""A smaller ruleset is put back without waiting for a long lease."""
+"""A smaller ruleset is restored without waiting for a long lease."""
 VERIFY_S_MAX = 60.0
 MODULE_S_MAX = 600.0
 TURN_S_MAX = 5.0
-"""So long a load by hand waits for one that is going on, before it is refused."""
+"""How long an operator's load waits for a running load, before it is refused."""
 
 
 class PolicyRecord(msgspec.Struct, frozen=True):
-    """What was loaded last. `source` is a hash over the policy and cluster files' bytes, and over
-    what compiles them."""
+    """The record of the policy that was loaded last.
+
+    `source` is a hash of the policy's files, cluster.yaml and the compiler's source code.
+    """
 
     file: str
     source: str
@@ -60,7 +62,8 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     generation: int
     loaded_at: str
     warnings: tuple[str, ...] = ()
-    # Unset is not written: the record of a policy that wishes nothing is that of older releases.
+    # Unset fields are not written, so a policy without hand-off hints has the record of older
+    # releases.
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[Order, ...] | msgspec.UnsetType = msgspec.UNSET
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
@@ -68,7 +71,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
 
 @cache
 def _compiler_hash() -> bytes:
-    """Another release may make other rules of the same files: then they are loaded anew."""
+    """Return a hash of the policy compiler's source, so that a new release reloads the policy."""
     directory = Path(hafw.policy.__file__).parent
     digest = hashlib.sha256()
     for module in sorted(directory.rglob("*.py")):
@@ -81,7 +84,9 @@ def _record_file(paths: NodePaths) -> Path:
 
 
 def read_policy_record(paths: NodePaths) -> PolicyRecord | None:
-    """None if nothing was loaded since the machine started, or the record cannot be read."""
+    """Return the record of the loaded policy, or None if there is none since boot or it is
+    invalid.
+    """
     try:
         return msgspec.json.decode(_record_file(paths).read_bytes(), type=PolicyRecord)
     except (OSError, msgspec.MsgspecError):
@@ -89,17 +94,22 @@ def read_policy_record(paths: NodePaths) -> PolicyRecord | None:
 
 
 class _Failure(msgspec.Struct, frozen=True):
+    """A policy file that failed to load or to pass a check, with the error and its source hash."""
+
     file: str
     error: str
     source: str
     wanted: bool = True
-    """It is to be in force; else it was only looked at."""
+    """True if the file should be in force, False if it was only checked."""
 
 
 class PolicyKeeper:
-    """`command` is the worker's with node and config; `in_kernel` says whether our tables are
-    loaded. Who compares them need not read the file if the `cluster` is given. One load or
-    restoration at a time."""
+    """The state of the policy in this node's kernel, with the operations that change it.
+
+    Only one load or restore runs at a time. `command` starts the policy worker for this node, and
+    `in_kernel` returns whether hafw's tables are loaded. If `cluster` is given, the worker that
+    verifies the tables need not read cluster.yaml.
+    """
 
     def __init__(
         self,
@@ -130,32 +140,34 @@ class PolicyKeeper:
         self._heavy = SharedWork(LocalClient(paths))
         self._verified_transaction: int | None = None
         self.changing = False
-        """hafwd itself writes to a live list."""
+        """True while hafwd itself writes to a live list."""
         self.decided = False
-        """It is known whether a policy is in force: loading was tried, or none was needed."""
+        """True once it is known whether a policy is in force: a load was tried, or none was
+        needed.
+        """
         self.loads = 0
         self.failures = 0
         self.vanished = 0
         self.drift = ""
-        """What the last `verify` found changed by somebody else."""
+        """The foreign change to hafw's tables that the last `verify` found; empty if none."""
         self.foreign: tuple[str, ...] = ()
-        """Other people's base chains, as the last load or `verify` found them."""
+        """The base chains that are not hafw's, as the last load or `verify` found them."""
         self.foreign_drops: tuple[str, ...] = ()
-        """Those of them that can drop what the policy accepts."""
+        """The foreign chains that can drop what the policy accepts."""
 
     @property
     def loading(self) -> bool:
+        """True while a policy is being loaded or restored."""
         return self._load_lock.locked()
 
     @property
     def in_force(self) -> bool:
-        """The kernel has our tables: a policy that hafw loaded, all of it or nothing."""
+        """True if the kernel has hafw's tables, which always hold a complete policy."""
         return self._present
 
     @property
     def least_packets(self) -> int | None:
-        """The fewest after which a rule or a classifier of the loaded policy may have a flow
-        handed off; None if none says."""
+        """The smallest packet count after which the loaded policy may hand a flow off, or None."""
         return (self.record.least_packets or None) if self.record else None
 
     @property
@@ -164,14 +176,17 @@ class PolicyKeeper:
         return (self.record.flows_stay or {}) if self.record else {}
 
     def classifiers(self) -> tuple[Order, ...] | None:
-        """Those that the loaded policy asks; None if it is not known what is loaded."""
+        """Return the classifiers of the loaded policy; None if it is not known what is loaded."""
         return (self.record.classifiers or ()) if self.record else None
 
     @property
     def wanted_file(self) -> Path:
-        """What to load at start, or after somebody removed the tables: what was in force last,
-        else the configured file. A hafwd that is restarted does not go back to another policy by
-        itself, not even if the file was removed meanwhile and the kernel still has it."""
+        """The file to load at the start, or after somebody removed the tables.
+
+        It is the one that was last in force, or else the configured one. A restarted hafwd never
+        changes to another policy by itself, not even if the file is gone while the kernel still
+        has its rules.
+        """
         if self._present or self._current.exists() or self._current == self._generation_file:
             return self._current
         return self.configured
@@ -183,7 +198,9 @@ class PolicyKeeper:
             self._current = self._generation_file = file
 
     def up_to_date(self) -> bool:
-        """The loaded policy is what the files say now."""
+        """Return True if a policy is in force and its files have not changed since it was
+        loaded.
+        """
         record = self.record
         return (
             self.in_force
@@ -193,7 +210,9 @@ class PolicyKeeper:
         )
 
     def check_present(self) -> bool:
-        """See whether the tables are still there; False if they vanished since the last look."""
+        """Check whether hafw's tables are in the kernel; return False only if they just
+        vanished.
+        """
         was = self._present
         self._refresh_present()
         if was and not self._present:
@@ -202,9 +221,11 @@ class PolicyKeeper:
         return True
 
     async def verify(self, *, if_changed: bool = False) -> None:
-        """Compare what the kernel has with what was loaded; `drift` says what it found. Only a
-        comparison that was made counts: a worker that could not run says nothing.
-        `if_changed`: not if nftables has had no transaction since all was found right."""
+        """Compare the kernel's tables with what was loaded, and store any difference in `drift`.
+
+        If the worker cannot run, `drift` stays as it is. With `if_changed` the comparison is
+        skipped if nftables has had no transaction since the last clean one.
+        """
         if self.loading or not self._present:
             return
         loads, transaction = self.loads, None
@@ -225,7 +246,7 @@ class PolicyKeeper:
             self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
 
     def failed_file_changed(self) -> bool:
-        """The file that failed to load is another one by now: worth another try."""
+        """Return True if the file that failed to load has changed since, and is worth a retry."""
         failure = self._failure
         return failure is not None and self._source_hash(Path(failure.file)) != failure.source
 
@@ -236,14 +257,15 @@ class PolicyKeeper:
 
     @property
     def only_checked(self) -> bool:
-        """Nobody wanted the file that failed to be loaded: `check` found it so."""
+        """True if the current failure was found by `check`, and not by an attempt to load."""
         return self._failure is not None and not self._failure.wanted
 
     async def load(self, file: Path | None = None, *, by_hand: bool = False) -> PolicyRecord:
-        """Load `file` (default: the configured one), all or nothing. Raises RefusedError.
+        """Load `file`, or else the configured one, completely or not at all. Raises RefusedError.
 
-        A failure is remembered (`failed_file`), because what should be in force is not; but not
-        that of a command given `by_hand` over a policy in force: it was answered, and is over.
+        A failure is remembered in `failed_file`, because what should be in force is not. The
+        exception is a load `by_hand` over a policy in force: the operator got the error, and that
+        ends it.
         """
         try:
             async with asyncio.timeout(TURN_S_MAX if by_hand else 0.0):
@@ -256,8 +278,10 @@ class PolicyKeeper:
             self._load_lock.release()
 
     async def prepare(self, file: Path) -> PolicyResult:
-        """Compile `file` and have the kernel try it, so that its load is quick. Raises
-        RefusedError."""
+        """Compile a file and have the kernel test it, so that loading it later is quick.
+
+        Raises RefusedError.
+        """
         async with self._prepare_lock:
             result = await self._run_worker(
                 file, "--check", f"--staged={self._staged_file(self._source_hash(file))}"
@@ -265,7 +289,9 @@ class PolicyKeeper:
         return self._require_ok(result)
 
     async def pack(self, file: Path) -> str:
-        """Bring `file` with all that it names into the store; its name there. RefusedError."""
+        """Store a policy with all files that it names; return the pack's name. Raises
+        RefusedError.
+        """
         return self._require_ok(await self._run_worker(file, "--pack")).hash
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
@@ -279,6 +305,7 @@ class PolicyKeeper:
             )
 
     def _require_ok(self, result: WorkerResult) -> PolicyResult:
+        """Return the worker's report, or count a failure and raise RefusedError if it failed."""
         report = parse_result(result.stdout)
         if report is None or not report.ok:
             self.failures += 1
@@ -286,7 +313,10 @@ class PolicyKeeper:
         return report
 
     async def ensure(self, file: Path) -> bool:
-        """Load `file` when it is its turn; False if it is in force already. RefusedError."""
+        """Load a file once no other load runs; return False if it was in force already.
+
+        Raises RefusedError.
+        """
         async with self._load_lock:
             there = self.record is not None and self.record.file == str(file)
             if there and self.up_to_date() and not self.drift:
@@ -297,7 +327,10 @@ class PolicyKeeper:
 
     @asynccontextmanager
     async def own_change(self, *, heavy: bool) -> AsyncIterator[None]:
-        """What the kernel tells of meanwhile is no reason to compare all rules."""
+        """Mark the block as hafwd's own change to nftables, which needs no verification.
+
+        With `heavy`, leases are kept long meanwhile.
+        """
         async with self._heavy.piece() if heavy else nullcontext():
             self.changing = True
             try:
@@ -306,9 +339,12 @@ class PolicyKeeper:
                 self.changing = False
 
     async def restore(self) -> bool:
-        """Give the kernel once more what it was given last: no file is read, nothing compiled.
-        False if that is not known any more, or refused. After a load that is going on: if that
-        brings a policy, nothing is left to do."""
+        """Send the last loaded ruleset to the kernel again, without reading or compiling the
+        policy.
+
+        Return False if that ruleset is not available or is refused. A running load finishes first,
+        and if it brings a policy, nothing is left to do.
+        """
         async with self._load_lock:
             if self._present and not self.drift:
                 return True
@@ -322,17 +358,16 @@ class PolicyKeeper:
                     await asyncio.to_thread(send_ruleset, batch)
             except KernelError:
                 return False
-            self._present = (
-                True  # If somebody flushes them again, that is for `check_present` to find.
-            )
+            self._present = True  # `check_present` notices if they are flushed again.
             self.drift = ""
             self._current = Path(self.record.file)
             self._save_record(self.record)
             return True
 
     async def check(self) -> None:
-        """Whether the file in force could be loaded as it is now. Else it is a failure, though
-        nobody wants it loaded yet: after the next start of the machine there would be no policy.
+        """Test whether the file in force would still load, and record a failure if it would not.
+
+        Nobody wants it loaded yet, but after the next boot there would be no policy.
         """
         file = self._current
         source = self._source_hash(file)
@@ -342,7 +377,9 @@ class PolicyKeeper:
             self._failure = _Failure(str(file), error, source, wanted=False) if error else None
 
     def facts(self) -> PolicyFacts:
-        """For `status`: the kernel is asked now, because the last look may be a moment old."""
+        """Return the policy's state for the status, asking the kernel whether its tables exist
+        now.
+        """
         record, failure = self.record, self._failure
         try:
             present = self._in_kernel()
@@ -370,6 +407,7 @@ class PolicyKeeper:
         )
 
     async def _load(self, file: Path, *, by_hand: bool) -> PolicyRecord:
+        """Run the worker that loads a file, and record the result. Raises RefusedError."""
         source = self._source_hash(file)
         result = await self._run_worker(file, f"--staged={self._staged_file(source)}")
         report = parse_result(result.stdout)
@@ -382,9 +420,7 @@ class PolicyKeeper:
             error = "it was loaded, but its tables are not in the kernel now"
         if error or report is None:
             self.failures += 1
-            self._present = (
-                self._present or was
-            )  # That they are gone is for `check_present` to find.
+            self._present = self._present or was  # `check_present` reports if they are gone.
             if not (by_hand and self._present):
                 self._failure = _Failure(str(file), error, source)
             raise RefusedError(f"policy not loaded: {error}")
@@ -410,6 +446,7 @@ class PolicyKeeper:
         return msgspec.structs.replace(record, warnings=report.warnings)
 
     async def _run_worker(self, file: Path, *options: str) -> WorkerResult:
+        """Run the policy worker on a file with these options, and keep leases long meanwhile."""
         async with self._heavy.piece():
             return await run_worker(
                 [*self._command, "--policy", str(file), *options],
@@ -418,32 +455,37 @@ class PolicyKeeper:
             )
 
     def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
-        """With the next generation, loaded now."""
+        """Count a load, and store its record with the next local generation number and the
+        time.
+        """
         self.loads += 1
         self.record = msgspec.structs.replace(
             loaded,
             generation=loaded.generation + 1,
             loaded_at=datetime.now(UTC).isoformat(timespec="seconds"),
         )
-        with suppress(StateError):  # A full /run: what is loaded is in force all the same.
+        with suppress(StateError):  # With a full /run the policy is in force all the same.
             write_atomically(
                 _record_file(self._paths), msgspec.json.encode(self.record), mode=0o600
             )
         return self.record
 
     def _refresh_present(self) -> None:
-        with suppress(KernelError):  # Not an answer: what was seen last stands, the next is soon.
+        """Ask the kernel whether hafw's tables exist; keep the last answer if that fails."""
+        with suppress(KernelError):  # The next check follows soon.
             self._present = self._in_kernel()
 
     def _staged_file(self, source: str) -> Path:
+        """Return the path of the precompiled ruleset for a source hash."""
         return self._paths.staged / f"{source}.tried"
 
     def _source_hash(self, file: Path) -> str:
+        """Return a hash of a policy's files, cluster.yaml and the compiler's source code."""
         return hash_of_files(file, self.config_file, seed=_compiler_hash())
 
 
 def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:
-    """Of the files that the policy names, too."""
+    """Return a SHA-256 over a policy file, all files that it names or includes, and `more`."""
     digest = hashlib.sha256(seed)
     parts = [policy, *more]
     for part in parts:

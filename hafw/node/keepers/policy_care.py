@@ -1,16 +1,16 @@
-"""When a policy is loaded, put back and compared: the task of hafwd beside `PolicyKeeper`. Shell.
+"""Decide when the policy is loaded, restored and verified. Shell.
 
 =============================== ==================================================================
-what happens                    then
+event                           reaction
 =============================== ==================================================================
-start, SIGHUP                   the file is loaded, unless the kernel has it already
-our tables are gone             forwarding off; what was loaded last goes back as it was, whatever
-                                its file says by now; if that would be refused, it is said
-somebody changed our tables     the same, once a comparison has said so, if `repair_tables`
-no policy in force              both are tried again, the file at once when it changes
+start, SIGHUP                   load the file, unless the kernel has it already
+hafw's tables are gone          switch forwarding off and restore the last ruleset, whatever its
+                                file says by now; report it if that file would be refused
+somebody changed hafw's tables  restore the ruleset after a comparison, if `repair_tables`
+no policy is in force           retry restoring and loading; load at once when the file changes
 =============================== ==================================================================
 
-The kernel tells of a change at once (`hafw.kernel.events`); a look each second is the net below.
+The kernel reports a change at once (`hafw.kernel.events`). A check on every tick is the fallback.
 """
 
 from __future__ import annotations
@@ -36,18 +36,23 @@ from hafw.node.runtime.component import (
 )
 
 RETRY_S = 10.0
-"""Without a policy in force, loading is tried again after this long, and in any case as soon as
-the file that failed has changed. Also between two repairs of changed tables."""
+"""The time between attempts to load while no policy is in force, and between two repairs of
+changed tables. A file that failed is also retried as soon as it changes.
+"""
 VERIFY_S = 60.0
-"""Between two comparisons of what the kernel has with what was loaded."""
+"""How often the kernel's tables are compared with what was loaded."""
 SETTLE_S = 1.0
-"""After a change by somebody else, until it is compared: he may not be done."""
+"""The delay from a foreign change to the comparison, because more changes may follow."""
 
 Load = Callable[[Path], Awaitable[bool]]
 
 
 class PolicyCare(Reconciler):
-    """`decide` is called whenever a policy may have come into force or gone."""
+    """The component that loads the policy at start and on SIGHUP, and undoes foreign changes.
+
+    `decide` is called whenever a policy may have come into force or gone. `reload_by` chooses the
+    file that SIGHUP loads; the default is the configured one.
+    """
 
     gateway_only = True
 
@@ -72,19 +77,19 @@ class PolicyCare(Reconciler):
         self._reload = self._load_again = False
         self._reloaded: Callable[[], None] = lambda: None
         self._check_file = False
-        """What is in force came back without a look at its file."""
+        """True if the policy was restored without checking that its file still loads."""
         self._author = ""
-        """Who changed our tables last, as the kernel names him."""
+        """The process that last changed hafw's tables, as the kernel names it."""
         self._tried = self._repaired = float("-inf")
         self._verify_at = 0.0
 
     def reload(self, then: Callable[[], None]) -> None:
-        """Load the configured policy file again, and call `then`, whatever came of it."""
+        """Request a reload of the policy, and call `then` when it has succeeded or failed."""
         self._reload, self._reloaded = True, then
         self.wake()
 
     def load_again(self) -> None:
-        """What is in force, from its file."""
+        """Request that the policy in force is loaded again from its file."""
         self._load_again = True
         self.wake()
 
@@ -134,6 +139,9 @@ class PolicyCare(Reconciler):
         self._verify_at = time.monotonic() + (VERIFY_S if self._policy.loads else 0.0)
 
     async def _check(self) -> None:
+        """Restore vanished tables, then carry out the most urgent load or comparison that is
+        due.
+        """
         policy, now = self._policy, time.monotonic()
         if not policy.check_present():
             self._stop_forwarding()
@@ -145,7 +153,7 @@ class PolicyCare(Reconciler):
         if self._reload:
             self._reload = False
             await self._reload_by(self._load)
-            if not self._reload:  # Else again, at once.
+            if not self._reload:  # Otherwise another SIGHUP came meanwhile.
                 self._reloaded()
         elif self._load_again:
             self._load_again = False
@@ -165,21 +173,23 @@ class PolicyCare(Reconciler):
                     await policy.check()
 
     def _stop_forwarding(self) -> None:
-        # The NAT hooks are gone as well: what is forwarded now leaves untranslated.
+        """Switch forwarding off because hafw's tables are gone, and allow an immediate reload."""
+        # The NAT hooks are gone as well, so forwarded packets would leave untranslated.
         self._forwarding.enforce(False)
         self._record_repair(
             "removed hafw's nftables tables; not forwarded until they were loaded again"
         )
-        # Not decided until it was tried: a leased stopped now would move the group.
+        # Stay undecided until a load was tried: stopping leased now would move the group.
         self._policy.decided = False
         self._tried = float("-inf")
 
     def _announce_checked(self) -> None:
+        """Mark the policy's state as known, and call `decide`."""
         self._policy.decided = True
         self._decide()
 
     async def _repair(self) -> None:
-        """Once: if the next comparison finds the same, a person has to look."""
+        """Restore or reload the policy once, after somebody changed its tables."""
         self._repaired = time.monotonic()
         self._record_repair(
             f"changed hafw's nftables tables; they were loaded again ({self._policy.drift})"
@@ -188,17 +198,20 @@ class PolicyCare(Reconciler):
             await self._load(self._policy.wanted_file)
 
     def _record_repair(self, what: str) -> None:
+        """Raise a warning, and log, that somebody has changed or removed hafw's tables."""
         who = f"somebody, {self._author}," if self._author else "somebody"
         if times := self._repair_log.add("policy", f"{who} {what}", now=time.monotonic()):
             self._log.error("policy_tables_changed", what=what, by=self._author, times=times)
 
     async def _restore(self) -> bool:
+        """Send the last loaded ruleset to the kernel again; return True if it is in force."""
         restored = await self._policy.restore()
         if restored:
             self._log.info("policy_put_back")
         return restored
 
     async def _load(self, file: Path) -> bool:
+        """Load a policy file and log the result; return True on success."""
         self._tried = time.monotonic()
         try:
             record = await self._policy.load(file)

@@ -1,7 +1,7 @@
-"""Everything outside itself that hafwd starts or asks, in one table.
+"""The programs that hafwd starts and the kernel functions that it calls, in one table.
 
-The table exists so that hafwd can be tried as a whole with other programs in its place; each
-entry's default is the real thing. Imports are late: forwarding is shut before they begin.
+With the table, a test can run the whole of hafwd with stand-ins. The imports are inside the
+functions, so that forwarding is switched off before the slow ones begin.
 """
 
 from __future__ import annotations
@@ -23,32 +23,39 @@ if TYPE_CHECKING:
 
 
 class Parts(msgspec.Struct, frozen=True):
-    """`children`, `setup` and `policy` are command lines without ``--node N --config FILE``."""
+    """The external programs and kernel functions that hafwd depends on, which tests can replace.
+
+    `children`, `setup` and `policy` are command lines without ``--node N --config FILE``.
+    """
 
     children: Mapping[str, tuple[str, ...]]
-    """By daemon: leased, syncd, raftd."""
+    """The command of each main daemon: leased, syncd and raftd."""
     setup: tuple[str, ...]
     policy: tuple[str, ...]
     missing_features: Callable[[ClusterConfig, str], list[str]]
-    """What this kernel and process lack for that node."""
+    """Returns what the kernel and this process lack to run the node."""
     check_node: Callable[[ClusterConfig, str, bool], tuple[list[str], list[Condition]]]
-    """What is wrong with devices, gate and sysctls, and what with the system's interfaces; called
-    in a thread. True: the gate is to pass always (a drill)."""
+    """Returns the faults of devices, gate and sysctls, and those of the system's interfaces. It is
+    called in a thread. The flag is True if the gate is to pass everything, for a drill.
+    """
     policy_in_kernel: Callable[[], bool]
-    """Whether our tables are loaded. Raises KernelError."""
+    """Returns whether hafw's tables are loaded. Raises KernelError."""
     set_forwarding: Callable[[bool, Sequence[str]], list[str]]
-    """On or off, and the devices that take part; returns the settings that said otherwise. Raises
-    KernelError."""
+    """Switches forwarding on or off for these devices, and returns the sysctls that it had to
+    change. Raises KernelError.
+    """
     dead_ends: Callable[[ClusterConfig, str], Sequence[DeadEnd]]
-    """Others' chains that let no new flow through that node, or no heartbeat in; called in a
-    thread. Raises KernelError."""
+    """Returns the foreign chains that drop all new flows, or heartbeats. It is called in a thread,
+    and raises KernelError.
+    """
     watch_node: Callable[[ClusterConfig, str], Callable[[], bool]] = lambda *_: lambda: True
-    """Called in a thread before `check_node`. What it returns says whether that may find anything
-    new by now."""
+    """Called in a thread before `check_node`. It returns a function that tells whether another
+    check could find something new.
+    """
 
 
 def real_parts() -> Parts:
-    """Raises StateError if a console script is missing."""
+    """Return hafwd's real programs and kernel functions. Raises StateError if one is missing."""
     return Parts(
         children={
             "leased": (_script("hafw-leased"),),
@@ -67,7 +74,7 @@ def real_parts() -> Parts:
 
 
 def _script(name: str) -> str:
-    """The console script of the environment that hafwd itself runs in, else that of PATH."""
+    """Return the path of a console script, from hafwd's own environment or else from PATH."""
     beside = Path(sys.executable).parent / name
     if beside.exists():
         return str(beside)
@@ -78,6 +85,7 @@ def _script(name: str) -> str:
 
 
 def _missing_features(config: ClusterConfig, node: str) -> list[str]:
+    """Return the kernel features that a node needs and this machine lacks."""
     from hafw.kernel.features import missing_features
     from hafw.node.machine.interfaces import uses_ipv6
 
@@ -87,36 +95,44 @@ def _missing_features(config: ClusterConfig, node: str) -> list[str]:
 def _check_node(
     config: ClusterConfig, node: str, gate_always_pass: bool
 ) -> tuple[list[str], list[Condition]]:
+    """Return the faults of a node's devices that hafw can repair, and those that it cannot."""
     from hafw.node.machine.setup import inspect_node
 
     return inspect_node(config, node, gate_always_pass=gate_always_pass)
 
 
 def _watch_node(config: ClusterConfig, node: str) -> Callable[[], bool]:
+    """Return a function that tells whether the node's gate or sysctls have changed since now."""
     from hafw.node.machine.signs import Signs
 
     return Signs(config, node).changed
 
 
 def policy_in_kernel() -> bool:
-    """All our tables, in the calling thread's network namespace. Raises KernelError."""
+    """Return True if all of hafw's nftables tables are loaded. Raises KernelError."""
     from hafw.kernel.nft_tables import own_tables_exist
 
     return own_tables_exist()
 
 
 def _policy_probe() -> Callable[[], bool]:
-    """As `policy_in_kernel`, for a loop that must not wait for the end of a load."""
+    """Return a function like `policy_in_kernel` that keeps its socket open.
+
+    hafwd's event loop needs that, because it must not wait for the end of a load.
+    """
     from hafw.kernel.nft_tables import asking_socket, own_tables_exist
 
     try:
         netlink = asking_socket()
     except OSError:
-        return policy_in_kernel  # It has the words for that.
+        return policy_in_kernel  # This one raises a KernelError that explains the failure.
     return lambda: own_tables_exist(netlink)
 
 
 def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
+    """Switch forwarding on for these devices, or off; return the sysctls that had to be
+    changed.
+    """
     from hafw.kernel import sysctl
 
     return sysctl.enable_forwarding(devices) if on else sysctl.disable_forwarding()

@@ -1,14 +1,13 @@
-"""Between leased, which knows nothing of Raft, and raftd, which must not reach leased. hafwd's.
+"""Relay between hafw-leased, which knows nothing of Raft, and hafw-raftd, which must not reach it.
 
-Up: the groups that this node has taken, and why it thinks so. Each look compares the two; a take
-that the history does not have is reported by the node that took it, and again with the next look
-until a majority has it. Without a Raft leader nothing is lost but takes of one holder that another
-follows before there is one again.
+Towards Raft, a node reports the groups that it has taken over, and the probable reason. A takeover
+that the history lacks is proposed again at each poll, until a majority has it. While there is no
+Raft leader, only those takeovers are lost that another one follows before there is a leader again.
 
-Down: what was agreed on that ranks candidates, when it is news, and in a file for the next leased;
-the moves that follow from it (`hafw.node.keepers.mover`), which only the holder makes; and the
-next step of the voter set (`hafw.node.keepers.voters`), which hafwd beside the Raft leader asks
-for.
+Towards hafw-leased, a node passes on the agreed state that ranks the candidates, whenever it
+changes, and saves it in a file for the next hafw-leased. The holder also makes the moves that
+follow from that state (`hafw.node.keepers.mover`). The Raft leader's hafwd requests the next
+change of the voter set (`hafw.node.keepers.voters`).
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _state_of = lru_cache(maxsize=1)(decode_state)
 def unrecorded(
     config: ClusterConfig, leased: LeasedStatus, raft: RaftStatus, *, now_s: float | None = None
 ) -> list[RecordMove]:
-    """The takes of this node that the history lacks; none while Raft is read-only."""
+    """Return Raft commands for this node's takeovers that the history lacks; none if read-only."""
     if raft.read_only:
         return []
     state = _state_of(raft.state)
@@ -67,7 +66,7 @@ def unrecorded(
 
 
 def _takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
-    """A guess from what leased hears now; a planned move is reported by who asked for it."""
+    """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
     if from_id == 0:
         return "nobody is known to have held it before"
     if from_id == leased.node_id:
@@ -89,7 +88,7 @@ def planned_move(
     why: str,
     now_s: float | None = None,
 ) -> RecordMove:
-    """A hand-over that was asked for, by a person or by what was agreed on, and that was done."""
+    """Return the Raft command that records a completed planned move in the history."""
     earlier = [m for m in state.history if m.group == group and m.epoch < reply.epoch]
     from_id = max(earlier, key=lambda m: m.epoch).to_id if earlier else 0
     at_s = time.time() if now_s is None else now_s
@@ -106,7 +105,7 @@ def newly_damped(
     *,
     now_s: float | None = None,
 ) -> list[RecordDamped]:
-    """What the holder's leased has counted since it damped the nodes of `before`."""
+    """Return Raft commands for the nodes damped since `before`, in the groups held here."""
     known = {(at.group, at.node_id): at.losses for at in before}
     names = {group.index: name for name, group in config.groups.items()}
     held = {group.group for group in leased.groups if group.active}
@@ -119,7 +118,7 @@ def newly_damped(
 
 
 class RaftRelay(Component):
-    """Of one node."""
+    """The component that passes state between hafw-leased and Raft, and makes automatic moves."""
 
     def __init__(
         self,
@@ -142,12 +141,12 @@ class RaftRelay(Component):
         self.moved = self.refused = 0
 
     async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
-        """Both answered just now."""
+        """Record takeovers in Raft, send hafw-leased the agreed state, and start due changes."""
         inputs = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
         takes = [] if inputs == self._recorded else unrecorded(self._config, leased, raft)
         self._recorded = None if takes else inputs
         for taken in takes:
-            await self._raft.propose_async(taken)  # Refused or lost: the next look.
+            await self._raft.propose_async(taken)  # If this fails, the next poll retries.
         if not raft.read_only and leased.damped != self._damped:
             for damped in newly_damped(self._config, leased, self._damped):
                 await self._raft.propose_async(damped)
@@ -179,6 +178,7 @@ class RaftRelay(Component):
         return {"moves_made": self.moved, "moves_refused": self.refused}
 
     async def _change_voters(self, leased: LeasedStatus, state: State, *, leads: bool) -> None:
+        """Ask hafw-leased for the next change of the voter set, if one is due."""
         request = self._voters.observe(leased, state, leads=leads, now=time.monotonic())
         if request is None:
             return
@@ -187,7 +187,7 @@ class RaftRelay(Component):
         self._log.info("voters_asked", id=request.id, members=request.members, reason=reason)
 
     def _save_placement(self, standing: Standing) -> None:
-        """In the file, also if somebody removed that."""
+        """Write the agreed ranking to its file, if it has changed or the file is missing."""
         if standing == self._written and self._file.exists():
             return
         try:
@@ -198,6 +198,7 @@ class RaftRelay(Component):
             self._written, self._file_error = standing, ""
 
     async def _move(self, wish: Wish, state: State) -> None:
+        """Ask hafw-leased to hand a group over, and record the result."""
         if wish.target not in self._config.nodes:  # Any member can write names into the state.
             reason = f"{wish.target} is not in this node's cluster.yaml"
             self.mover.refused(wish.group, reason, now=time.monotonic())

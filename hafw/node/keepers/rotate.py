@@ -1,7 +1,7 @@
-"""One step of a key rotation on one node: read, decide, write, and see that syncd took it.
+"""Carry out one step of a key rotation on one node, and wait until hafw-syncd uses it. Shell.
 
-The decisions are in `hafw.node.keepers.rotation`. A step changes one file, in one rename; so
-whatever is interrupted, the next `hafwctl key show` tells where this node stands. Shell.
+`hafw.node.keepers.rotation` makes the decisions. A step changes one file by one rename, so after
+any interruption `hafwctl key show` tells where the node stands.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from hafw.paths import NodePaths
 Step = Literal["begin", "accept", "switch", "finish", "abort"]
 TAKEN_S_MAX = 5.0
 SAID_S = 0.15
-"""The peers have heard it in a beacon by then, so that the next step can follow at once."""
+"""The time for a beacon to tell the peers of new keys, so that the next step can follow at
+once.
+"""
 
 
 def rotate(
@@ -38,34 +40,37 @@ def rotate(
     source: Path | None = None,
     without: Collection[str] = (),
 ) -> Keyring:
-    """Do the step on this node; the keyring that its syncd uses now.
+    """Carry out one step of a sync key rotation on this node, and return the new keyring.
 
-    `source` is the folder of another node's keys, for ``accept``. Raises RefusedError (nothing
-    was changed) or StateError.
+    `source` is the directory with another node's keys, for ``accept``. Raises RefusedError if
+    nothing was changed, or StateError.
     """
-    with _alone(paths):
+    with _locked(paths):
         ring = read_keyring(paths.sync_key)
         new = _decide(paths, ring, step, source, without)
         try:
             write_key(paths.sync_key, encode_keyring(new), force=True)
         except OSError as error:
             raise StateError(f"cannot write {paths.sync_key}: {error.strerror}") from None
-        _tell_syncd(paths, new)
+        _reload_syncd(paths, new)
     return new
 
 
 def _decide(
     paths: NodePaths, ring: Keyring, step: Step, source: Path | None, without: Collection[str]
 ) -> Keyring:
+    """Return the keyring after a step, given the peers' keys. Raises RefusedError if it is
+    unsafe.
+    """
     if step == "begin":
         made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        # Without syncd nobody is heard: two that begin so are told at their `switch`.
-        said = syncd_status(paths)
-        peers = [] if said is None else rotation.peers_of(said)
+        # Without syncd no peer is known. Two nodes that begin like this find out at `switch`.
+        known = syncd_status(paths)
+        peers = [] if known is None else rotation.peers_of(known)
         return rotation.begin(ring, os.urandom(KEY_BYTES), made, peers, node=paths.node)
     if step == "accept":
         assert source is not None, "the command requires it"
-        return rotation.accept(ring, _brought(source / paths.sync_key.name), node=paths.node)
+        return rotation.accept(ring, _read_copy(source / paths.sync_key.name), node=paths.node)
     status = syncd_status(paths)
     if status is None:
         raise RefusedError(
@@ -89,26 +94,28 @@ def _decide(
             assert_never(step)
 
 
-def _brought(file: Path) -> Keyring:
-    """The copy of another node's key file."""
+def _read_copy(file: Path) -> Keyring:
+    """Read the copy of another node's key file. Raises RefusedError if it does not exist."""
     if not file.exists():
         raise RefusedError(
-            f"{file} does not exist: --from names a folder with a copy of another gateway's "
+            f"{file} does not exist: --from names a directory with a copy of another gateway's "
             f"{file.name}"
         )
     return read_keyring(file)
 
 
 def syncd_status(paths: NodePaths) -> SyncdStatus | None:
-    """None if syncd does not answer."""
+    """Return the status of the node's hafw-syncd, or None if it does not answer."""
     if running_pid(paths, "syncd") is None:
         return None
     status = LocalClient(paths).ask_syncd()
     return None if isinstance(status, Unavailable) else status
 
 
-def _tell_syncd(paths: NodePaths, ring: Keyring) -> None:
-    """By SIGHUP; returns when it uses them. A node whose syncd is down reads them at its start."""
+def _reload_syncd(paths: NodePaths, ring: Keyring) -> None:
+    """Make a running hafw-syncd reload its keys, and wait until it uses them. Raises
+    StateError.
+    """
     pid = running_pid(paths, "syncd")
     if pid is None:
         return
@@ -132,8 +139,8 @@ def _tell_syncd(paths: NodePaths, ring: Keyring) -> None:
 
 
 @contextmanager
-def _alone(paths: NodePaths) -> Iterator[None]:
-    """One command at a time changes the keys of a node."""
+def _locked(paths: NodePaths) -> Iterator[None]:
+    """Lock the node's key directory during the block. Raises RefusedError if it is locked."""
     try:
         fd = os.open(paths.etc, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:

@@ -1,10 +1,9 @@
-"""The voter set that is wanted and the one in force: which step is next, and what keeps it. Pure.
+"""Plan the steps from the voter set in force to the one that Raft has agreed on. Pure.
 
-Who is to vote is agreed on by Raft (`cluster.raft.state.Member.votes`). hafwd beside the Raft
-leader looks once a second and asks its leased for one step at a time; the lease core makes a step
-safe by itself (`cluster.lease.voters`), whoever asks and whatever Raft believes. A step is not
-asked for while it would leave fewer voters heard than a majority of the set to come, unless it was
-forced.
+Raft agrees on who is to vote (`cluster.raft.state.Member.votes`). The Raft leader's hafwd checks
+that once a second, and asks its hafw-leased for one step at a time. The lease core makes a step
+safe by itself (`cluster.lease.voters`), whoever asks and whatever Raft believes. Unless it was
+forced, a step is not requested while fewer than a majority of the next set would be reachable.
 """
 
 from __future__ import annotations
@@ -16,12 +15,14 @@ from hafw.conditions.model import sentences
 from hafw.messages import LeasedStatus, PeerStatus, VotersRequest
 
 SETTLED_S = 3.0
-"""A node is added once it has been heard in the set in force for so long: M and a second."""
+"""How long a node must have been reachable before it is added: the restart wait M plus a
+second.
+"""
 WAITING_ALARM_S = 10.0
 
 
 def wanted(leased: LeasedStatus, member: Member) -> bool | None:
-    """Whether the member is to be added (True) or taken out (False); None: neither."""
+    """Return True if a member is to be added to the voters, False if removed, None if neither."""
     if leased.voters is None or not member.votes:
         return None
     add = member.votes == "yes"
@@ -29,7 +30,7 @@ def wanted(leased: LeasedStatus, member: Member) -> bool | None:
 
 
 def change_problem(leased: LeasedStatus, member: Member, *, add: bool) -> str:
-    """Why the voter should not be added, or taken out, now; empty: it may."""
+    """Return why a member must not be added to the voters now, or removed; "" if it may be."""
     voters = leased.voters
     if voters is None:
         return "leased is of another release"
@@ -47,7 +48,7 @@ def change_problem(leased: LeasedStatus, member: Member, *, add: bool) -> str:
     if not members:
         return f"{member.name} is the last voter"
     heard, enough = _count_votes(leased, set(voters.members), 0)
-    if heard < enough:  # Once stored it could not be taken back: nothing forces it.
+    if heard < enough:  # A stored change cannot be taken back, so this is never forced.
         return (
             f"only {heard} of the {len(voters.members)} voters of set {voters.id} are heard and "
             f"vote, and {enough} are needed to change it"
@@ -66,7 +67,7 @@ def change_problem(leased: LeasedStatus, member: Member, *, add: bool) -> str:
 
 
 def spare_words(members: list[int]) -> str:
-    """What to know of a set of which nobody may be missing; empty: one may."""
+    """Return a warning if a voter set is too small to survive the loss of one voter, else ""."""
     if len(members) > 2:
         return ""
     if len(members) == 1:
@@ -75,7 +76,7 @@ def spare_words(members: list[int]) -> str:
 
 
 def change_words(leased: LeasedStatus | None, member: Member) -> str:
-    """What is under way for a member; empty: it stays what it is."""
+    """Describe the pending change of a member's voting state; return "" if there is none."""
     if leased is None or leased.voters is None:
         return ""
     follows = leased.voters_next
@@ -91,7 +92,9 @@ def change_words(leased: LeasedStatus | None, member: Member) -> str:
 
 
 class VoterKeeper:
-    """Of one node; asks only beside the Raft leader, so that as a rule one asks."""
+    """The planner of voter changes. Only the Raft leader's acts, so that normally one node
+    asks.
+    """
 
     def __init__(self) -> None:
         self._reachable_since: dict[int, float] = {}
@@ -100,7 +103,7 @@ class VoterKeeper:
     def observe(
         self, leased: LeasedStatus, state: State, *, leads: bool, now: float
     ) -> VotersRequest | None:
-        """The next step to ask leased for."""
+        """Return the next change of the voter set to request from hafw-leased, or None."""
         voters = leased.voters
         if voters is None or not voters.id or leased.two_node:
             return None
@@ -123,7 +126,7 @@ class VoterKeeper:
         self._waiting = {text: self._waiting.get(text, now) for text in waiting}
         if not found:
             return None
-        _, _, node = min(found)  # What leaves most to spare; added before taken out.
+        _, _, node = min(found)  # The step that leaves the most spare votes; additions first.
         return VotersRequest(voters.id + 1, sorted(set(voters.members) ^ {node}))
 
     def conditions(self, now: float) -> list[Condition]:
@@ -139,22 +142,27 @@ class VoterKeeper:
         return sentences(self.conditions(now))
 
     def _track_reachable(self, leased: LeasedStatus, now: float) -> None:
+        """Update since when each peer has been reachable without a break."""
         heard = {peer.node_id for peer in leased.peers if peer.alive and peer.era}
         self._reachable_since = {node: self._reachable_since.get(node, now) for node in heard}
 
     def _settled(self, leased: LeasedStatus, node: int, now: float) -> bool:
+        """Return True if a node has been up and reachable for long enough to become a voter."""
         if node == leased.node_id:
             return leased.now_ns >= leased.votes_from_ns
         return now - self._reachable_since.get(node, now) >= SETTLED_S
 
 
 def _peer(leased: LeasedStatus, node: int) -> PeerStatus | None:
+    """Return hafw-leased's status of the peer with this node id, or None."""
     return next((peer for peer in leased.peers if peer.node_id == node), None)
 
 
 def _count_votes(leased: LeasedStatus, members: set[int], newcomer: int) -> tuple[int, int]:
-    """How many of the members are heard and vote in the set in force, or will (`newcomer`), and a
-    majority of them."""
+    """Return how many of `members` are reachable and vote, and how many are a majority.
+
+    The node `newcomer` is counted as voting.
+    """
     number = 0 if leased.voters is None else leased.voters.id
     there = {
         peer.node_id

@@ -1,1 +1,1 @@
-"""Asking the daemons of this machine, and running workers for what would hold hafwd up."""
+"""The clients for the daemons of this machine, and hafwd's own API."""

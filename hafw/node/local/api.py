@@ -1,5 +1,7 @@
-"""What hafwd's API understands: msgpack of one request, a struct tagged by its class name, and one
-`Reply` back. `hafw.node.local.server` has the socket. Pure types.
+"""The requests and the reply of hafwd's API, and their msgpack encoding. Pure types.
+
+A request is a struct that is tagged by its class name, so these names are part of the protocol.
+`hafw.node.local.server` has the socket.
 """
 
 from __future__ import annotations
@@ -12,34 +14,41 @@ from hafw.errors import PeerError
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """Base: tagged by class name."""
+    """The base class of all requests to hafwd, which tags each with its class name."""
 
 
 class Ping(_Request, frozen=True):
-    """Answered with ``node`` and ``pid``."""
+    """A request to check that hafwd is alive. The result has ``node`` and ``pid``."""
 
 
 class Status(_Request, frozen=True):
-    """Answered with the tables of `hafw.node.status.rows`, gathered now."""
+    """A request for the node's current status. The result has the tables of `hafwctl status`."""
 
 
 class Metrics(_Request, frozen=True):
-    """Answered with ``page``: what the Prometheus endpoint answers."""
+    """A request for the metrics. The result's ``page`` is the text of the Prometheus endpoint."""
 
 
 class PolicyShow(_Request, frozen=True):
-    """Answered with the row of the table ``policy``."""
+    """A request for the state of the loaded policy. The result is the row of the table
+    ``policy``.
+    """
 
 
 class PolicyApply(_Request, frozen=True):
-    """Load the policy file (absolute path), all or nothing; empty: the configured one."""
+    """A request to load a policy file on this gateway only; an empty path means the configured
+    one.
+    """
 
     file: str
 
 
 class PolicyChange(_Request, frozen=True, omit_defaults=True):
-    """For all gateways but those `without`. Answered with ``done`` (facts by gateway), ``away``,
-    ``head`` and ``confirm_left_s``; or with ``alone``: why each must load it by itself."""
+    """A request to check, apply, confirm or roll back a policy on all gateways but `without`.
+
+    The result has ``done`` (facts by gateway), ``away``, ``head`` and ``confirm_left_s``. Or it
+    has ``alone``, which says why each gateway must load the policy by itself.
+    """
 
     verb: Literal["check", "apply", "confirm", "rollback"]
     user: str = "root"
@@ -52,18 +61,22 @@ class PolicyChange(_Request, frozen=True, omit_defaults=True):
 
 
 class SetChange(_Request, frozen=True):
-    """`file` has `hafw.policy.stored.spans.Lists`: they may be megabytes. Answered with ``errors``
-    by gateway (empty: done) and ``away``."""
+    """A request to change live lists on all gateways. The entries are in `file`, as they may be
+    many.
+
+    The file holds `hafw.policy.stored.spans.Lists`. The result has ``errors`` by gateway (empty
+    for success) and ``away``.
+    """
 
     file: str
 
 
 class LiveSets(_Request, frozen=True):
-    """Answered with ``sets``: the kernel's of all live lists."""
+    """A request for the names of the kernel's sets of all live lists. The result has ``sets``."""
 
 
 class Move(_Request, frozen=True, omit_defaults=True):
-    """`hafw.messages.MoveRequest` by names. `force`: asked of the target's hafwd."""
+    """A request to move a group to a target node. With `force`, send it to the target's hafwd."""
 
     group: str
     target: str
@@ -73,15 +86,24 @@ class Move(_Request, frozen=True, omit_defaults=True):
 
 
 class SyncVerify(_Request, frozen=True):
-    """Answered with ``groups``: a `hafw.messages.SyncVerdict` for each, with the group's name."""
+    """A request to compare the replicated flows with the holder's.
+
+    The result's ``groups`` has a `hafw.messages.SyncVerdict` for each group, with its name.
+    """
 
 
 class SyncResync(_Request, frozen=True):
-    """Answered with ``groups`` (names) that are fetched again, and ``refused`` (name: why not)."""
+    """A request to fetch all replicated flows again.
+
+    The result has the names of the ``groups`` that are fetched, and the reason for each that is
+    ``refused``.
+    """
 
 
 class DrillsChanged(_Request, frozen=True):
-    """Read `hafw.report.diary` anew. `ended`: a drill of the lab to note there, as JSON."""
+    """A request to read the drill log again. `ended` is a lab drill to add to it first, as
+    JSON.
+    """
 
     ended: bytes = b""
 
@@ -103,7 +125,7 @@ Request = (
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """`error` is empty if `ok`; one line for a person otherwise."""
+    """hafwd's answer to a request: a `result` if `ok`, else an `error` for a person to read."""
 
     ok: bool
     error: str = ""
@@ -116,11 +138,12 @@ _reply_decoder = msgspec.msgpack.Decoder(Reply)
 
 
 def encode(message: Request | Reply) -> bytes:
+    """Encode a request or a reply as msgpack."""
     return _encoder.encode(message)
 
 
 def decode_request(message: bytes) -> Request:
-    """Raises PeerError."""
+    """Decode a request to hafwd. Raises PeerError if it is malformed."""
     try:
         request: Request = _request_decoder.decode(message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -129,7 +152,7 @@ def decode_request(message: bytes) -> Request:
 
 
 def decode_reply(message: bytes) -> Reply:
-    """Raises PeerError."""
+    """Decode a reply of hafwd. Raises PeerError if it is malformed."""
     try:
         return _reply_decoder.decode(message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -1,10 +1,11 @@
-"""Asking hafw-leased and hafw-syncd over their Unix datagram sockets, and hafwd over its API.
+"""The clients for the Unix datagram sockets of hafw-leased and hafw-syncd, and for hafwd's API.
 
-Every question has a socket of its own, bound to a temporary path in the node's run folder, so
-that an answer that comes too late can never be taken for the answer to a later question. Only
-one whose answer has come is used again, by a client that `keeps` it.
-"Down" (nobody has the socket) and "silent" (it is there, but no answer came in time: hung or
-stopped) are different answers, and neither is an exception.
+Every request has its own socket, bound to a temporary path in the node's run directory, so that a
+late answer can never be taken for the answer to a later request. A client with `keeps` reuses a
+socket, but only after its answer has arrived.
+
+A daemon that does not answer is no exception, but an `Unavailable`: "down" if nobody has its
+socket, and "silent" if it hangs or is stopped.
 """
 
 from __future__ import annotations
@@ -54,22 +55,24 @@ from hafw.untrusted import sanitized
 ASK_S = 0.5
 """How long a status answer is waited for."""
 HAFWD_S = 1.5
-"""How long hafwd is waited for: it asks the others, each for `ASK_S`, at once."""
+"""How long hafwd is waited for. It asks the other daemons concurrently, each for `ASK_S`."""
 ALIVE_S = 10.0
-"""A request that may take longer is only made of a hafwd that says within this time that it is
-there."""
+"""Before a request with a longer timeout, hafwd must answer a ping within this time."""
 MOVE_MARGIN_S = 5.0
-"""Beyond `MoveRequest.wait_s`: the hand-over itself."""
+"""The time for the hand-over itself, in addition to `MoveRequest.wait_s`."""
 
 VERIFY_S = 120.0
-"""A verification walks through the whole table, twice if need be."""
+"""The timeout of a verification, which walks the whole conntrack table, possibly twice."""
 
 Answer = TypeVar("Answer")
 _numbers = itertools.count()
 
 
 class Unavailable(msgspec.Struct, frozen=True):
-    """No answer. `down`: no process has the socket. `silent`: it did not answer in time."""
+    """The result of a request that a daemon did not answer.
+
+    The state is "down" if no process has the socket, and "silent" if no answer came in time.
+    """
 
     state: Literal["down", "silent"]
     reason: str
@@ -78,14 +81,16 @@ class Unavailable(msgspec.Struct, frozen=True):
 def ask_hafwd(
     paths: NodePaths, request: Request, timeout_s: float = HAFWD_S
 ) -> Reply | Unavailable:
-    """One request to the hafwd of a node of this machine. Raises PeerError if what answers does
-    not speak its API."""
+    """Send one request to a node's hafwd on this machine, and wait for the reply.
+
+    Raises PeerError if the reply is malformed.
+    """
     pid = running_pid(paths, "hafwd")
     if pid is None:
         return Unavailable("down", f"hafwd is not running for {paths.node}")
     if _is_stopped(pid):
         return Unavailable("silent", "the process is stopped (SIGSTOP or a debugger)")
-    import zmq  # Who asks the other daemons alone does not need it.
+    import zmq  # Imported late: the other clients do not need it.
 
     context = zmq.Context()
     try:
@@ -108,63 +113,72 @@ def ask_hafwd(
 
 
 def _is_stopped(pid: int) -> bool:
+    """Return True if a process is stopped by a signal or a debugger."""
     state = process_state(pid)
     return state is not None and state[0] in "Tt"
 
 
 class LocalClient:
-    """Questions to the daemons of one node, blocking and for asyncio alike."""
+    """A client for one node's hafw-leased and hafw-syncd, with blocking and asyncio methods.
+
+    With `keeps`, the asyncio status requests reuse one socket until `close`.
+    """
 
     def __init__(self, paths: NodePaths, *, keeps: bool = False) -> None:
         self._paths, self._keeps = paths, keeps
-        self._kept: _Asking | None = None
+        self._kept: _RequestSocket | None = None
 
     def close(self) -> None:
-        """Of one that `keeps`."""
+        """Close the socket that is kept for reuse, if there is one."""
         if self._kept:
             self._kept.close()
 
     def ask_leased(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
+        """Return the status of hafw-leased."""
         return self._ask(self._leased_question(), timeout_s)
 
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
+        """Return the status of hafw-syncd."""
         return self._ask(self._syncd_question(), timeout_s)
 
     def ask_flow(self, key: FlowKey) -> FlowReply | Unavailable:
+        """Return what hafw-syncd knows about one flow."""
         return self._ask(self._to_syncd(FlowRequest(key), FlowReply), ASK_S)
 
     def move(self, request: MoveRequest) -> MoveReply | Unavailable:
-        """Ask leased for a planned hand-over; returns when it is done or refused."""
+        """Ask hafw-leased for a planned move, and wait until it is done or refused."""
         return self._ask(self._move_question(request), request.wait_s + MOVE_MARGIN_S)
 
     def ask_voters(self, request: VotersRequest) -> VotersReply | Unavailable:
-        """Ask leased to let another voter set follow."""
+        """Ask hafw-leased to change to another voter set."""
         question = _Question(
             "hafw-leased", self._paths.leased_socket, encode(request), decode_leased, VotersReply
         )
         return self._ask(question, ASK_S)
 
     def tell_standing(self, standing: Standing) -> bool:
-        """See `_tell`."""
+        """Send hafw-leased the agreed ranking of candidates; return False if that fails."""
         return self._tell(standing, self._paths.leased_socket)
 
     def tell_heavy_work(self, for_s: float) -> bool:
-        """See `_tell`."""
+        """Ask hafw-leased for long leases during `for_s`, or end that with 0; False if that
+        fails.
+        """
         return self._tell(HeavyWork(for_s), self._paths.leased_socket)
 
     def tell_blocked(self, reasons: Mapping[int, Condition | str]) -> bool:
-        """Tell hafw-leased why some groups cannot be forwarded. Return False if it is down."""
+        """Tell hafw-leased which groups this node must not carry; return False if that fails."""
         texts = {group: str(reason) for group, reason in reasons.items()}
         if typed := {group: at for group, at in reasons.items() if isinstance(at, Condition)}:
             self._tell(Blocked(texts, typed), self._paths.leased_socket)
         return self._tell(Blocked(texts), self._paths.leased_socket)
 
     def tell_weights(self, weights: Weights) -> bool:
-        """See `_tell`."""
+        """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
 
     def _tell(self, message: Standing | HeavyWork | Blocked | Weights, to: Path) -> bool:
-        """Without an answer; False if it is not there to hear it."""
+        """Send a daemon a message that gets no answer; return False if it cannot be sent."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:
             try:
                 telling.sendto(encode(message), str(to))
@@ -173,28 +187,37 @@ class LocalClient:
         return True
 
     def verify(self) -> VerifyReply | Unavailable:
-        """Ask syncd to compare; returns when it has."""
+        """Have hafw-syncd compare its replicas with the holders' flows, and wait for the
+        result.
+        """
         return self._ask(self._verify_question(), VERIFY_S)
 
     def resync(self) -> ResyncReply | Unavailable:
+        """Have hafw-syncd fetch all replicated flows again."""
         return self._ask(self._resync_question(), ASK_S)
 
     async def verify_async(self) -> VerifyReply | Unavailable:
+        """Do the same as `verify`, which compares replicas with the holders' flows, in asyncio."""
         return await self._ask_async(self._verify_question(), VERIFY_S)
 
     async def resync_async(self) -> ResyncReply | Unavailable:
+        """Have hafw-syncd fetch all replicated flows again, in asyncio."""
         return await self._ask_async(self._resync_question(), ASK_S)
 
     async def ask_leased_async(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
+        """Return the status of hafw-leased, in asyncio."""
         return await self._ask_async(self._leased_question(), timeout_s)
 
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
+        """Return the status of hafw-syncd, in asyncio."""
         return await self._ask_async(self._syncd_question(), timeout_s)
 
     async def move_async(self, request: MoveRequest) -> MoveReply | Unavailable:
+        """Ask hafw-leased for a planned move and wait for its result, in asyncio."""
         return await self._ask_async(self._move_question(request), request.wait_s + MOVE_MARGIN_S)
 
     def _leased_question(self) -> _Question[LeasedStatus]:
+        """Build a status request for hafw-leased."""
         return _Question(
             "hafw-leased",
             self._paths.leased_socket,
@@ -204,12 +227,15 @@ class LocalClient:
         )
 
     def _syncd_question(self) -> _Question[SyncdStatus]:
+        """Build a status request for hafw-syncd."""
         return self._to_syncd(StatusRequest(), SyncdStatus)
 
     def _verify_question(self) -> _Question[VerifyReply]:
+        """Build the request that hafw-syncd verifies its replicas."""
         return self._to_syncd(VerifyRequest(), VerifyReply)
 
     def _resync_question(self) -> _Question[ResyncReply]:
+        """Build the request that hafw-syncd fetches its replicas again."""
         return self._to_syncd(ResyncRequest(), ResyncReply)
 
     def _to_syncd(
@@ -217,19 +243,24 @@ class LocalClient:
         request: StatusRequest | VerifyRequest | ResyncRequest | FlowRequest,
         answer: type[Answer],
     ) -> _Question[Answer]:
+        """Build a request for hafw-syncd that expects an answer of the given type."""
         path = self._paths.syncd_socket
         return _Question("hafw-syncd", path, encode(request), decode_syncd, answer)
 
     def _move_question(self, request: MoveRequest) -> _Question[MoveReply]:
+        """Build a move request for hafw-leased."""
         return _Question(
             "hafw-leased", self._paths.leased_socket, encode(request), decode_leased, MoveReply
         )
 
     def _ask(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
+        """Send a request from a new socket, and block until its answer arrives or the time is
+        up.
+        """
         deadline = time.monotonic() + timeout_s
         if not question.address.exists():
             return question.down()
-        with _Asking(self._paths) as asking:
+        with _RequestSocket(self._paths) as asking:
             unavailable = asking.send(question)
             if unavailable is not None:
                 return unavailable
@@ -245,6 +276,7 @@ class LocalClient:
     async def _ask_async(
         self, question: _Question[Answer], timeout_s: float
     ) -> Answer | Unavailable:
+        """Send a request and await its answer, reusing the kept socket if there is one."""
         deadline, answer = time.monotonic() + timeout_s, None
         if not os.access(question.address, os.F_OK):
             return question.down()
@@ -252,7 +284,7 @@ class LocalClient:
         if asking and not os.access(asking.path, os.F_OK):
             asking.close()
             asking = None
-        asking = asking or _Asking(self._paths)
+        asking = asking or _RequestSocket(self._paths)
         try:
             if unavailable := asking.send(question):
                 return unavailable
@@ -270,8 +302,8 @@ class LocalClient:
 
 
 async def readable(asking: socket.socket, timeout_s: float) -> None:
-    """Or the time is up."""
-    import asyncio  # The one who waits so has it already.
+    """Wait until a socket is readable or the timeout has passed."""
+    import asyncio  # Imported late: blocking callers do not need it.
 
     loop, woken = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(asking.fileno(), woken.set)
@@ -284,7 +316,9 @@ async def readable(asking: socket.socket, timeout_s: float) -> None:
 
 
 class _Question(msgspec.Struct, Generic[Answer], frozen=True):
-    """One datagram to one daemon, and how its answer is known."""
+    """An encoded request for one daemon, with its address and the decoder and type of the
+    answer.
+    """
 
     daemon: str
     address: Path
@@ -293,7 +327,7 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
     kind: type[Answer]
 
     def decode(self, datagram: bytes) -> Answer | None:
-        """None for what is not the answer; it is then waited for until the time is up."""
+        """Decode a datagram; return None if it is not an answer of the expected type."""
         try:
             message = self.decoder(datagram)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -302,16 +336,18 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
         return sanitized(message) if isinstance(message, self.kind) else None
 
     def down(self) -> Unavailable:
+        """Return the result for a daemon that is not running."""
         return Unavailable("down", f"{self.daemon} is not running: nobody has {self.address}")
 
     def silent(self, timeout_s: float) -> Unavailable:
+        """Return the result for a daemon that did not answer in time."""
         return Unavailable(
             "silent", f"{self.daemon} has its socket open but did not answer in {timeout_s:g} s"
         )
 
 
-class _Asking:
-    """A datagram socket with an address to answer to, gone afterwards."""
+class _RequestSocket:
+    """A Unix datagram socket for requests, with a temporary path to which the daemon replies."""
 
     def __init__(self, paths: NodePaths) -> None:
         self.path = paths.run / f".ask-{os.getpid()}-{next(_numbers)}"
@@ -319,11 +355,12 @@ class _Asking:
         self.socket.setblocking(False)
 
     def send(self, question: _Question[Answer]) -> Unavailable | None:
+        """Bind the socket if necessary and send a request; return None, or why that failed."""
         try:
             if not self.socket.getsockname():
-                self.path.unlink(missing_ok=True)  # Of a killed process with this id.
+                self.path.unlink(missing_ok=True)  # Left by a killed process with this pid.
                 self.socket.bind(str(self.path))
-        except OSError as error:  # /run is full, or the folder went away.
+        except OSError as error:  # /run is full, or the directory is gone.
             return Unavailable("silent", f"cannot bind {self.path}: {error.strerror}")
         try:
             self.socket.sendto(question.datagram, str(question.address))
@@ -344,5 +381,6 @@ class _Asking:
         self.close()
 
     def close(self) -> None:
+        """Close the socket and remove its path."""
         self.socket.close()
         self.path.unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""Asking hafw-raftd: one connection a question. Shell.
+"""The client for hafw-raftd's Unix socket, with one connection per request. Shell.
 
-"Down", "silent" and answered as in `hafw.node.local.client`; blocking, and for asyncio,
-because nothing here may hold up hafwd's loop.
+As in `hafw.node.local.client`, a daemon that does not answer gives an `Unavailable`. There are
+blocking methods, and asyncio methods for hafwd, whose event loop must never block.
 """
 
 from __future__ import annotations
@@ -42,35 +42,47 @@ from hafw.node.local.raft_answers import accept_answer
 from hafw.paths import NodePaths
 
 PROPOSE_S = 3.0
-"""How long the cluster is waited for."""
+"""How long a proposal waits for the cluster to agree."""
 LEADER_S = 3.0
-"""How long Raft is waited for to have a leader again: an election takes 0.3 s, more when votes
-are split (`cluster.raft.log.ELECTION_S`), and a member that was cut off learns of it last."""
+"""How long a command waits for a new Raft leader. An election takes 0.3 s, or more if votes are
+split (`cluster.raft.log.ELECTION_S`), and a member that was cut off learns the result last.
+"""
 POLL_S = 0.1
 Answer = TypeVar("Answer")
-_TWICE = ClearLosses | DropVoter | SetGroup | SetMemberState | SetOrder | SetVotes | SetWeights
-"""What leaves, said twice, what it left the first time."""
+_IDEMPOTENT = (
+    ClearLosses | DropVoter | SetGroup | SetMemberState | SetOrder | SetVotes | SetWeights
+)
+"""The idempotent commands, which may be proposed again if their outcome is unknown."""
 
 
 class RaftClient:
+    """A client for one node's hafw-raftd: its status, the nodes' reports, and proposals."""
+
     def __init__(self, paths: NodePaths) -> None:
         self._path = paths.raftd_socket
 
     def status(self, timeout_s: float = ASK_S) -> RaftStatus | Unavailable:
+        """Return the status of hafw-raftd, which includes the agreed state."""
         return self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
 
     def reports(self, request: ReportsRequest) -> ReportsReply | Unavailable:
-        """Say this node's report, and hear those of the others."""
+        """Give hafw-raftd this node's report, if the request has one, and return the others'
+        reports.
+        """
         return self._ask(request, ReportsReply, ASK_S)
 
     def propose(self, command: Command) -> ProposeReply | Unavailable:
+        """Propose a command to Raft once, and wait for the outcome."""
         return self._ask(ProposeRequest(encode(command)), ProposeReply, PROPOSE_S)
 
     def agree(self, command: Command) -> ProposeReply | Unavailable:
-        """`propose`, and again for `LEADER_S` while Raft's leader changes: if nothing was changed,
-        or if that is not known, the command may be said twice, and nobody said another since."""
+        """Propose a command to Raft, and retry for `LEADER_S` while the leader changes.
+
+        A command whose outcome is unknown is repeated only if it is idempotent and nobody has
+        changed the state since.
+        """
         deadline = time.monotonic() + LEADER_S
-        before = self._agreed()
+        before = self._operator_state()
         known = True
         while True:
             answer = self.propose(command)
@@ -80,27 +92,34 @@ class RaftClient:
                 return answer
             if not answer.known:
                 known = False
-                done = self._done(before, command)
+                done = self._was_applied(before, command)
                 if done:
                     return ProposeReply(True)
-                again = done is False and isinstance(command, _TWICE)
+                again = done is False and isinstance(command, _IDEMPOTENT)
             else:
                 again = answer.again
             if not again or time.monotonic() >= deadline:
                 return msgspec.structs.replace(answer, known=known)
             time.sleep(POLL_S)
 
-    def _agreed(self) -> State | None:
-        """What operators agree on, as this raftd knows it; nobody else changes that."""
+    def _operator_state(self) -> State | None:
+        """Return Raft's state without the history and the damped nodes; None if raftd does not
+        answer.
+
+        Only operators change the part that is left.
+        """
         answer = self.status()
         if isinstance(answer, Unavailable):
             return None
         return msgspec.structs.replace(decode_state(answer.state), history=(), damped=())
 
-    def _done(self, before: State | None, command: Command) -> bool | None:
-        """Whether the command in doubt was carried out, as far as this raftd knows; None: somebody
-        else changed something meanwhile, or it cannot be told."""
-        now = self._agreed()
+    def _was_applied(self, before: State | None, command: Command) -> bool | None:
+        """Return whether a command with an unknown outcome was applied to the state `before`.
+
+        Return None if that cannot be told, for example because somebody else has changed the
+        state.
+        """
+        now = self._operator_state()
         if now is None or before is None:
             return None
         if now == before:
@@ -109,17 +128,21 @@ class RaftClient:
         return True if after == now and not refusal else None
 
     async def status_async(self) -> RaftStatus | Unavailable:
+        """Return the status of hafw-raftd, in asyncio."""
         return await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
 
     async def reports_async(self, request: ReportsRequest) -> ReportsReply | Unavailable:
+        """Exchange this node's report for those of the others, in asyncio."""
         return await self._ask_async(request, ReportsReply, ASK_S)
 
     async def propose_async(self, command: Command) -> ProposeReply | Unavailable:
+        """Propose a command to Raft once and await the outcome, in asyncio."""
         return await self._ask_async(ProposeRequest(encode(command)), ProposeReply, PROPOSE_S)
 
     def _ask(
         self, message: RaftMessage, kind: type[Answer], timeout_s: float
     ) -> Answer | Unavailable:
+        """Send hafw-raftd a request, and block until an answer of type `kind` or the timeout."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asking:
             asking.settimeout(timeout_s)
             if unavailable := self._send(asking, message):
@@ -129,6 +152,7 @@ class RaftClient:
     async def _ask_async(
         self, message: RaftMessage, kind: type[Answer], timeout_s: float
     ) -> Answer | Unavailable:
+        """Send hafw-raftd a request, and await an answer of type `kind` or the timeout."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as asking:
             if unavailable := self._send(asking, message):
                 return unavailable
@@ -136,6 +160,7 @@ class RaftClient:
             return _receive(asking, kind, timeout_s)
 
     def _send(self, asking: socket.socket, message: RaftMessage) -> Unavailable | None:
+        """Connect a socket to hafw-raftd and send a message; return None, or why that failed."""
         try:
             asking.connect(str(self._path))
             asking.send(encode_raft(message))
@@ -147,6 +172,7 @@ class RaftClient:
 
 
 def _receive(asking: socket.socket, kind: type[Answer], waited_s: float) -> Answer | Unavailable:
+    """Read and validate hafw-raftd's answer, or return why there is none of type `kind`."""
     try:
         answer = accept_answer(asking.recv(PACKET_BYTES_MAX))
     except OSError:

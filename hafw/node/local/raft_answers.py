@@ -31,7 +31,7 @@ def accept_answer(packet: bytes) -> RaftMessage:
 
 @lru_cache(maxsize=1)
 def _accept_state(packed: bytes) -> bytes:
-    """Return the same bytes if the state needs no correction. Raises ValueError."""
+    """Return Raft's encoded state with unsafe names and times corrected. Raises ValueError."""
     received = decode_state(packed)
     state = sanitized(received)
     members = {member.name for member in state.members}
@@ -68,4 +68,5 @@ def _name(name: str) -> str:
 
 
 def _time(at_s: float) -> float:
+    """Clamp a timestamp to the range that `datetime` can represent."""
     return min(max(at_s, 0.0), _TIME_S_MAX)

@@ -1,9 +1,9 @@
-"""hafwd's API: msgpack over a ZeroMQ ROUTER on ``ipc://RUN/hafwd.sock``. Shell.
+"""The server of hafwd's API: msgpack over a ZeroMQ ROUTER on ``ipc://RUN/hafwd.sock``. Shell.
 
-One request a message (`hafw.node.local.api`), one `Reply` back. A message that is no request, and
-a request that is refused, get a `Reply` that says why. Bounds: messages of at most
-`MESSAGE_BYTES_MAX`, `REQUESTS_MAX` at work at a time; what comes beyond that is answered "busy"
-and not queued. The socket lies in a folder that only root may enter.
+Each message is one request (`hafw.node.local.api`) and gets one `Reply`, which says why if the
+request is malformed or refused. A message has at most `MESSAGE_BYTES_MAX`. At most `REQUESTS_MAX`
+are handled at a time; further ones are answered "busy" and not queued. Only root may enter the
+socket's directory.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ Handler = Callable[[Request], Awaitable[dict[str, Any]]]
 
 
 class ApiServer(Component):
-    """Answers requests with `handler`, which raises HafwError to refuse one."""
+    """The component that receives hafwctl's requests and passes them to `handler`.
+
+    The handler returns the result, or raises HafwError to refuse a request.
+    """
 
     runs_while_stopping = True
 
@@ -49,7 +52,9 @@ class ApiServer(Component):
         self.refused = 0
 
     async def run(self) -> None:
-        """Until cancelled. A bug in the handler ends it: `AssertionError` is never caught."""
+        """Serve requests until cancelled. Any exception of the handler but HafwError ends
+        hafwd.
+        """
         async with asyncio.TaskGroup() as tasks:
             while True:
                 frames: list[bytes] = await self._socket.recv_multipart()
@@ -67,12 +72,12 @@ class ApiServer(Component):
                 tasks.create_task(self._handle(identity, message))
 
     async def bind_again(self) -> None:
-        """After somebody removed the socket's file."""
+        """Recreate the socket's file after somebody removed it."""
         with suppress(zmq.ZMQError):
             self._socket.unbind(self._address)
-        # ZeroMQ unlinks the old file in its own time, and would take the new one.
+        # ZeroMQ unlinks the old file asynchronously, and could remove the new one.
         await asyncio.sleep(UNBIND_S)
-        with suppress(zmq.ZMQError):  # Looked at again in a second.
+        with suppress(zmq.ZMQError):  # The caller retries in a second.
             self._socket.bind(self._address)
 
     def counters(self) -> dict[str, int]:
@@ -86,6 +91,7 @@ class ApiServer(Component):
         self._file.unlink(missing_ok=True)
 
     async def _handle(self, identity: bytes, message: bytes) -> None:
+        """Decode one request, run the handler, and send its result or error to the client."""
         try:
             reply = Reply(ok=True, result=await self._handler(decode_request(message)))
         except HafwError as error:
@@ -95,14 +101,16 @@ class ApiServer(Component):
         await self._send_reply(identity, reply)
 
     async def _send_reply(self, identity: bytes, reply: Reply) -> None:
+        """Count a reply and send it to a client, without waiting."""
         if reply.ok:
             self.answered += 1
         else:
             self.refused += 1
-        # Not waited for: ROUTER drops what is for a client that is gone or does not read.
+        # A ROUTER drops the reply if the client is gone or does not read.
         with suppress(zmq.Again, zmq.ZMQError):
             await self._socket.send_multipart([identity, encode(reply)], zmq.DONTWAIT)
 
 
 def _refusal(text: str) -> Reply:
+    """Return a reply that refuses a request with this error."""
     return Reply(ok=False, error=text)

@@ -1,5 +1,8 @@
-"""Run a worker process to its end, bounded in time. Heavy or blocking work of hafwd (devices,
-policy loads) is done by workers, so that nothing it does can stall the API."""
+"""Run worker processes with a time limit. Shell.
+
+hafwd leaves heavy or blocking work, such as device set-up and policy loads, to workers, so that
+nothing can stall its API.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +20,21 @@ from hafw.config.modelling import GIVEN
 
 OUTPUT_BYTES_MAX = 1 << 20
 WORKER_OOM_SCORE = 500
-"""A worker can be run again."""
+"""A worker is killed first when memory runs out, because it can be run again."""
 
 
 class WorkerResult(msgspec.Struct, frozen=True):
-    """`error` is empty if it ended with exit code 0, else one line for a person."""
+    """The output of a worker process, and an error message unless it exited with code 0."""
 
     stdout: bytes
     error: str
 
 
 def set_oom_score(pid: int, *scores: int) -> None:
-    """Who goes first when memory runs out (proc_pid_oom_score_adj(5)): the first of `scores` that
-    is allowed, for to spare a process takes CAP_SYS_RESOURCE."""
+    """Set a process's oom_score_adj to the first of `scores` that is permitted.
+
+    Lowering a score needs CAP_SYS_RESOURCE (proc_pid_oom_score_adj(5)).
+    """
     for score in scores:
         with suppress(OSError):
             Path(f"/proc/{pid}/oom_score_adj").write_text(str(score))
@@ -38,7 +43,9 @@ def set_oom_score(pid: int, *scores: int) -> None:
 
 @contextmanager
 def children_on(cpus: frozenset[int]) -> Iterator[None]:
-    """What this thread starts meanwhile may use `cpus`, though this process keeps to fewer."""
+    """Set this thread's CPU affinity during the block, so that processes started in it inherit
+    it.
+    """
     mine = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, cpus)
@@ -54,8 +61,11 @@ async def run_worker(
     cpus: frozenset[int],
     cluster: ClusterConfig | None = None,
 ) -> WorkerResult:
-    """Never raises for what the worker does; it is killed when the time is up, and when the
-    caller is cancelled. One that is given the `cluster` need not read the file."""
+    """Run a command to its end, and return its output and error without raising.
+
+    The process is killed at the timeout, or if the caller is cancelled. If `cluster` is given, the
+    process gets it on stdin and need not read cluster.yaml.
+    """
     name = command[-1] if len(command) < 3 else command[2]  # python -m MODULE ...
     stdin = os.open(os.devnull, os.O_RDONLY) if cluster is None else cluster_file(cluster)
     try:
@@ -90,7 +100,7 @@ async def run_worker(
 
 
 def _reason(stderr: bytes) -> str:
-    """All ``NAME: error: …`` lines joined, without the names; else the last line."""
+    """Return the messages of all ``NAME: error: …`` lines in stderr, or else its last line."""
     lines = [line for line in stderr.decode(errors="replace").splitlines() if line.strip()]
     errors = [line.split(": error: ", 1)[1] for line in lines if ": error: " in line[:60]]
     return "; ".join(errors) if errors else (lines[-1].strip() if lines else "")

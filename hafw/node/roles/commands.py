@@ -1,4 +1,6 @@
-"""Run a group's commands as their `Sequence` says, never waiting for one. Shell."""
+"""Run a group's role commands in the order that their `Sequence` gives, without blocking.
+Shell.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 OUTPUT_BYTES_MAX = 2048
-"""The end of what a command writes is kept."""
+"""How much of the end of a command's output is kept."""
 TARGET_AGAIN_S = 5.0
 _START = """\
 target=hafw-active@$HAFW_GROUP.target
@@ -35,12 +37,18 @@ TARGET = [
     RoleCommand(run=_START, when="active", timeout_s=30.0),
     RoleCommand(run=_STOP, when="backup", timeout_s=30.0),
 ]
-"""Unlike an operator's commands these may be repeated: on the ACTIVE node, and after a failure."""
+"""The commands that start and stop a group's systemd target. Unlike an operator's commands they
+are repeated: on the ACTIVE node, and after a failure.
+"""
 
 
 class Run:
-    """A command's process group. It begins only if `may` still says so just before the exec.
-    Raises OSError, SubprocessError; ValueError for a NUL; KeyError if there is no such user."""
+    """One started role command, in a process group that dies with hafw-roled.
+
+    `told` is added to its environment. The command is executed only if `may` still returns True
+    just before the exec. Raises OSError or SubprocessError, ValueError for a NUL, and KeyError for
+    an unknown user.
+    """
 
     def __init__(
         self, command: RoleCommand, told: dict[str, str], may: Callable[[], bool]
@@ -51,8 +59,12 @@ class Run:
         self._tether = Tether()
 
         def prepare() -> None:
+            """Tie the forked child to hafw-roled, drop its privileges, and exit if its role is
+            over.
+            """
             self._tether.tie()
-            with suppress(OSError):  # It is not spared as the daemons are.
+            # A command must not inherit the daemon's priority and OOM score.
+            with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, 0, 0)
                 Path("/proc/self/oom_score_adj").write_text("500")
             if user.pw_uid != os.getuid():
@@ -82,6 +94,7 @@ class Run:
         os.set_blocking(self.pipe.fileno(), False)
 
     def read(self) -> None:
+        """Read the command's available output without blocking, and keep the end of it."""
         if self.pipe.closed:
             return
         with suppress(BlockingIOError):
@@ -91,13 +104,18 @@ class Run:
                 self.pipe.close()
 
     def kill(self) -> None:
+        """Kill the command's whole process group."""
         self._tether.cut()
         self.pipe.close()
 
 
 class Commands:
-    """One list, at `path` of cluster.yaml. `look` gives the group's term and newest epoch as they
-    are at that moment; `settle` puts routes right and writes the record."""
+    """The runner of one list of role commands, which is at `path` in cluster.yaml.
+
+    `told` is added to the commands' environment. `look` returns the group's current term and
+    newest epoch. `settle` updates the routes and saves the record, and is called before each
+    command.
+    """
 
     def __init__(
         self,
@@ -109,13 +127,20 @@ class Commands:
         settle: Callable[[], None],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self.path, self._commands, self._told, self._look = path, commands, told, look
+        self.path, self._commands, self._environment, self._term_and_epoch = (
+            path,
+            commands,
+            told,
+            look,
+        )
         self._failures, self._settle, self._log = record.failures, settle, log
         self._whens: list[str] = [command.when for command in commands]
         self._is_target = commands is TARGET
         self._again_at = 0.0
         self.runs: list[Run] = []
-        """Of the role that is told: what they left in the background ends with it."""
+        """The commands started for the current role. Their background processes end with that
+        role.
+        """
         self._killed: list[Run] = []
         term, epoch = look()
         self._sequence = record.sequences.setdefault(path, Sequence(term, term or epoch))
@@ -124,16 +149,17 @@ class Commands:
 
     @property
     def is_done(self) -> bool:
+        """True if the node is BACKUP and all commands for that role have finished."""
         return not self._sequence.term and self._sequence.is_done(len(self._commands))
 
     @property
     def until(self) -> float:
-        """When the one that runs is out of time."""
+        """The time at which the running command times out; infinity if none runs."""
         return self.runs[-1].until if self._sequence.running else float("inf")
 
     def fence(self) -> int:
-        """Kill what is of a term that is over. Returns the term of now."""
-        term, epoch = self._look()
+        """Kill the commands of an ACTIVE term that has ended, and return the current term."""
+        term, epoch = self._term_and_epoch()
         was_running = self._sequence.running
         if self._sequence.end_term(term, epoch):
             self._kill(0)
@@ -142,6 +168,9 @@ class Commands:
         return term
 
     def turn(self) -> None:
+        """Collect the running command if it has ended or timed out, and start the next ones
+        due.
+        """
         sequence = self._sequence
         self._killed = [run for run in self._killed if run.process.poll() is None]
         code = self.runs[-1].process.poll() if sequence.running else None
@@ -168,37 +197,47 @@ class Commands:
             self._start(self._commands[place])
 
     def _is_due_again(self, term: int) -> bool:
+        """Return True if the command for the systemd target should be repeated now."""
         rests = self._is_target and not self._sequence.running and term == self._sequence.term
         wanted = bool(term) or self.path in self._failures
         return rests and wanted and time.monotonic() >= self._again_at
 
     def _kill(self, first: int) -> None:
+        """Kill the started commands from index `first` on, with their background processes."""
         for run in self.runs[first:]:
             run.kill()
             self._killed.append(run)
         del self.runs[first:]
 
     def _start(self, command: RoleCommand) -> None:
+        """Start a command with the current role and epoch in its environment, or record a
+        failure.
+        """
         sequence = self._sequence
-        told = self._told | {"HAFW_ROLE": sequence.role, "HAFW_EPOCH": str(sequence.epoch)}
+        told = self._environment | {"HAFW_ROLE": sequence.role, "HAFW_EPOCH": str(sequence.epoch)}
         self._settle()
         try:
-            self.runs.append(Run(command, told, lambda: sequence.term in (0, self._look()[0])))
+            self.runs.append(
+                Run(command, told, lambda: sequence.term in (0, self._term_and_epoch()[0]))
+            )
         except KeyError:
             self._ended(f"cannot be started: there is no user {command.user}")
         except (OSError, ValueError, subprocess.SubprocessError) as error:
             self._ended(f"cannot be started: {error}")
 
     def _ended(self, wrong: str, output: bytes = b"") -> None:
+        """Record and log the end of the running command. `wrong` says how it failed, or is
+        empty.
+        """
         sequence, now = self._sequence, time.monotonic()
         sequence.running = False
         self._again_at = now + TARGET_AGAIN_S
         key = self.path if self._is_target else f"{self.path}.{sequence.begun - 1}"
-        said = output.decode(errors="replace").strip()
-        facts = {"key": key, "role": sequence.role, "epoch": sequence.epoch, "output": said}
+        printed = output.decode(errors="replace").strip()
+        facts = {"key": key, "role": sequence.role, "epoch": sequence.epoch, "output": printed}
         before = self._failures.pop(key, None)
         if wrong:
-            last = "".join(filter(str.isprintable, said.rpartition("\n")[2]))[:200]
+            last = "".join(filter(str.isprintable, printed.rpartition("\n")[2]))[:200]
             text = f"the command for {sequence.role} {wrong}{': ' if last else ''}{last}"
             self._failures[key] = Failure(text, None if self._is_target else now)
             if self._failures[key] != before:

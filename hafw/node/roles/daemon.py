@@ -1,8 +1,9 @@
-"""hafw-roled: the loop that looks at the gate, and lets the system follow. Shell.
+"""The main loop of hafw-roled: it reads the gate, and makes the system follow the roles. Shell.
 
-The role is read from the gate's page, so it ends with the deadline whatever became of hafw-leased
-and hafwd. The loop sleeps until that deadline at the longest; hafw-leased wakes it for a change.
-Each turn first kills, then takes routes out, then puts routes in, and only then starts anything.
+The role is read from the gate's page, so it ends at the lease's deadline whatever has become of
+hafw-leased and hafwd. The loop sleeps until that deadline at the longest, and hafw-leased wakes it
+for a change. Each pass first kills commands, then removes routes, then adds routes, and only then
+starts commands.
 """
 
 from __future__ import annotations
@@ -37,13 +38,19 @@ if TYPE_CHECKING:
     import structlog
 
 MEND_S = 1.0
-"""Between two looks at what others may have removed: routes, files, the gate."""
+"""How often the routes, the files and the gate are checked, because others may have removed
+them.
+"""
 HUNG_S = 3
 NICE = -10
-"""It has to be on time beside the commands that it kills."""
+"""hafw-roled must get the CPU before the commands that it has to kill."""
 
 
 class Roled:
+    """The hafw-roled daemon, which applies each group's addresses, routes and commands by its
+    role.
+    """
+
     def __init__(
         self, config: ClusterConfig, paths: NodePaths, log: structlog.stdlib.BoundLogger
     ) -> None:
@@ -57,17 +64,25 @@ class Roled:
         self._record.indexes = {name: group.index for name, group in groups.items()}
         self._terms: dict[str, int] = {}
         self._routes = {name: routes.of_group(config, paths.node, name) for name in groups}
-        # Also without a record a BACKUP must not keep what an earlier life has left.
+        # Even without a record, a BACKUP must not keep routes that an earlier process left.
         self._record.placed += [one for of in self._routes.values() for one in of.values()]
-        self._follow(mending=True)
+        self._update_routes(repairing=True)
         self._lists: list[Commands] = []
         for name, group in groups.items():
-            told = {"HAFW_NODE": paths.node, "HAFW_GROUP": name}
+            environment = {"HAFW_NODE": paths.node, "HAFW_GROUP": name}
             lists = {"systemd_target": TARGET} if group.systemd_target else {}
             for key, commands in (lists | {"on_role": group.on_role}).items():
-                path, look = f"groups.{name}.{key}", partial(self._look, name)
+                path, term_and_epoch = f"groups.{name}.{key}", partial(self._term_and_epoch, name)
                 self._lists.append(
-                    Commands(path, commands, told, look, self._record, self._settle, log)
+                    Commands(
+                        path,
+                        commands,
+                        environment,
+                        term_and_epoch,
+                        self._record,
+                        self._settle,
+                        log,
+                    )
                 )
         # hafwd may have read another cluster.yaml since.
         known = tuple(commands.path for commands in self._lists)
@@ -76,35 +91,39 @@ class Roled:
                 del kept[key]
 
     def run(self, own: Instance) -> None:
-        """Until SIGTERM, and then until all is as on a BACKUP."""
+        """Follow the roles until SIGTERM, and then until everything is as on a BACKUP."""
         signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
             signal.signal(number, self._on_signal)
-        watchdog, mend_at = Watchdog(), 0.0
+        watchdog, repair_at = Watchdog(), 0.0
         while True:
             watchdog.feed(HUNG_S)
             last = self._stopping or not self._routes
             for commands in self._lists:
                 commands.fence()
-            if mending := time.monotonic() >= mend_at:
-                mend_at = time.monotonic() + MEND_S
-                self._mend(own)
-            self._follow(mending)
+            if repairing := time.monotonic() >= repair_at:
+                repair_at = time.monotonic() + MEND_S
+                self._restore_files(own)
+            self._update_routes(repairing)
             for commands in self._lists:
                 commands.turn()
             self._save()
             if last and all(commands.is_done for commands in self._lists):
                 break
-            self._wait(signals, mend_at)
+            self._wait(signals, repair_at)
         watchdog.feed(0)
         record_file(self._paths).unlink(missing_ok=True)
         wake_socket(self._paths).unlink(missing_ok=True)
 
     def _on_signal(self, number: int, _frame: object) -> None:
+        """Begin to stop on SIGTERM or SIGINT. SIGCHLD only wakes the loop."""
         self._stopping |= number != signal.SIGCHLD
 
     def _wait(self, signals: int, until: float) -> None:
+        """Sleep until a signal, a wake-up, a command's output or timeout, a lease's end, or
+        `until`.
+        """
         wait_s = min([until, *(commands.until for commands in self._lists)]) - time.monotonic()
         for name, term in self._terms.items():
             if term and self._gate is not None:
@@ -121,40 +140,47 @@ class Roled:
                 os.read(fd, 4096)
 
     def _term(self, index: int) -> int:
+        """Return a group's current ACTIVE term by the gate; 0 on a BACKUP or while stopping."""
         return 0 if self._stopping or self._gate is None else self._gate.term(index)
 
-    def _look(self, name: str) -> tuple[int, int]:
-        """For commands a term begins only when its routes are in."""
+    def _term_and_epoch(self, name: str) -> tuple[int, int]:
+        """Return a group's term and epoch for its commands; (0, 0) until a new term has its
+        routes.
+        """
         index = self._record.indexes[name]
         term, epoch = self._term(index), 0 if self._gate is None else self._gate.epoch(index)
         return (term, epoch) if term in (0, self._terms[name]) else (0, 0)
 
     def _settle(self) -> None:
-        self._follow(mending=False)
+        """Bring the addresses and routes up to date with the roles, and save the record."""
+        self._update_routes(repairing=False)
         self._save()
 
-    def _follow(self, mending: bool) -> None:
-        """Addresses and routes."""
+    def _update_routes(self, repairing: bool) -> None:
+        """Add the ACTIVE groups' addresses and routes, and remove the others.
+
+        Nothing is done if no role has changed, unless `repairing` is True.
+        """
         record = self._record
         terms = {name: self._term(index) for name, index in record.indexes.items()}
-        if terms == self._terms and not mending:
+        if terms == self._terms and not repairing:
             return
         wanted = {k: one for name in terms if terms[name] for k, one in self._routes[name].items()}
         kept = dict.fromkeys(wanted.values())
-        wrong = {}
+        errors = {}
         for one in reversed(record.placed):
             if one not in kept and (code := routes.put(one, there=False)):
-                wrong["routes"] = f"{one} cannot be removed: {os.strerror(code)}"
+                errors["routes"] = f"{one} cannot be removed: {os.strerror(code)}"
                 kept[one] = None
         record.placed = list(kept)
         self._save()
         for key, one in wanted.items():
             if code := routes.put(one, there=True):
-                wrong[key] = f"{one} cannot be added: {os.strerror(code)}"
+                errors[key] = f"{one} cannot be added: {os.strerror(code)}"
         for name, index in record.indexes.items():
             if self._gate is not None and self._gate.left_s(index) and not self._gate.epoch(index):
-                wrong[f"groups.{name}"] = "hafw-leased is too old for it: systemctl restart hafwd"
-        if (refused := [f"{key}: {text}" for key, text in wrong.items()]) != record.refused:
+                errors[f"groups.{name}"] = "hafw-leased is too old for it: systemctl restart hafwd"
+        if (refused := [f"{key}: {text}" for key, text in errors.items()]) != record.refused:
             self._log.warning("role_routes_changed", refused=refused)
         record.refused = refused
         for name, term in terms.items():
@@ -163,13 +189,16 @@ class Roled:
         self._terms = terms
 
     def _open_gate(self) -> None:
-        """Anew, for hafwd may have made another. Without one nothing is ACTIVE."""
+        """Open the gate's map again, as hafwd may have replaced it. Without one nothing is
+        ACTIVE.
+        """
         with suppress(HafwError, OSError):
             old, self._gate = self._gate, GateReader.open(self._paths)
             if old is not None:
                 old.close()
 
-    def _mend(self, own: Instance) -> None:
+    def _restore_files(self, own: Instance) -> None:
+        """Reopen the gate, and recreate the lock, record and socket if somebody removed them."""
         self._open_gate()
         with suppress(StateError, OSError):
             if not own.in_place():
@@ -181,7 +210,9 @@ class Roled:
                 old.close()
 
     def _save(self) -> None:
-        """A full /run must not keep a role from being followed."""
+        """Write the record if it has changed. A full /run must not stop a role from being
+        followed.
+        """
         if (content := msgspec.json.encode(self._record)) != self._saved:
             with suppress(StateError):
                 write_atomically(record_file(self._paths), content, mode=0o600)
@@ -189,6 +220,7 @@ class Roled:
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    """Raise the process's priority, take hafw-roled's lock and run the daemon."""
     paths = NodePaths(name)
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, NICE)

@@ -1,4 +1,4 @@
-"""What the kernel does for a hafw-roled that hangs or dies: it kills. Shell."""
+"""Have the kernel kill hafw-roled if it hangs, and its commands if it dies. Shell."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Watchdog:
-    """SIGKILL for this process unless it is fed: the one signal that ends a stopped process too
-    (timer_create(2)). Raises KernelError."""
+    """A kernel timer that sends this process SIGKILL unless it is fed (timer_create(2)).
+
+    SIGKILL is the one signal that also ends a stopped process. Raises KernelError.
+    """
 
     def __init__(self) -> None:
         self._timer = ctypes.c_void_p()
@@ -26,27 +28,30 @@ class Watchdog:
             raise KernelError(ctypes.get_errno(), "a timer", "hafw-roled")
 
     def feed(self, for_s: int) -> None:
-        """0: for ever."""
+        """Set the timer to kill the process in `for_s` seconds; 0 disarms it."""
         _libc.timer_settime(self._timer, 0, struct.pack("@4l", 0, 0, for_s, 0), None)
 
 
 class Tether:
-    """SIGKILL for a process group when this is cut, or this process ends in any way.
+    """A link that makes the kernel kill a process group when it is cut, or when this process ends.
 
     It is a pipe: when one end closes, the owner of the other gets a signal (fcntl(2), F_SETSIG).
-    The kernel holds on to the group itself, so a number that is used again harms nobody.
+    The kernel refers to the group itself, so a reused pid harms nobody.
     """
 
     def __init__(self) -> None:
         self._ends = os.pipe()
 
     def tie(self) -> None:
-        """In the group's leader, between fork and exec, and while it is root."""
+        """Tie the caller's process group. Call it in the group's leader, as root, before the
+        exec.
+        """
         for end in self._ends:
             fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 
     def cut(self) -> None:
+        """Close the pipe, which kills the tied process group."""
         for end in self._ends:
             os.close(end)

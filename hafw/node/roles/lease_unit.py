@@ -1,9 +1,9 @@
-"""hafw-lease@GROUP.service: a process that lives as long as this node's term. Shell::
+"""The process of hafw-lease@GROUP.service, which lives as long as this node is ACTIVE. Shell::
 
     python -m hafw.node.roles.lease_unit NODE GROUP
 
-The group's target is bound to it. So systemd stops the target with the lease even if all daemons
-of hafw hang, and nobody can start it on a BACKUP.
+The group's systemd target is bound to this service. So systemd stops the target when the lease
+ends, even if all of hafw's daemons hang, and nobody can start the target on a BACKUP.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ FEED_S = 0.5
 
 
 def last_for_the_term(node: str, group: str) -> None:
-    """Raises HafwError if there is none."""
+    """Block, feeding systemd's watchdog, until the node's current ACTIVE term for a group ends.
+
+    Raises HafwError if the node is not ACTIVE.
+    """
     paths = NodePaths(node)
     index = read_record(paths).indexes.get(group)
     if index is None:

@@ -1,7 +1,7 @@
-"""What hafw-roled has done, for the next one and for status: /run/hafw/NODE/roles.json.
+"""hafw-roled's record of its work, in /run/hafw/NODE/roles.json, for its successor and the status.
 
-Each thing is written down before it is done: after a crash no command runs twice, and no route is
-forgotten.
+Each action is recorded before it is carried out, so after a crash no command runs twice and no
+route is forgotten.
 """
 
 from __future__ import annotations
@@ -20,15 +20,21 @@ DAEMON = "roled"
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """`at`: CLOCK_MONOTONIC; None for what is tried again and again."""
+    """A failed role command. `at` is in CLOCK_MONOTONIC, or None if the command keeps being
+    retried.
+    """
 
     text: str
     at: float | None = None
 
 
 class Record(msgspec.Struct):
-    """`indexes` by group; `sequences` and `failures` by the path of their key in cluster.yaml.
-    `placed` may be in the kernel; `refused` says what the kernel would not do of that."""
+    """The saved state of hafw-roled: its routes, the progress of its commands, and their failures.
+
+    `indexes` is keyed by group, `sequences` and `failures` by their path in cluster.yaml. `placed`
+    has the addresses and routes that may be in the kernel, and `refused` the kernel's errors for
+    them.
+    """
 
     version: Literal[1] = 1
     indexes: dict[str, int] = {}
@@ -39,11 +45,12 @@ class Record(msgspec.Struct):
 
 
 def record_file(paths: NodePaths) -> Path:
+    """Return the path of hafw-roled's record."""
     return paths.run / "roles.json"
 
 
 def read_record(paths: NodePaths) -> Record:
-    """An empty one if there is none to be read."""
+    """Return hafw-roled's record, or an empty one if it is missing or invalid."""
     with suppress(OSError, UnicodeDecodeError, msgspec.MsgspecError):
         return msgspec.json.decode(record_file(paths).read_bytes(), type=Record)
     return Record()

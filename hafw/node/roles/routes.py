@@ -1,4 +1,4 @@
-"""Put an address or a route into the kernel, or take it out (rtnetlink(7)). Shell."""
+"""Add and remove the addresses and routes that follow a group's role (rtnetlink(7)). Shell."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from hafw.kernel.rtnetlink import address_body, route_header
 from hafw.kernel.rules import FAMILIES
 
 PROTOCOL = 104
-"""`ip route show proto 104`. No routing daemon takes it for its own, and status does not compare
-such routes between the gateways."""
+"""The protocol number of these routes (`ip route show proto 104`). No routing daemon takes them
+for its own, and the status does not compare them between the gateways.
+"""
 _METRICS = {4: 0, 6: 512}
 _DELETE = {uapi.RTM_NEWADDR: uapi.RTM_DELADDR, uapi.RTM_NEWROUTE: uapi.RTM_DELROUTE}
 _NOT_THERE = (errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO)
 
 
-class Address(msgspec.Struct, frozen=True, tag=True):
+class Address(msgspec.Struct, frozen=True, tag="Address"):
+    """An IP address with its prefix length that the ACTIVE node has on an interface."""
+
     address: str
     device: str
 
@@ -30,11 +33,12 @@ class Address(msgspec.Struct, frozen=True, tag=True):
         return f"the address {self.address} on {self.device}"
 
     def request(self, ifindex: int) -> tuple[int, bytes]:
+        """Return the type and body of the netlink message that adds this address."""
         return uapi.RTM_NEWADDR, address_body(ifindex, self.address)
 
 
-class Route(msgspec.Struct, frozen=True, tag=True):
-    """Empty: not said."""
+class Route(msgspec.Struct, frozen=True, tag="Route"):
+    """A route that only the ACTIVE node has. An empty string is a field that is not set."""
 
     to: str
     via: str
@@ -44,10 +48,11 @@ class Route(msgspec.Struct, frozen=True, tag=True):
     table: int
 
     def __str__(self) -> str:
-        said = {"to": self.to, "via": self.via, "on": self.device, "from": self.source}
-        return "the route " + " ".join(f"{word} {what}" for word, what in said.items() if what)
+        parts = {"to": self.to, "via": self.via, "on": self.device, "from": self.source}
+        return "the route " + " ".join(f"{word} {what}" for word, what in parts.items() if what)
 
     def request(self, ifindex: int) -> tuple[int, bytes]:
+        """Return the type and body of the netlink message that adds this route."""
         to = ip_network(self.to)
         body = route_header(
             FAMILIES[to.version],
@@ -68,7 +73,9 @@ class Route(msgspec.Struct, frozen=True, tag=True):
 
 
 def of_group(config: ClusterConfig, node: str, name: str) -> dict[str, Address | Route]:
-    """By their paths in cluster.yaml, in the order to put them in."""
+    """Return a group's addresses and routes on a node, by configuration path, in the order to
+    add.
+    """
     group = config.groups[name]
     found: dict[str, Address | Route] = {}
     for place, one in enumerate(group.addresses):
@@ -87,7 +94,10 @@ def of_group(config: ClusterConfig, node: str, name: str) -> dict[str, Address |
 
 
 def put(one: Address | Route, *, there: bool) -> int:
-    """The errno; 0 also if it was so already, and then the kernel tells nobody of a change."""
+    """Add an address or route, or remove it if `there` is False; return 0 or the errno.
+
+    If the kernel is in that state already, the result is 0 and no netlink event is caused.
+    """
     ifindex = index_of(one.device) if one.device else 0
     if one.device and not ifindex:
         return errno.ENODEV if there else 0

@@ -313,9 +313,9 @@ def test_a_step_of_a_rotation_says_first_what_is_and_then_what_is_next(tmp_path)
         assert following.startswith("Next, ")
         assert "hafwctl key rotate switch --node NODE" in log.read_text()
     result = hafwctl("key", "rotate", "accept", "--node", "gw2", "--from", tmp_path)
-    assert "sync.key does not exist: --from names a folder with a copy" in result.stderr
+    assert "sync.key does not exist: --from names a directory with a copy" in result.stderr
     result = hafwctl("key", "init", "--node", "gw3", "--from", tmp_path)
-    assert "lease.key does not exist: --from names a folder with copies" in result.stderr
+    assert "lease.key does not exist: --from names a directory with copies" in result.stderr
     assert not NodePaths("gw3").etc.exists()
 
 

@@ -143,7 +143,7 @@ def test_none_begins_while_another_is_heard_to_have_begun():
     ring, both = two()
     said = refusal(lambda: begin(ring, b"x" * 32, "", [peer(both)], node="gw1"))
     assert f"gw2 has key {show_keys({1: fingerprint(b'n' * 32)})}, which this node has not" in said
-    assert "accept --node gw1 --from a copy of gw2's key folder" in said
+    assert "accept --node gw1 --from a copy of gw2's key directory" in said
     assert len(begin(ring, b"x" * 32, "", [peer(both, heard=False), peer(ring)]).keys) == 2
     alone = replace(both, keys=both.keys[1:], seals=1)
     said = refusal(lambda: begin(alone, b"x" * 32, "", [peer(replace(both, seals=1))]))
