@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any
 
 from cluster.lease.wire import VERSION
 from hafw.cli.show.glance import root_causes
@@ -13,8 +12,9 @@ from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus, SyncdStatus
-from hafw.node.status.daemon_rows import rotation_conflicts, rotation_progress, voter_conditions
 from hafw.node.status.differs import different_releases
+from hafw.node.status.model import ProblemRow, ReportRow
+from hafw.node.status.rows import rotation_conflicts, rotation_progress, voter_conditions
 
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"
@@ -60,11 +60,11 @@ def rotation_alarms(node: str, syncd: SyncdStatus) -> list[str]:
     return sentences(rotation_conflicts(node, syncd))
 
 
-def release_note(reports: Iterable[dict[str, Any]]) -> str:
+def release_note(reports: Iterable[ReportRow]) -> str:
     """Return which node runs which release, or "" if all run the same."""
     return str(different_releases(reports) or "")
 
 
-def said_once(problems: list[dict[str, Any]], *, failures: bool) -> Said:
+def said_once(problems: list[ProblemRow], *, failures: bool) -> Said:
     """Return the scopes of each root cause, by its text and remedy."""
     return {(root.text, root.do): root.scopes for root in root_causes(problems, failures=failures)}

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -16,18 +15,29 @@ from click.core import ParameterSource
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.show.causes import causes
 from hafw.cli.show.glance import first_line, glance
-from hafw.cli.show.render import format_option, render, render_tables, terminal_width
+from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError
 from hafw.human import format_duration_s
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Document
-
+from hafw.node.status.model import (
+    CounterRow,
+    Document,
+    GroupRow,
+    LeaseRow,
+    LoopRow,
+    PeerRow,
+    PolicyRow,
+    RaftRow,
+    ReportRow,
+    StreamRow,
+    SyncRow,
+    Tables,
+)
 
 WATCH_S = 1.0
 
-Rows = list[dict[str, Any]]
+Cells = dict[str, object]
+"""A row as people see it: its values by column heading."""
 
 
 @click.command()
@@ -139,7 +149,7 @@ def collect(scope: Scope, *, alone: bool = False) -> Document:
         return merge(scope.cluster_name(), list(parts), alone=alone)
 
 
-def _collect_node(scope: Scope, node: str) -> dict[str, Rows]:
+def _collect_node(scope: Scope, node: str) -> Tables:
     """From hafwd, else gathered here, else a row that says why nothing is known."""
     from hafw.node.local.client import Unavailable
     from hafw.node.status.asking import collect_status, gather_tables
@@ -174,7 +184,7 @@ def _pretty(document: Document, verbose: bool) -> str:
     return "\n".join([shown, *tables])
 
 
-def _sections(document: Document) -> list[tuple[str, Rows]]:
+def _sections(document: Document) -> list[tuple[str, Sequence[Row]]]:
     return [
         ("groups", [_group(row) for row in document["groups"]]),
         ("nodes", _nodes(document)),
@@ -197,7 +207,7 @@ def _sections(document: Document) -> list[tuple[str, Rows]]:
     ]
 
 
-def _group(row: dict[str, Any]) -> dict[str, Any]:
+def _group(row: GroupRow) -> Cells:
     return {
         "node": row["node"],
         "group": row["group"],
@@ -214,7 +224,7 @@ def _group(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _replication(row: dict[str, Any]) -> dict[str, Any]:
+def _replication(row: SyncRow) -> Cells:
     shown = {key: value for key, value in row.items() if not key.startswith("pass")}
     shown["pass"] = "-"
     if row["pass"] is not None:
@@ -223,10 +233,10 @@ def _replication(row: dict[str, Any]) -> dict[str, Any]:
     return shown
 
 
-def _nodes(document: Document) -> Rows:
+def _nodes(document: Document) -> list[Cells]:
     rows = []
     for node in document["nodes"]:
-        row = {key: node[key] for key in ("node", "id", "role")}
+        row: Cells = {"node": node["node"], "id": node["id"], "role": node["role"]}
         row["state"] = node["state"] or "unknown"
         for daemon in document["daemons"]:
             if daemon["node"] == node["node"]:
@@ -251,7 +261,7 @@ def _nodes(document: Document) -> Rows:
     return rows
 
 
-def _peer(row: dict[str, Any]) -> dict[str, Any]:
+def _peer(row: PeerRow) -> Cells:
     return {
         "node": row["node"],
         "peer": row["peer"],
@@ -265,7 +275,7 @@ def _peer(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _raft(row: dict[str, Any]) -> dict[str, Any]:
+def _raft(row: RaftRow) -> Cells:
     return {
         "node": row["node"],
         "role": row["role"],
@@ -280,7 +290,7 @@ def _raft(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _stream(row: dict[str, Any]) -> dict[str, Any]:
+def _stream(row: StreamRow) -> Cells:
     return {
         "node": row["node"],
         "peer": row["peer"],
@@ -297,18 +307,18 @@ def _stream(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def with_cluster_generation(row: dict[str, Any]) -> dict[str, Any]:
+def with_cluster_generation(row: PolicyRow) -> Cells:
     """Return a row of the table ``policy`` for people. In JSON, ``generation`` counts the loads
     of one node; people get the number that apply, history and rollback use."""
     shown = {key: value for key, value in row.items() if key != "cluster_generation"}
     return shown | {"generation": row.get("cluster_generation")}
 
 
-def _policy(row: dict[str, Any]) -> dict[str, Any]:
+def _policy(row: PolicyRow) -> Cells:
     return {**with_cluster_generation(row), "hash": row["hash"][:12] if row["hash"] else None}
 
 
-def _lease(row: dict[str, Any]) -> dict[str, Any]:
+def _lease(row: LeaseRow) -> Cells:
     return {
         "node": row["node"],
         "realtime": row["realtime"],
@@ -323,12 +333,12 @@ def _lease(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _loop(rows: Rows) -> Rows:
+def _loop(rows: list[LoopRow]) -> list[Cells]:
     """One line a node, a column for each bucket that anybody has."""
     edges = sorted({row["late_up_to_ms"] for row in rows})
-    lines: dict[str, dict[str, Any]] = {}
+    lines: dict[str, Cells] = {}
     for row in rows:
-        empty = {"node": row["node"], **dict.fromkeys(map(_edge, edges), 0)}
+        empty: Cells = {"node": row["node"], **dict.fromkeys(map(_edge, edges), 0)}
         lines.setdefault(row["node"], empty)[_edge(row["late_up_to_ms"])] = row["count"]
     return list(lines.values())
 
@@ -337,7 +347,7 @@ def _edge(ms: float) -> str:
     return f"{ms * 1000:.0f} us" if ms < 1 else f"{ms:.0f} ms"
 
 
-def _survival(document: Document, verbose: bool) -> Rows:
+def _survival(document: Document, verbose: bool) -> list[Cells]:
     """As the ACTIVE node of each group sees it, else all who say something; `verbose`: all."""
     active = {(row["node"], row["group"]) for row in document["groups"] if row["role"] == "ACTIVE"}
     groups = {group for _, group in active}
@@ -354,7 +364,7 @@ def _survival(document: Document, verbose: bool) -> Rows:
     ]
 
 
-def _counters(rows: Rows) -> Rows:
+def _counters(rows: list[CounterRow]) -> list[Cells]:
     """One line a daemon."""
     lines: dict[tuple[str, str], list[str]] = {}
     for row in rows:
@@ -366,7 +376,7 @@ def _counters(rows: Rows) -> Rows:
     ]
 
 
-def _report(row: dict[str, Any]) -> dict[str, Any]:
+def _report(row: ReportRow) -> Cells:
     return {
         "node": row["node"],
         "of": row["of"],

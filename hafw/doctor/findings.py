@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypedDict
 
 from hafw.conditions.model import WARNING
 from hafw.config.model import ClusterConfig, NodeConfig
@@ -43,6 +44,52 @@ class Finding:
 
 Said = Iterator[Finding | str]
 """A string is what was seen, right or wrong."""
+
+
+class SubjectRow(TypedDict):
+    """What the checks of one subject have observed on one node."""
+
+    node: str
+    subject: str
+    seen: list[str]
+    """The observations, for people."""
+    unknown: str
+    """Why the subject could not be checked. Empty if it was."""
+
+
+class FindingRow(TypedDict):
+    """A `Finding` in the doctor's output, with its node and its subject."""
+
+    node: str
+    subject: str
+    check: str
+    severity: str
+    problem: str
+    commands: list[str]
+    advice: str
+    safe: bool
+
+
+class FixRow(FindingRow):
+    """A finding that ``--fix`` has tried to fix."""
+
+    error: str
+    """Why the fix failed. Empty if it worked."""
+    lasts: str
+    """Whether and how the fix survives a reboot, for people."""
+
+
+class Diagnosis(TypedDict):
+    """The output of `hafwctl doctor --json` (docs/reference/doctor.md)."""
+
+    cluster: str
+    healthy: bool
+    """True if every subject was checked and nothing was found."""
+    subjects: list[SubjectRow]
+    findings: list[FindingRow]
+    host: list[FindingRow]
+    """The findings about the host of a lab or container, which do not count."""
+    fixes: list[FixRow]
 
 
 @dataclass(frozen=True, slots=True)

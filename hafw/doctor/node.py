@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 from shlex import quote
 
+from hafw.conditions.model import FAILURE
 from hafw.doctor.findings import Examined, Finding, Said, read
 from hafw.errors import StateError
 from hafw.kernel.device_list import mtu_of
@@ -16,7 +17,6 @@ from hafw.kernel.nft_tables import OWN_TABLES
 from hafw.keyring import read_key, read_key_file
 from hafw.node.keepers.keys import KEY_NAMES
 from hafw.node.machine.blocked import find_dead_ends
-from hafw.node.status.remedies import FAILURE
 from hafw.paths import NodePaths
 from sync.peers.link_state import HEADERS_BYTES, SIZES
 

@@ -12,7 +12,7 @@ from hafw.conditions.model import Command, Kind
 from hafw.doctor.findings import Finding
 from hafw.node.status.condition_rows import condition_of, headline
 from hafw.node.status.differs import different_releases
-from hafw.node.status.document import Document, Row
+from hafw.node.status.model import Document, ProblemRow
 from hafw.node.status.verdict import newest_reports
 
 _CHECKS: dict[str, tuple[Kind, ...]] = {
@@ -69,13 +69,16 @@ def told(status: Document, examined: Collection[str]) -> Iterator[tuple[str, Fin
     if releases := different_releases(newest_reports(status)):
         advice = "On each node; upgrade the older ones."
         yield status["cluster"], Finding("differs", releases.text, ["hafwctl --version"], advice)
-    for row in status["notes"]:
-        if row.get("code") == syncd.SLOW_CODEC.code:
+    for note in status["notes"]:
+        if note.get("code") == syncd.SLOW_CODEC.code:
             commands = ["apt-get install gcc libc6-dev python3-dev"]
-            yield row["node"], Finding("codec", row["note"], commands, "Then install hafw again.")
+            yield (
+                note["node"],
+                Finding("codec", note["note"], commands, "Then install hafw again."),
+            )
 
 
-def _finding(row: Row) -> tuple[str, Finding]:
+def _finding(row: ProblemRow) -> tuple[str, Finding]:
     """Return the finding for a problem, and the node on which to type its command."""
     scope, condition = row["scope"], condition_of(row)
     check = _CHECK_OF.get(condition.kind, "status")

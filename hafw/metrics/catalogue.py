@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple, cast
 
 from cluster import refusals
 from hafw.conditions.model import FAILURE, WARNING, without_numbers
 from hafw.node.status.condition_rows import unfit_of_report
-from hafw.node.status.document import Tables
+from hafw.node.status.model import Tables
 from hafw.node.status.verdict import find_problems
 
 
@@ -27,6 +27,8 @@ class Metric(NamedTuple):
     help: str
 
 
+MetricTables = dict[str, list[Mapping[str, Any]]]
+"""The rows from which `_DECLARED` picks labels and values, by table name."""
 Samples = list[tuple[Metric, list[tuple[list[str], float]]]]
 """Of each metric its series: the values of the labels, and the figure."""
 
@@ -119,13 +121,13 @@ METRICS = tuple(_declared())
 _REFUSALS = {"leased": refusals.LEASED, "raftd": refusals.RAFTD}
 
 
-def more_tables(tables: Tables) -> Tables:
+def more_tables(tables: Tables) -> MetricTables:
     """One node's status, with what it says in words as figures."""
     report = tables["reports"][0]
     problems = find_problems(tables, alone=True)
     severities = [row["severity"] for row in problems]
     codes = Counter((row["code"], row["severity"]) for row in problems)
-    own = {"role": report["role"], "release": report["release"] or "", "one": 1}
+    own: dict[str, Any] = {"role": report["role"], "release": report["release"] or "", "one": 1}
     if report["role"] == "gateway":
         own["fit"] = bool(tables["lease"]) and not report["unfit"]
     # From 0 on, or the first one would be no increase.
@@ -141,7 +143,7 @@ def more_tables(tables: Tables) -> Tables:
         elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
             own["missed"] = own.get("missed", 0) + row["value"]
     reasons = {without_numbers(reason.text) for reason in unfit_of_report(report)}
-    return tables | {
+    return cast(MetricTables, tables) | {
         "own": [own],
         "problems": [
             {"severity": at.value, "count": severities.count(at)} for at in (FAILURE, WARNING)
@@ -154,20 +156,22 @@ def more_tables(tables: Tables) -> Tables:
         "refused": [{"daemon": daemon, "count": count} for daemon, count in refused.items()],
         "owners": [row for row in tables["balance"] if row["director"] == row["node"]],
         "daemons": [
-            row | {"up": row["state"] == "up"}
+            {**row, "up": row["state"] == "up"}
             for row in tables["daemons"]
             if row["state"] != "off"
         ],
         "groups": [
-            row
-            | {"active": row["gate"] and row["gate"] == "open"}
-            | {"held": row["holder"] and row["holder"] != "-"}
+            {
+                **row,
+                "active": row["gate"] and row["gate"] == "open",
+                "held": row["holder"] and row["holder"] != "-",
+            }
             for row in tables["groups"]
         ],
     }
 
 
-def samples_of(tables: Tables) -> Samples:
+def samples_of(tables: MetricTables) -> Samples:
     found: Samples = []
     for metric in METRICS:
         in_ms = metric.column.endswith("_ms")

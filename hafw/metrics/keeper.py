@@ -21,14 +21,13 @@ from hafw.config.metrics import LOOPBACK, GraphiteConfig, MetricsConfig
 from hafw.config.model import ClusterConfig, listen_addresses
 from hafw.kernel.figures import conntrack_failures, conntrack_size, device_counts
 from hafw.kernel.nft_tables import asking_socket
-from hafw.metrics.catalogue import Samples, exposition, more_tables, samples_of
+from hafw.metrics.catalogue import MetricTables, Samples, exposition, more_tables, samples_of
 from hafw.metrics.endpoint import Endpoint, listening
 from hafw.metrics.graphite import plaintext, push
 from hafw.metrics.rules import RuleCounters
 from hafw.node.runtime.component import (
     Component,
 )
-from hafw.node.status.document import Tables
 from hafw.node.status.facts import NodeFacts
 from hafw.node.status.rows import build_tables
 
@@ -87,7 +86,7 @@ class MetricsKeeper(Component):
                 self._fresh_until = time.monotonic() + FRESH_S
         return self._page
 
-    async def _tables(self) -> Tables:
+    async def _tables(self) -> MetricTables:
         """Return the status tables, extended by interface, conntrack and rule counters."""
         facts, counts = await self._facts(), device_counts()
         tables = more_tables(build_tables(self._config, facts))

@@ -28,7 +28,7 @@ from hafw.kernel.netlink import (
 )
 from hafw.kernel.nft_messages import TABLE_ATTRIBUTE, list_items, parse_comment
 from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
-from hafw.node.status.document import Tables
+from hafw.metrics.catalogue import MetricTables
 
 SHARE = 0.003
 WAIT_S = 0.01
@@ -55,11 +55,11 @@ class RuleCounters:
         self._wanted, self._walked = asyncio.Event(), asyncio.Event()
         self._policy: object = None
         self._places: list[Place] | None = None
-        self._tables: Tables = {}
+        self._tables: MetricTables = {}
         self._left_out = 0
         self._read_at = self._due = self._cost_s = self._paused_at_s = 0.0
 
-    async def tables(self, policy: object) -> Tables:
+    async def tables(self, policy: object) -> MetricTables:
         """`policy` is another value whenever another policy is loaded."""
         if policy != self._policy:
             self._policy, self._places, self._tables, self._due = policy, None, {}, 0.0

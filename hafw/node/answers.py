@@ -54,7 +54,7 @@ class ApiHandler:
             case api.Ping():
                 return {"node": self._node, "pid": os.getpid()}
             case api.Status():
-                return build_tables(config, await status.full_facts())
+                return dict(build_tables(config, await status.full_facts()))
             case api.Metrics():
                 return {"page": await self._metrics.page()}
             case api.PolicyShow():

@@ -16,15 +16,15 @@ from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.conditions.model import FAILURE
-from hafw.doctor.findings import SUBJECTS, Examined, Finding, chosen
+from hafw.doctor.findings import SUBJECTS, Diagnosis, Examined, Finding, FindingRow, chosen
 from hafw.doctor.told import told
 from hafw.doctor.visit import Visit, visit
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
 from hafw.node.machine.interfaces import interface_problems
-from hafw.node.status.document import Document, Row, Tables
 from hafw.node.status.gather import inside
+from hafw.node.status.model import ProblemRow
 from hafw.node.status.verdict import newest_reports
 from hafw.paths import NodePaths
 
@@ -72,14 +72,14 @@ def doctor(
     ctx.exit(0 if document["healthy"] else EXIT_REFUSED if document["findings"] else EXIT_UNKNOWN)
 
 
-def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Document:
+def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     """docs/reference/doctor.md has its keys. Raises HafwError."""
     config, status = scope.config(), collect(scope)
     if unknown := sorted(set(scope.nodes) - set(config.nodes)):
         raise StateError(f"{scope.config_file} has no node named {unknown[0]}")
     peaks = {r["node"]: r["value"] for r in status["counters"] if r["counter"] == "conntrack_peak"}
     unwatched = {row["node"] for row in status["nodes"] if row["assembled_by"] != "hafwd"}
-    interfaces: list[Row] = []
+    interfaces: list[ProblemRow] = []
 
     def one(name: str) -> Visit:
         examined = Examined(config, scope.config_file, name, peaks.get(name, 0))
@@ -95,45 +95,52 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Document:
                 )
             return visit(examined, checks, fix=fix)
 
-    tables: Tables = {"subjects": [], "findings": [], "host": [], "fixes": []}
+    diagnosis: Diagnosis = {
+        "cluster": config.name, "healthy": False, "subjects": [], "findings": [], "host": [],
+        "fixes": [],
+    }  # fmt: skip
     with ThreadPoolExecutor(len(scope.nodes)) as pool:
         for name, result in zip(scope.nodes, pool.map(one, scope.nodes), strict=True):
-            _add(tables, name, result)
-    if tables["fixes"]:
+            _add(diagnosis, name, result)
+    if diagnosis["fixes"]:
         status = collect(scope)
     problems = causes(status["problems"] + interfaces)
-    said = told({**status, "problems": problems}, scope.nodes)
-    tables["findings"] += [_row(name, found) for name, found in said if found.check in checks]
-    tables["findings"].sort(key=lambda row: row["severity"] != FAILURE)
+    said = told({**status, "problems": [*problems]}, scope.nodes)
+    diagnosis["findings"] += [_row(name, found) for name, found in said if found.check in checks]
+    diagnosis["findings"].sort(key=lambda row: row["severity"] != FAILURE)
     if checks & {"differs", "status"}:
         heard = sorted(row["of"] for row in newest_reports(status))
         seen = f"looked at {', '.join(heard)}" if heard[1:] else "no other node to compare with"
-        tables["subjects"].append(
+        diagnosis["subjects"].append(
             {"node": config.name, "subject": "cluster", "seen": [seen], "unknown": ""}
         )
-    healthy = not (tables["findings"] or any(row["unknown"] for row in tables["subjects"]))
-    return {"cluster": config.name, "healthy": healthy, **tables}
+    incomplete = any(row["unknown"] for row in diagnosis["subjects"])
+    diagnosis["healthy"] = not (diagnosis["findings"] or incomplete)
+    return diagnosis
 
 
-def _add(tables: Tables, node: str, result: Visit) -> None:
-    tables["subjects"] += [
+def _add(diagnosis: Diagnosis, node: str, result: Visit) -> None:
+    diagnosis["subjects"] += [
         {"node": node, "subject": name, "seen": seen, "unknown": result.unknown.get(name, "")}
         for name, seen in result.seen.items()
     ]
-    tables["fixes"] += [
-        _row(node, fix.finding) | {"error": fix.error, "lasts": fix.lasts} for fix in result.fixes
+    diagnosis["fixes"] += [
+        {**_row(node, fix.finding), "error": fix.error, "lasts": fix.lasts} for fix in result.fixes
     ]
     for finding in result.findings:
         if not (result.guest and finding.machine):
-            tables["findings"].append(_row(node, finding))
+            diagnosis["findings"].append(_row(node, finding))
         elif finding.check == "table-full":  # The limit is the host's, the entries are the node's.
             advice = f"Type it on the host. {finding.advice}"
-            tables["findings"].append(_row(node, finding) | {"advice": advice})
-        elif (row := _row("host", finding)) not in tables["host"]:
-            tables["host"].append(row)
+            diagnosis["findings"].append(_row(node, finding) | {"advice": advice})
+        elif (row := _row("host", finding)) not in diagnosis["host"]:
+            diagnosis["host"].append(row)
 
 
-def _row(node: str, finding: Finding) -> Row:
-    keys = ("check", "severity", "problem", "commands", "advice", "safe")
-    said = {key: getattr(finding, key) for key in keys}
-    return {"node": node, "subject": SUBJECTS[finding.check], **said}
+def _row(node: str, finding: Finding) -> FindingRow:
+    """Return a finding as a row of the doctor's output."""
+    return {
+        "node": node, "subject": SUBJECTS[finding.check], "check": finding.check,
+        "severity": finding.severity, "problem": finding.problem, "commands": finding.commands,
+        "advice": finding.advice, "safe": finding.safe,
+    }  # fmt: skip

@@ -6,12 +6,12 @@ import re
 
 from hafw.cli.show.layout import paragraph
 from hafw.conditions import Severity
-from hafw.node.status.document import Document, Row
+from hafw.doctor.findings import Diagnosis, FindingRow
 
 _INDENT = " " * 4
 
 
-def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
+def as_text(document: Diagnosis, width: int, *, in_lab: bool = False) -> str:
     findings, host = document["findings"], document["host"]
     nodes = dict.fromkeys(row["node"] for row in document["subjects"])
     blocks = [_subjects(document, node, width) for node in nodes]
@@ -30,12 +30,12 @@ def as_text(document: Document, width: int, *, in_lab: bool = False) -> str:
     return "\n\n".join("\n".join(block) for block in blocks)
 
 
-def _title(finding: Row) -> str:
+def _title(finding: FindingRow) -> str:
     """Return ``FAILURE`` or ``WARNING``."""
     return Severity(finding["severity"]).name
 
 
-def _subjects(document: Document, node: str, width: int) -> list[str]:
+def _subjects(document: Diagnosis, node: str, width: int) -> list[str]:
     lines = [node]
     for row in document["subjects"]:
         if row["node"] == node:
@@ -52,7 +52,7 @@ def _subjects(document: Document, node: str, width: int) -> list[str]:
     return lines
 
 
-def _block(title: str, row: Row, after: str, width: int) -> list[str]:
+def _block(title: str, row: FindingRow, after: str, width: int) -> list[str]:
     head = f"{title} {row['node']} [{row['check']}]: {row['problem']}"
     lines = paragraph(head, width, rest="  ")
     lines += [line for command in row["commands"] for line in command_lines(command, width)]
@@ -73,7 +73,7 @@ def command_lines(command: str, width: int) -> list[str]:
     return lines
 
 
-def _verdict(document: Document) -> str:
+def _verdict(document: Diagnosis) -> str:
     count, fixes = len(document["findings"]), document["fixes"]
     text = f"{count} finding{'s' if count > 1 else ''}" if count else "No findings"
     if fixes:

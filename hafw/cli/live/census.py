@@ -18,17 +18,20 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from operator import itemgetter
+from typing import Any
 
 from hafw import flow
 from hafw.cli.traffic.rows import between, flow_row
 from hafw.cli.traffic.typed_flow import Wanted, parse_port, parse_protocol
 from hafw.kernel import uapi
-from hafw.node.status.document import Row
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
 
 FLOWS_MAX, HOSTS_MAX, SHOWN_MAX = 200_000, 100_000, 200
 STATES = (*flow.TCP_STATES, "REPLIED", "UNREPLIED")
+
+Talker = dict[str, Any]
+"""A host or a flow in `hafwctl top`: ``name``, and the figures by which it can be sorted."""
 
 
 def _head(kind: int, size: int) -> bytes:
@@ -84,8 +87,8 @@ class Counted:
     """Rows have ``bits`` and ``packets`` a second, None if not known; hosts ``flows`` too."""
 
     states: Counter[str]
-    hosts: list[Row]
-    flows: list[Row]
+    hosts: list[Talker]
+    flows: list[Talker]
 
 
 class Census:
@@ -189,7 +192,7 @@ class Census:
             flows.append(row | self._rates(octets, packets, whole >= 0))
         return Counted(self._states, hosts, flows)
 
-    def _rates(self, octets: int, packets: int, known: bool) -> Row:
+    def _rates(self, octets: int, packets: int, known: bool) -> Talker:
         if not (known and self._span_s):
             return {"bits": None, "packets": None}
         return {"bits": 8 * octets / self._span_s, "packets": packets / self._span_s}

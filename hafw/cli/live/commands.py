@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hafw.cli.live.events import Watcher, printable
+from hafw.cli.live.events import Watcher, WatchEvent, printable
 from hafw.cli.show.render import format_option
 from hafw.cli.status import collect
 from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError, StateError
+from hafw.node.status.model import MoveRow
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.node.status.document import Row
 
 NICE = 10
 
@@ -111,7 +111,7 @@ def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: st
             time.sleep(interval_s)
 
 
-def _history(scope: Scope, config: ClusterConfig) -> list[Row] | None:
+def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
     """Status has only each group's last move."""
     from cluster.raft.state import decode_state
     from hafw.messages import RaftStatus
@@ -125,7 +125,7 @@ def _history(scope: Scope, config: ClusterConfig) -> list[Row] | None:
     return None
 
 
-def _line(event: Row, fmt: str, now: datetime) -> str:
+def _line(event: WatchEvent, fmt: str, now: datetime) -> str:
     when = now.isoformat(timespec="milliseconds")
     if fmt == "json":
         return json.dumps({"time": when, **event})

@@ -6,12 +6,16 @@ An event has ``event`` (its kind), ``scope``, ``text`` and facts by kind: docs/r
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from hafw.cli.show.causes import causes
 from hafw.cli.show.glance import summary
 from hafw.node.status.condition_rows import condition_columns, condition_of
-from hafw.node.status.document import Document, Row
+from hafw.node.status.model import Document, GroupRow, MoveRow, ProblemRow
 from hafw.node.status.verdict import newest_reports
+
+WatchEvent = dict[str, Any]
+"""An event of `hafwctl watch`. Its keys depend on its kind."""
 
 
 def printable(text: str) -> str:
@@ -19,20 +23,20 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
-def holders(document: Document) -> dict[str, Row]:
+def holders(document: Document) -> dict[str, GroupRow]:
     """Of each group the row of the node that knows best."""
 
-    def rank(row: Row) -> tuple[bool, int, bool]:
+    def rank(row: GroupRow) -> tuple[bool, int, bool]:
         return row["gate"] == "open", row["epoch_number"] or 0, row["holder"] not in (None, "-")
 
     return {row["group"]: row for row in sorted(document["groups"], key=rank)}
 
 
-def _event(kind: str, scope: str, text: str, **facts: object) -> Row:
+def _event(kind: str, scope: str, text: str, **facts: object) -> WatchEvent:
     return {"event": kind, "scope": scope, "text": text, **facts}
 
 
-def _states(document: Document) -> Iterator[tuple[str, bool, Row]]:
+def _states(document: Document) -> Iterator[tuple[str, bool, WatchEvent]]:
     """What is an event when it changes: which one of its kind and scope it is, and whether it is
     worth saying when it is first seen."""
     for group, row in holders(document).items():
@@ -44,21 +48,25 @@ def _states(document: Document) -> Iterator[tuple[str, bool, Row]]:
     for (node, peer), up in heard.items():
         text = f"{'hears' if up else 'does not hear'} {peer}"
         yield peer, not up, _event("peer", node, text, peer=peer, up=up)
-    for row in document["links"]:
-        node, peer, link, up = row["node"], row["peer"], row["link"], row["alive"]
+    for path in document["links"]:
+        node, peer, link, up = path["node"], path["peer"], path["link"], path["alive"]
         if heard[node, peer]:
             text = f"{link} to {peer} is {'up' if up else 'down'}"
             yield f"{peer} {link}", not up, _event("link", node, text, peer=peer, link=link, up=up)
     for node, state in member_states(document).items():
         yield "", state != "online", _event("member", node, f"is {state}", state=state)
-    for row in document["daemons"]:
-        if (pid := row["pid"]) is not None:
-            text = f"{row['daemon']} was started, pid {pid}"
-            event = _event("daemon", row["node"], text, daemon=row["daemon"], pid=pid)
-            yield row["daemon"], False, event
-    for row in newest_reports(document):
-        if digest := row["policy"]:
-            yield "", False, _event("policy", row["of"], f"has loaded {digest[:12]}", hash=digest)
+    for daemon in document["daemons"]:
+        if (pid := daemon["pid"]) is not None:
+            text = f"{daemon['daemon']} was started, pid {pid}"
+            event = _event("daemon", daemon["node"], text, daemon=daemon["daemon"], pid=pid)
+            yield daemon["daemon"], False, event
+    for report in newest_reports(document):
+        if digest := report["policy"]:
+            yield (
+                "",
+                False,
+                _event("policy", report["of"], f"has loaded {digest[:12]}", hash=digest),
+            )
 
 
 def member_states(document: Document) -> dict[str, str]:
@@ -68,13 +76,13 @@ def member_states(document: Document) -> dict[str, str]:
 
 class Watcher:
     def __init__(self) -> None:
-        self._states: dict[tuple[str, str, str], Row] = {}
-        self._problems: dict[tuple[str, ...], Row] = {}
-        self._moves: list[Row] | None = None
+        self._states: dict[tuple[str, str, str], WatchEvent] = {}
+        self._problems: dict[tuple[str, ...], ProblemRow] = {}
+        self._moves: list[MoveRow] | None = None
         self._healthy: bool | None = None
         self._blind = ""
 
-    def look(self, document: Document, history: list[Row] | None) -> list[Row]:
+    def look(self, document: Document, history: list[MoveRow] | None) -> list[WatchEvent]:
         """`history`: all moves that are recorded; None if that is not known now."""
         events, self._blind = [], ""
         for which, news, event in _states(document):
@@ -92,12 +100,12 @@ class Watcher:
             events.append(_event("cluster", document["cluster"], text, healthy=self._healthy))
         return events
 
-    def blind(self, why: str) -> list[Row]:
+    def blind(self, why: str) -> list[WatchEvent]:
         """Nothing could be learnt."""
         said, self._blind, self._healthy = self._blind, why, None
         return [] if said == why else [_event("unknown", "hafwctl", why)]
 
-    def _changed_problems(self, document: Document) -> Iterator[Row]:
+    def _changed_problems(self, document: Document) -> Iterator[WatchEvent]:
         told = {_key(row): row for row in causes(document["problems"])}
         lasting = {*told, *map(_key, document["problems"])}  # Also behind a graver one.
         knows = any(row["holder"] is not None for row in document["groups"])
@@ -116,18 +124,18 @@ class Watcher:
                 yield _event("problem", row["scope"], row["problem"], **facts)
 
 
-def _key(problem: Row) -> tuple[str, ...]:
+def _key(problem: ProblemRow) -> tuple[str, ...]:
     """Return what identifies a problem while its ages and counts change."""
     return problem["scope"], *condition_of(problem).identity
 
 
-def _move(row: Row) -> Row:
+def _move(row: MoveRow) -> WatchEvent:
     if row["to"] == "-":
         return _event("damped", row["group"], f"{row['from']} is {row['why']}", node=row["from"])
     facts = {key: value for key, value in row.items() if key != "group"}
     return _event("move", row["group"], move_in_words(row), **facts)
 
 
-def move_in_words(row: Row) -> str:
+def move_in_words(row: MoveRow) -> str:
     way = f"to {row['to']}" if row["from"] == "-" else f"{row['from']} to {row['to']}"
     return f"{way}: {row['why']}"

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 
 from rich.cells import cell_len, set_cell_size
 
-from hafw.cli.live.census import Counted
+from hafw.cli.live.census import Counted, Talker
 from hafw.cli.live.events import holders, member_states, move_in_words, printable
 from hafw.cli.show.glance import first_line, root_causes
-from hafw.node.status.document import Document, Row
+from hafw.node.status.model import Document, TrafficColumns
 from hafw.node.status.verdict import newest_reports
 
 Line = tuple[str, str]
@@ -30,7 +30,7 @@ class Seen:
     document: Document
     error: str = ""
     clock: str = ""
-    traffic: dict[str, Row] = field(default_factory=dict)
+    traffic: dict[str, TrafficColumns] = field(default_factory=dict)
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
     counted: Counted | None = None
     words: str = ""
@@ -49,7 +49,8 @@ class Seen:
             if not now:
                 self.rates.pop(node, None)
             elif now != (before := self.traffic.setdefault(node, now)):
-                span_s, packets, size = (now[k] - before[k] for k in ("at_s", "packets", "bytes"))
+                span_s = now["at_s"] - before["at_s"]
+                packets, size = now["packets"] - before["packets"], now["bytes"] - before["bytes"]
                 self.traffic[node] = now
                 if span_s > 0 and min(packets, size) >= 0:
                     self.rates[node] = packets / span_s, 8 * size / span_s
@@ -132,7 +133,7 @@ def _nodes(seen: Seen) -> list[Line]:
     form = f"{{:{max(5, *map(len, seen.nodes))}}}  {{:11}} {{:>6}} {{:>6}} {{:>7}} {{:>5}}  {{}}"
     lines = [(form.format("NODE", "STATE", "BIT/S", "PKT/S", "ENTRIES", "LAG", "CARRIES"), "bold")]
     for node, role in seen.nodes.items():
-        report = {} if node in silent else reports.get(node, {})
+        report = None if node in silent else reports.get(node)
         carries = {name: name for name, row in sorted(held.items()) if row["holder"] == node}
         state = "ACTIVE" if carries else "BACKUP" if role == "gateway" else role
         for row in document["balance"]:
@@ -141,15 +142,16 @@ def _nodes(seen: Seen) -> list[Line]:
         faults = {
             "not heard": node in silent,
             "no report": not report,
-            "daemon down": not report.get("up"),
-            "unfit": report.get("unfit"),
-            "not synced": report.get("not_synced"),
+            "daemon down": report and not report["up"],
+            "unfit": report and report["unfit"],
+            "not synced": report and report["not_synced"],
             states.get(node, ""): states.get(node, "online") != "online",
         }
         fault = next((word for word, holds in faults.items() if holds), "")
         packets, bits = seen.rates.get(node, (None, None)) if report else (None, None)
-        entries = (report.get("traffic") or {}).get("entries")
-        figures = map(short, (bits, packets, entries, report.get("lag_deltas")))
+        traffic = report.get("traffic") if report else None
+        entries = traffic["entries"] if traffic else None
+        figures = map(short, (bits, packets, entries, report["lag_deltas"] if report else None))
         text = form.format(node, fault or state, *figures, ", ".join(carries.values()))
         lines.append((text, "red" if fault else "green" if state == "ACTIVE" else ""))
     return lines
@@ -195,7 +197,7 @@ def _states(seen: Seen, width: int) -> list[Line]:
     return [(line, "") for line in textwrap.wrap(text, max(20, width))] + hint
 
 
-def _ranked(rows: list[Row], sort: str, size: str) -> tuple[str, list[tuple[str, Row]]]:
+def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[str, Talker]]]:
     """The heads of the three figures, and each row behind its own."""
     by = size if sort == "size" else sort
     heads = {"bits": "BIT/S", "packets": "PKT/S", size: size.upper()}

@@ -5,36 +5,44 @@ The catalogue says which conditions follow from which (`hafw.conditions.model.Fo
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 from hafw.conditions import comparison, keys, status
 from hafw.node.status.condition_rows import condition_of, problem_row
-
-Row = dict[str, Any]
+from hafw.node.status.model import ProblemRow
 
 _WORST = (comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
 
 
-def causes(problems: list[Row]) -> list[Row]:
+class CauseRow(ProblemRow):
+    """A problem that follows from no other, with the problems that follow from it."""
+
+    consequences: list[ProblemRow]
+
+
+def causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
     """Return the problems that follow from no other, each with a list ``consequences``.
 
     The order is kept, except that an outage or a split brain comes first.
     """
     direct = _direct_causes(problems)
-    consequences: dict[int, list[Row]] = {}
+    consequences: dict[int, list[ProblemRow]] = {}
     for index, problem in enumerate(problems):
         root = index
         while root in direct:
             root = direct[root]
         consequences.setdefault(root, []).extend([problem] if root != index else [])
-    roots = [
-        problems[root] | {"consequences": consequences[root]} for root in sorted(consequences)
-    ]
+    roots = [_cause(problems[root], consequences[root]) for root in sorted(consequences)]
     roots = _merge_cut_links(_merge_wrong_keys(roots))
     return sorted(roots, key=lambda row: row.get("code") not in _WORST)
 
 
-def _direct_causes(problems: list[Row]) -> dict[int, int]:
+def _cause(problem: ProblemRow, consequences: list[ProblemRow]) -> CauseRow:
+    """Return a copy of a problem with its consequences attached."""
+    return {**problem, "consequences": consequences}
+
+
+def _direct_causes(problems: Sequence[ProblemRow]) -> dict[int, int]:
     """Map the index of each consequence to the index of its cause. The rules form no cycle."""
     conditions = [condition_of(row) for row in problems]
     fields = [
@@ -52,38 +60,38 @@ def _direct_causes(problems: list[Row]) -> dict[int, int]:
     return direct
 
 
-def _merge_wrong_keys(roots: list[Row]) -> list[Row]:
+def _merge_wrong_keys(roots: list[CauseRow]) -> list[CauseRow]:
     """Make one problem of a node with other keys, whichever nodes and daemons report it."""
-    merged, by_node = [], dict[str, Row]()
+    merged, by_node = [], dict[str, CauseRow]()
     for row in roots:
         if row.get("code") != keys.OTHER_KEYS.code:
             merged.append(row)
             continue
-        node = row["fields"]["peer"]
+        node = str(row["fields"]["peer"])
         if node not in by_node:
             condition = condition_of(row).replace(daemon="")
-            by_node[node] = problem_row(node, condition) | {"consequences": []}
+            by_node[node] = _cause(problem_row(node, condition), [])
             merged.append(by_node[node])
         by_node[node]["consequences"] += row["consequences"]
     return merged
 
 
-def _merge_cut_links(roots: list[Row]) -> list[Row]:
+def _merge_cut_links(roots: list[CauseRow]) -> list[CauseRow]:
     """Make one problem of a cut link, instead of one for each pair of nodes."""
     merged, pairs = [], dict[str, list[set[str]]]()
     for row in roots:
         if row.get("code") == status.LINK_UNREACHABLE.code:
             fields = row["fields"]
-            pairs.setdefault(fields["link"], []).append({row["scope"], fields["peer"]})
+            pairs.setdefault(str(fields["link"]), []).append({row["scope"], str(fields["peer"])})
     for row in roots:
         if row.get("code") != status.LINK_UNREACHABLE.code:
             merged.append(row)
-        elif (link := row["fields"]["link"]) in pairs:
-            merged.append(_cut_link(link, pairs.pop(link)) | {"consequences": []})
+        elif (link := str(row["fields"]["link"])) in pairs:
+            merged.append(_cause(_cut_link(link, pairs.pop(link)), []))
     return merged
 
 
-def _cut_link(link: str, pairs: list[set[str]]) -> Row:
+def _cut_link(link: str, pairs: list[set[str]]) -> ProblemRow:
     """Return the problem of a link between these pairs. A node in all pairs has the bad cable."""
     nodes, common = sorted(set.union(*pairs)), set.intersection(*pairs)
     if len(common) == 1 and len(nodes) > 2:

@@ -12,7 +12,7 @@ from hafw.node.status.verdict import newest_reports
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from hafw.node.status.document import Document
+    from hafw.node.status.model import Document
 
 
 def say_differences(document: Document, holder: str, targets: Iterable[str]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
 
 from hafw.cli.show.causes import causes
 from hafw.cli.show.layout import columns, paragraph
@@ -18,14 +17,9 @@ from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.human import format_ago_s
 from hafw.node.status.condition_rows import condition_of, headline
+from hafw.node.status.model import Document, ProblemRow, ReportRow
 from hafw.node.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
 from hafw.report.words import drill_lines
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Document
-
-
-Row = dict[str, Any]
 
 HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")
 NAMES_MAX = 3
@@ -108,7 +102,7 @@ def _unfit_holders(document: Document) -> list[str]:
     )
 
 
-def _holders_first(document: Document) -> list[Row]:
+def _holders_first(document: Document) -> list[ProblemRow]:
     """What keeps an ACTIVE node from forwarding comes before all that concerns a BACKUP."""
     held = _unfit_holders(document)
     return sorted(
@@ -117,7 +111,7 @@ def _holders_first(document: Document) -> list[Row]:
     )
 
 
-def _roles_now(document: Document, report: Row) -> dict[str, str | None]:
+def _roles_now(document: Document, report: ReportRow) -> dict[str, str | None]:
     """By group. A node that is cut off lost its groups after its last report."""
     holders: dict[str, set[str]] = {}
     for row in document["groups"]:
@@ -154,7 +148,7 @@ class RootCause:
     """The texts of the problems that follow from this one, each with its scopes."""
 
 
-def root_causes(problems: list[Row], *, failures: bool) -> list[RootCause]:
+def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause]:
     """Return the root causes that are failures, or those that are warnings."""
     found: dict[tuple[str, str], RootCause] = {}
     for problem in causes(problems):
@@ -163,7 +157,8 @@ def root_causes(problems: list[Row], *, failures: bool) -> list[RootCause]:
         if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:
             continue
         fields = problem.get("fields", {})
-        names_scope = scope in (fields.get("peer"), *fields.get("peers", ()))
+        peers = fields.get("peers")
+        names_scope = scope == fields.get("peer") or (isinstance(peers, list) and scope in peers)
         root = found.setdefault((text, do), RootCause(text, do, names_scope))
         _add_once(root.scopes, scope)
         for row in problem["consequences"]:
@@ -218,8 +213,8 @@ def _node_row(document: Document, node: str, now: datetime) -> list[str]:
     report = next((row for row in newest_reports(document) if row["of"] == node), None)
     if report and heard == {False} and not asked:
         # Its hafwd may go on without leased. Else it was the last word of a node that is gone.
-        roles = report["roles"].values()
-        report = report if roles and not any(roles) else None
+        reported = report["roles"].values()
+        report = report if reported and not any(reported) else None
     if report and asked and report["node"] != node:
         report = None  # Nothing answers there now: this is what others remember.
     move = _last_move(document, node, now)
@@ -284,7 +279,7 @@ def _last_move(document: Document, node: str, now: datetime) -> str:
     moves = [row for row in document["moves"] if node in (row["from"], row["to"])]
     if not moves:
         return "-"
-    move = max(moves, key=lambda row: str(row["when"]))
+    move = max(moves, key=lambda row: row["when"])
     verb = "took" if move["to"] == node else "gave" if move["planned"] else "lost"
     ago = format_ago_s((now - datetime.fromisoformat(move["when"])).total_seconds())
     return f"{verb} {move['group']} {ago}"

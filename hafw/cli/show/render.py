@@ -21,7 +21,9 @@ from hafw.cli.show.layout import fits, records
 
 FORMATS = ("pretty", "tsv", "json")
 
+
 Row = Mapping[str, Any]
+"""A row of any command's output: its values by column name."""
 
 _BAD_WORDS = frozenset(("down", "silent", "gone", "failed", "missing", "unknown", "no", "NO"))
 _GOOD_WORDS = frozenset(("up", "yes", "ACTIVE", "open", "in force"))
@@ -43,7 +45,11 @@ def format_option(function: Any) -> Any:
 
 
 def render(
-    rows: Sequence[Row], fmt: str, *, columns: Sequence[str] | None = None, title: str = ""
+    rows: Sequence[Row],
+    fmt: str,
+    *,
+    columns: Sequence[str] | None = None,
+    title: str = "",
 ) -> str:
     """Text that ends with a newline; `columns` chooses and orders (default: the keys of the
     first row)."""
@@ -59,7 +65,7 @@ def render(
     return _plain(title, heads, cells)
 
 
-def render_tables(tables: Mapping[str, Sequence[Row]], fmt: str) -> str:
+def render_tables(tables: Mapping[str, Any], fmt: str) -> str:
     """Several tables: an object of lists in json, a first column ``table`` in tsv."""
     if fmt == "json":
         return json.dumps(tables, indent=2) + "\n"

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from hafw.cli.show.layout import columns, paragraph
 from hafw.human import first_few
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Document, Row
+from hafw.node.status.model import BalanceRow, Document
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
 ROWS_MAX = 8
 """With more, all groups are summed up by owner."""
 
 
-def newest_shares(document: Document) -> list[Row]:
+def newest_shares(document: Document) -> list[BalanceRow]:
     """Of the table ``balance``, a row for each group and owner: the director's own if it was
     asked."""
-    said: dict[tuple[str, str], list[Row]] = {}
+    said: dict[tuple[str, str], list[BalanceRow]] = {}
     for row in document["balance"]:
         said.setdefault((row["group"], row["owner"]), []).append(row)
     return [
@@ -44,7 +41,7 @@ def flows_left(document: Document, node: str) -> str:
     return first_few(said, 3)
 
 
-def share_lines(rows: list[Row], width: int) -> list[str]:
+def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
     if len(rows) <= ROWS_MAX:
         table = [_cells(row, rows) for row in rows]
         lines = columns(HEADS, table, width, drop=("load", "packets", "dispatched over"))
@@ -65,7 +62,7 @@ def share_lines(rows: list[Row], width: int) -> list[str]:
     return lines
 
 
-def _cells(row: Row, rows: list[Row]) -> list[str]:
+def _cells(row: BalanceRow, rows: list[BalanceRow]) -> list[str]:
     first = [row["group"], row["owner"], str(row["weight"])]
     if row["flows"] is None:
         return [*first, "-", "unknown", "-", "-", "-"]
@@ -73,21 +70,21 @@ def _cells(row: Row, rows: list[Row]) -> list[str]:
         *first,
         f"{row['share']:.0%}",
         _part(row["flows"], [at for at in rows if at["group"] == row["group"]]),
-        _short(row["packets"]),
+        _short(row["packets"] or 0),
         f"{row['load']:.0%}",
-        "(director)" if row["owner"] == row["director"] else ", ".join(row["links"]) or "-",
+        "(director)" if row["owner"] == row["director"] else ", ".join(row["links"] or ()) or "-",
     ]
 
 
-def _sums(owner: str, rows: list[Row]) -> list[str]:
+def _sums(owner: str, rows: list[BalanceRow]) -> list[str]:
     own = [row for row in rows if row["owner"] == owner]
     if any(row["flows"] is None for row in own):
         return [owner, "unknown", "-"]
-    dispatched = sum(row["flows"] for row in own if row["director"] != owner)
-    return [owner, _part(sum(row["flows"] for row in own), rows), str(dispatched)]
+    dispatched = sum(row["flows"] or 0 for row in own if row["director"] != owner)
+    return [owner, _part(sum(row["flows"] or 0 for row in own), rows), str(dispatched)]
 
 
-def _part(flows: int, among: list[Row]) -> str:
+def _part(flows: int, among: list[BalanceRow]) -> str:
     total = sum(row["flows"] or 0 for row in among)
     return f"{flows} ({flows / total:.0%})" if flows else "0"
 

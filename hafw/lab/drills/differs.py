@@ -17,8 +17,9 @@ from hafw.node.local import api
 from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.node.status.asking import collect_status
 from hafw.node.status.differs import differences_of
-from hafw.node.status.document import Document, merge
+from hafw.node.status.document import merge
 from hafw.node.status.gather import now_ns
+from hafw.node.status.model import Document
 from hafw.node.status.verdict import newest_reports
 
 SAID_S = 20.0

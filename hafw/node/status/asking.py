@@ -6,7 +6,7 @@ To ask takes next to nothing of hafw, to gather most of it: that is imported onl
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from hafw.errors import PeerError, StateError
 from hafw.node.local import api
@@ -15,7 +15,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.node.status.document import Tables
+    from hafw.node.status.model import Tables
 
 
 def collect_status(
@@ -32,7 +32,7 @@ def collect_status(
         return gather_tables(known, node, paths, hafwd=reply)
     if not reply.ok:
         raise PeerError(f"hafwd of {node} refused to give its status: {reply.error}")
-    return reply.result
+    return cast("Tables", reply.result)
 
 
 def gather_tables(

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from hafw.node.status.condition_rows import Row, condition_of, headline
+from hafw.node.status.condition_rows import condition_of, headline
+from hafw.node.status.model import ProblemRow
+
+LogFields = dict[str, str]
 
 
 class ProblemTracker:
     """The problems that a node had when it was last assessed."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, ...], Row] = {}
+        self._known: dict[tuple[str, ...], LogFields] = {}
 
-    def update(self, problems: list[Row]) -> tuple[list[Row], list[Row]]:
+    def update(self, problems: list[ProblemRow]) -> tuple[list[LogFields], list[LogFields]]:
         """Return the log fields of the problems that have ended, and of those that are new.
 
         A problem in which only an age or a count has changed is not new.

@@ -13,14 +13,12 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import combinations
-from typing import Any
 
 import msgspec
 
 from hafw.conditions import Condition, comparison
 from hafw.conditions.model import UNCLASSIFIED
-
-Row = dict[str, Any]
+from hafw.node.status.model import ReportRow
 
 NAMES_MAX = 3
 """Routes or sysctls that are named; of the others the number is said."""
@@ -50,9 +48,9 @@ def _difference(
     return Difference(node, others, what, condition.text, condition.remedy(node), loses, condition)
 
 
-def find_differences(reports: Iterable[Row]) -> list[Difference]:
+def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
     """`reports`: one row of the table ``reports`` a node."""
-    rows = sorted(reports, key=lambda row: str(row["of"]))
+    rows = sorted(reports, key=lambda row: row["of"])
     gateways = [row for row in rows if row["role"] == "gateway"]
     return [
         *_odd(rows, _file_key, _same_file, "cluster.yaml", _file_condition),
@@ -68,20 +66,20 @@ def find_differences(reports: Iterable[Row]) -> list[Difference]:
     ]  # fmt: skip
 
 
-def differences_of(reports: Iterable[Row], node: str, other: str) -> list[Difference]:
+def differences_of(reports: Iterable[ReportRow], node: str, other: str) -> list[Difference]:
     """Of two nodes alone: `node` beside `other`."""
     pair = {row["of"]: row for row in reports if row["of"] in (node, other)}
     if len(pair) < 2:
         return []
     # The other one counts as what is right: it holds the group.
-    rows = [{**pair[node], "roles": {}}, {**pair[other], "roles": {"": "ACTIVE"}}]
+    rows: list[ReportRow] = [{**pair[node], "roles": {}}, {**pair[other], "roles": {"": "ACTIVE"}}]
     return [found for found in find_differences(rows) if found.node == node]
 
 
-def different_releases(reports: Iterable[Row]) -> Condition | None:
+def different_releases(reports: Iterable[ReportRow]) -> Condition | None:
     """Return a note on which node runs which release, if they do not all run the same."""
     nodes: dict[str, list[str]] = {}
-    for row in sorted(reports, key=lambda row: str(row["of"])):
+    for row in sorted(reports, key=lambda row: row["of"]):
         if row["release"]:
             nodes.setdefault(row["release"], []).append(row["of"])
     if len(nodes) < 2:
@@ -90,7 +88,7 @@ def different_releases(reports: Iterable[Row]) -> Condition | None:
     return comparison.RELEASES_DIFFER(text=said)
 
 
-def _same_macs(rows: list[Row]) -> Iterator[Difference]:
+def _same_macs(rows: list[ReportRow]) -> Iterator[Difference]:
     """Machines cloned with their machine-id: systemd makes the addresses of bonds and bridges of
     it. Switches bring what is for either to the one that spoke last."""
     for one, other in combinations(rows, 2):
@@ -105,11 +103,11 @@ def _same_macs(rows: list[Row]) -> Iterator[Difference]:
 
 
 def _odd(
-    rows: list[Row],
-    key: Callable[[Row], object],
-    same: Callable[[Row, Row], bool],
+    rows: list[ReportRow],
+    key: Callable[[ReportRow], object],
+    same: Callable[[ReportRow, ReportRow], bool],
     what: str,
-    describe: Callable[[Row, Row], Condition],
+    describe: Callable[[ReportRow, ReportRow], Condition],
 ) -> list[Difference]:
     """The rows that are not as most are."""
     if not rows:
@@ -132,18 +130,18 @@ def _odd(
     return found
 
 
-def _never(_one: Row, _other: Row) -> bool:
+def _never(_one: ReportRow, _other: ReportRow) -> bool:
     return False
 
 
 # ---- cluster.yaml and policy --------------------------------------------------------------------
 
 
-def _file_key(row: Row) -> object:
+def _file_key(row: ReportRow) -> object:
     return row["cluster_hash"]
 
 
-def _same_file(one: Row, other: Row) -> bool:
+def _same_file(one: ReportRow, other: ReportRow) -> bool:
     """Releases may read one file differently: a new one has more keys. A witness needs no
     `on_role`."""
     if "witness" in (one["role"], other["role"]):
@@ -156,41 +154,41 @@ def _same_file(one: Row, other: Row) -> bool:
     )  # fmt: skip
 
 
-def _file_condition(row: Row, usual: Row) -> Condition:
+def _file_condition(row: ReportRow, usual: ReportRow) -> Condition:
     return comparison.CLUSTER_FILE_DIFFERS(peer=row["of"], other=usual["of"])
 
 
-def _policy_key(row: Row) -> object:
+def _policy_key(row: ReportRow) -> object:
     return row["policy"]
 
 
-def _same_policy(one: Row, other: Row) -> bool:
+def _same_policy(one: ReportRow, other: ReportRow) -> bool:
     source = one["policy_source"]
     return bool(source) and source == other["policy_source"]
 
 
-def _policy_condition(row: Row, usual: Row) -> Condition:
+def _policy_condition(row: ReportRow, usual: ReportRow) -> Condition:
     return comparison.POLICY_DIFFERS(
         peer=row["of"],
         other=usual["of"],
-        digest=row["policy"][:12],
-        other_digest=usual["policy"][:12],
+        digest=(row["policy"] or "")[:12],
+        other_digest=(usual["policy"] or "")[:12],
     )
 
 
 # ---- routes and sizes ---------------------------------------------------------------------------
 
 
-def _routes_key(row: Row) -> object:
+def _routes_key(row: ReportRow) -> object:
     return row["routes_hash"]
 
 
-def _routes_condition(row: Row, usual: Row) -> Condition:
+def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:
     node, other = row["of"], usual["of"]
     own, wanted = set(row["route_names"]), set(usual["route_names"])
     if len(own) != row["routes"] or len(wanted) != usual["routes"]:
         return comparison.ROUTES_DIFFER(
-            peer=node, other=other, count=row["routes"], other_count=usual["routes"]
+            peer=node, other=other, count=row["routes"] or 0, other_count=usual["routes"] or 0
         )
     missing, more = sorted(wanted - own), sorted(own - wanted)
     first = (missing or more)[0]
@@ -230,15 +228,15 @@ def _named(thing: str, names: list[str]) -> str:
     return f"{len(names)} {thing}s ({listed}{more})"
 
 
-def _sizes_key(row: Row) -> object:
+def _sizes_key(row: ReportRow) -> object:
     return tuple(sorted(row["sizes"].items()))
 
 
-def _same_sizes(one: Row, other: Row) -> bool:
+def _same_sizes(one: ReportRow, other: ReportRow) -> bool:
     return not _other_sizes(one, other)
 
 
-def _other_sizes(one: Row, other: Row) -> list[str]:
+def _other_sizes(one: ReportRow, other: ReportRow) -> list[str]:
     """What one lacks altogether (IPv6 is off there) is no size."""
     return [
         name
@@ -251,7 +249,7 @@ def _alike(one: float, other: float) -> bool:
     return max(one, other) <= ALIKE * min(one, other)
 
 
-def _sizes_condition(row: Row, usual: Row) -> Condition:
+def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
     names = _other_sizes(row, usual)
     return comparison.SYSCTLS_DIFFER(
         peer=row["of"],
@@ -267,20 +265,20 @@ def _sizes_condition(row: Row, usual: Row) -> Condition:
 # ---- MTU ----------------------------------------------------------------------------------------
 
 
-def _mtus_key(row: Row) -> object:
+def _mtus_key(row: ReportRow) -> object:
     return tuple(sorted(row["mtus"].items()))
 
 
-def _same_mtus(one: Row, other: Row) -> bool:
+def _same_mtus(one: ReportRow, other: ReportRow) -> bool:
     return not _segments_with_other_mtu(one, other)
 
 
-def _segments_with_other_mtu(one: Row, other: Row) -> list[str]:
+def _segments_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
     """Compare only the segments on which both nodes have an interface."""
     return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
 
 
-def _mtus_condition(row: Row, usual: Row) -> Condition:
+def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
     node, other = row["of"], usual["of"]
     names = _segments_with_other_mtu(row, usual)
     pairs = ", ".join(

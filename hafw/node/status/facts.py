@@ -9,9 +9,8 @@ import msgspec
 from cluster.raft.state import State
 from hafw.conditions import Condition
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
+from hafw.node.status.model import DaemonState
 from hafw.node.status.report import NodeReport, TrafficReport
-
-DaemonState = Literal["up", "starting", "silent", "stopping", "down", "off"]
 
 
 class DaemonFacts(msgspec.Struct, frozen=True):

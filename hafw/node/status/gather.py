@@ -27,7 +27,6 @@ from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.status.facts import (
     DaemonFacts,
-    DaemonState,
     DeviceFacts,
     GateFacts,
     HeardFacts,
@@ -35,6 +34,7 @@ from hafw.node.status.facts import (
     NodeFacts,
 )
 from hafw.node.status.host import HostReader
+from hafw.node.status.model import DaemonState
 from hafw.node.status.peer_report import accept_report
 from hafw.node.status.report import TrafficReport
 from hafw.paths import NodePaths

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import TypedDict
 
 from cluster.raft.state import State, decode_state
 from cluster.raft.state_machine import assigned, find_member, outsiders
@@ -11,11 +11,51 @@ from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import LeasedStatus, RaftStatus
 from hafw.node.keepers.voters import change_words
+from hafw.node.status.model import MoveRow, RaftRow
 
-Row = dict[str, Any]
+
+class MemberRow(TypedDict):
+    """A row of `hafwctl cluster members`. None means that hafw-leased does not answer."""
+
+    member: str
+    id: int
+    role: str | None
+    """``gateway`` or ``witness``. None for a voter that is not in cluster.yaml."""
+    state: str
+    """The membership state in Raft."""
+    why: str
+    """The reason that was given for the state."""
+    votes: bool | None
+    """True if the member is in the voter set in force."""
+    voting: str
+    """The change to the member's vote that is under way, for people."""
+    raft: str
+    """The member's Raft role, or ``-`` if this node does not know it."""
+    in_raft: bool
+    """True if this node's hafw-raftd reaches the member."""
+    in_lease: bool | None
+    """True if this node's hafw-leased receives the member's heartbeats."""
+    addresses: list[str]
+    """The member's address on each link."""
 
 
-def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> Row:
+class AssignmentRow(TypedDict):
+    """A group's order of candidates and its assigned node, according to Raft."""
+
+    group: str
+    order: list[str]
+    """The candidates, most preferred first."""
+    order_from: str
+    """Where the order was set: ``cluster.yaml`` or ``hafwctl``."""
+    preempt: bool
+    """True if the group fails back to a more preferred node."""
+    preempt_after_s: float | None
+    """The delay before a failback."""
+    assigned: str | None
+    """The node that should hold the group."""
+
+
+def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> RaftRow:
     """The row of the table ``raft``."""
     state = decode_state(raft.state)
     return {
@@ -42,7 +82,7 @@ def assigned_node(raft: RaftStatus | None, group: str) -> str | None:
     return None if raft is None else assigned(decode_state(raft.state), group)
 
 
-def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[Row]:
+def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow]:
     """`in_raft`, `in_lease`: heard by this node's raftd and leased; True for itself. `votes`: in
     the voter set in force, as its leased says; `voting`: the change of that under way. None:
     leased cannot be asked. A voter that is no member has a row, too."""
@@ -54,7 +94,7 @@ def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[Row]:
     in_lease: set[int] | None = None
     if leased is not None:
         in_lease = {peer.node_id for peer in leased.peers if peer.alive} | {leased.node_id}
-    return [
+    members: list[MemberRow] = [
         {
             "member": member.name,
             "id": member.id,
@@ -69,12 +109,13 @@ def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[Row]:
             "addresses": [f"{link} {at}" for link, at in sorted(member.addresses.items())],
         }
         for member in state.members
-    ] + [_outsider_row(state, leased, node_id, in_raft) for node_id in strangers]
+    ]
+    return members + [_outsider_row(state, leased, node_id, in_raft) for node_id in strangers]
 
 
 def _outsider_row(
     state: State, leased: LeasedStatus | None, node_id: int, in_raft: set[int]
-) -> Row:
+) -> MemberRow:
     """A voter in force that cluster.yaml, as agreed on, does not have."""
     wish = next((m for m in outsiders(state) if m.id == node_id), None)
     return {
@@ -113,7 +154,7 @@ def target_problem(state: State, node: str, *, force: bool = False) -> str:
     return ""
 
 
-def group_rows(state: State) -> list[Row]:
+def group_rows(state: State) -> list[AssignmentRow]:
     """`order_from`: cluster.yaml, or an operator."""
     return [
         {
@@ -134,9 +175,9 @@ def _place(raft: RaftStatus, member: int) -> str:
     return raft.role if member == raft.node_id else "-"
 
 
-def history_rows(config: ClusterConfig, state: State) -> list[Row]:
+def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
     """Oldest first. A node that was damped stands in ``from``, without an epoch."""
-    moves = [
+    moves: list[MoveRow] = [
         {
             "when": _when(move.at_s),
             "group": move.group,
@@ -148,7 +189,7 @@ def history_rows(config: ClusterConfig, state: State) -> list[Row]:
         }
         for move in state.history
     ]
-    damped = [
+    damped: list[MoveRow] = [
         {
             "when": _when(at.at_s), "group": at.group, "from": config.node_name(at.node_id),
             "to": "-", "epoch": "-", "planned": False,
@@ -156,10 +197,10 @@ def history_rows(config: ClusterConfig, state: State) -> list[Row]:
         }
         for at in state.damped
     ]  # fmt: skip
-    return sorted([*moves, *damped], key=lambda row: str(row["when"])) if damped else moves
+    return sorted([*moves, *damped], key=lambda row: row["when"]) if damped else moves
 
 
-def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[Row]:
+def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[MoveRow]:
     """The newest move of each group, by its epoch: of two takes soon after each other the later
     one may have been recorded first."""
     history = sorted(decode_state(raft.state).history, key=lambda move: move.epoch)

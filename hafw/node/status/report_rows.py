@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Any
-
-from msgspec.structs import asdict
 
 from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
 from hafw.node.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.node.status.facts import HostFacts, NodeFacts
+from hafw.node.status.model import GroupRow, ProblemRow, ReportRow, Tables
 from hafw.node.status.report import (
     GroupReport,
     NodeReport,
@@ -19,16 +17,13 @@ from hafw.node.status.report import (
     RouteReport,
 )
 
-Row = dict[str, Any]
-Tables = dict[str, list[Row]]
-
 TEXT_CHARS = 300
 UNFIT_MAX = 8
 PROBLEMS_MAX = 12
 
 
 def own_report(
-    config: ClusterConfig, facts: NodeFacts, tables: Tables, problems: list[Row]
+    config: ClusterConfig, facts: NodeFacts, tables: Tables, problems: list[ProblemRow]
 ) -> NodeReport:
     """Return the report of the node whose tables and problems these are."""
     node = tables["nodes"][0]
@@ -57,7 +52,7 @@ def own_report(
     )
 
 
-def _problem(node: str, row: Row) -> ProblemReport:
+def _problem(node: str, row: ProblemRow) -> ProblemReport:
     """Return a row of the table ``problems`` as it is sent to the peers."""
     condition = _shortened(condition_of(row))
     # Half a command is worse than none.
@@ -79,7 +74,7 @@ def _short(text: str) -> str:
     return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."
 
 
-def _group(tables: Tables, row: Row) -> GroupReport:
+def _group(tables: Tables, row: GroupRow) -> GroupReport:
     synced = next((r for r in tables["sync"] if r["group"] == row["group"]), None)
     stream = next((r for r in tables["streams"] if r["peer"] == row["holder"]), None)
     return GroupReport(
@@ -107,9 +102,9 @@ def _routes(host: HostFacts) -> RouteReport | None:
     return RouteReport(digest, len(host.routes), list(host.routes))
 
 
-def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
+def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
     """`node` says so; of itself with age 0."""
-    policy, routes = report.policy, report.routes
+    policy, routes, traffic = report.policy, report.routes, report.traffic
     lags = [group.lag for group in report.groups if group.lag is not None]
     return {
         "node": node,
@@ -140,10 +135,19 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> Row:
         "mtus": report.mtus,
         "balanced": list(report.balance),
         "problems": report.problem_count,
-        "problem_texts": [asdict(problem) for problem in report.problems],
+        "problem_texts": [
+            {
+                "scope": at.scope, "problem": at.problem, "severity": at.severity, "do": at.do,
+                "code": at.code, "fields": at.fields,
+            }
+            for at in report.problems
+        ],
         "drills": report.drills,
-        "traffic": report.traffic and asdict(report.traffic),
-    }
+        "traffic": None if traffic is None else {
+            "at_s": traffic.at_s, "packets": traffic.packets, "bytes": traffic.bytes,
+            "entries": traffic.entries,
+        },
+    }  # fmt: skip
 
 
 def _all_known(claims: list[bool | None]) -> bool | None:

@@ -18,8 +18,7 @@ from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.messages import GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.node.status.condition_rows import unfit_of_leased
 from hafw.node.status.differs import Difference
-
-Row = dict[str, object]
+from hafw.node.status.model import SurvivalRow
 
 
 class Verdict(NamedTuple):
@@ -46,11 +45,11 @@ def survival_rows(
     leased: LeasedStatus,
     unfit: Mapping[str, Sequence[Condition | str]] | None = None,
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
-) -> list[Row]:
+) -> list[SurvivalRow]:
     """Rows ``node, group, kind, losing, survives, why``. `unfit`: why other nodes cannot forward,
     as they report; `differ`: how a successor differs from the holder."""
     view = _View(config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ)
-    rows: list[Row] = []
+    rows: list[SurvivalRow] = []
     for status in leased.groups:
         names = [name for name, group in config.groups.items() if group.index == status.group]
         for name in names:

@@ -2,34 +2,71 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Literal, TypedDict, cast
 
 import msgspec
 
 from hafw.config.model import ClusterConfig
 from hafw.messages import ResyncReply, VerifyReply
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Document
+from hafw.node.status.model import Document, GroupRole, GroupRow, StreamRow, SyncRow
 
 
-Row = dict[str, Any]
+class SyncSummaryRow(TypedDict):
+    """A row of `hafwctl sync status`. Most fields are those of `SyncRow` and `StreamRow`."""
 
-SYNC_KEYS = (
-    "node", "group", "role", "flows", "in_sync", "reason", "lag_deltas", "delay_p50_ms",
-    "delay_p99_ms", "clean_s", "differing", "repairs", "repaired", "liberal", "codec",
-)  # fmt: skip
-VERIFY_KEYS = (
-    "node", "group", "role", "verdict", "flows", "entries", "missing", "stale", "left_over",
-    "differing", "seq", "took_s", "error",
-)  # fmt: skip
+    node: str
+    group: str
+    role: GroupRole | None
+    flows: int | None
+    """The flows owned on the ACTIVE node, and the replicas on the other nodes."""
+    in_sync: bool
+    reason: str
+    lag_deltas: int | None
+    delay_p50_ms: float | None
+    delay_p99_ms: float | None
+    clean_s: float | None
+    differing: int | None
+    repairs: int | None
+    repaired: int | None
+    liberal: int | None
+    codec: str | None
+
+
+class VerifyRow(TypedDict):
+    """A row of `hafwctl sync verify`. If the node did not answer, most fields are None."""
+
+    node: str
+    group: str | None
+    role: GroupRole | None
+    verdict: Literal["equal", "differs", "unknown"]
+    flows: int | None
+    """The flows that hafw-syncd knows."""
+    entries: int | None
+    """The group's entries in the kernel."""
+    missing: int | None
+    """The flows that the kernel lacks."""
+    stale: int | None
+    """The kernel's entries that are out of date."""
+    left_over: int | None
+    """The kernel's entries that hafw-syncd does not know."""
+    differing: int | None
+    """The digest buckets that differ from the ACTIVE node's."""
+    seq: int | None
+    """The position in the ACTIVE node's stream at which the digests were compared."""
+    took_s: float | None
+    error: str
+    """Why the verdict is ``unknown``."""
+
+
+SYNC_KEYS = tuple(SyncSummaryRow.__annotations__)
+VERIFY_KEYS = tuple(VerifyRow.__annotations__)
 
 
 def _names(config: ClusterConfig) -> dict[int, str]:
     return {group.index: name for name, group in config.groups.items()}
 
 
-def verdicts(config: ClusterConfig, reply: VerifyReply) -> Row:
+def verdicts(config: ClusterConfig, reply: VerifyReply) -> dict[str, Any]:
     """For hafwd's API."""
     names = _names(config)
     return {
@@ -40,7 +77,7 @@ def verdicts(config: ClusterConfig, reply: VerifyReply) -> Row:
     }
 
 
-def resynced(config: ClusterConfig, reply: ResyncReply) -> Row:
+def resynced(config: ClusterConfig, reply: ResyncReply) -> dict[str, Any]:
     """For hafwd's API."""
     names = _names(config)
     return {
@@ -49,51 +86,65 @@ def resynced(config: ClusterConfig, reply: ResyncReply) -> Row:
     }
 
 
-def verified(node: str, groups: list[Row]) -> list[Row]:
-    """A row for each group of a node. `verdict`: ``equal``, ``differs`` or ``unknown``."""
-    rows = []
+def verified(node: str, groups: list[dict[str, Any]]) -> list[VerifyRow]:
+    """Return a row for each group in a node's answer, as `verdicts` has encoded it."""
+    rows: list[VerifyRow] = []
     for one in groups:
         faults = one["missing"] + one["stale"] + one["left_over"] + (one["differing"] or 0)
-        verdict = "differs" if faults else "unknown" if one["error"] else "equal"
-        role = "ACTIVE" if one["active"] else "BACKUP"
-        row = {**one, "node": node, "role": role, "verdict": verdict}
-        row["took_s"] = round(one["took_s"], 3)
-        rows.append({key: row[key] for key in VERIFY_KEYS})
+        rows.append(
+            {
+                "node": node, "group": one["group"],
+                "role": "ACTIVE" if one["active"] else "BACKUP",
+                "verdict": "differs" if faults else "unknown" if one["error"] else "equal",
+                "flows": one["flows"], "entries": one["entries"], "missing": one["missing"],
+                "stale": one["stale"], "left_over": one["left_over"],
+                "differing": one["differing"], "seq": one["seq"],
+                "took_s": round(one["took_s"], 3), "error": one["error"],
+            }
+        )  # fmt: skip
     return rows
 
 
-def unverified(node: str, error: str) -> Row:
-    """Nothing was learnt of this node."""
-    return {**dict.fromkeys(VERIFY_KEYS), "node": node, "verdict": "unknown", "error": error}
+def unverified(node: str, error: str) -> VerifyRow:
+    """Return the row of a node whose flows could not be verified at all."""
+    unknown = cast(VerifyRow, dict.fromkeys(VERIFY_KEYS))
+    return {**unknown, "node": node, "verdict": "unknown", "error": error}
 
 
-def sync_rows(document: Document) -> list[Row]:
-    """A row for each group and gateway of the status document. A follower's `lag_deltas` and
-    delays are of the stream of the group's holder."""
-    rows = []
+def sync_rows(document: Document) -> list[SyncSummaryRow]:
+    """Summarize the replication of each group on each gateway in a status document."""
     gateways = {row["node"] for row in document["nodes"] if row["role"] != "witness"}
-    for group in document["groups"]:
-        node = group["node"]
-        if node not in gateways:
-            continue
-        said = _only(document["sync"], node=node, group=group["group"])
-        stream = _only(document["streams"], node=node, peer=group["holder"])
-        row: Row = {**dict.fromkeys(SYNC_KEYS), "node": node, "group": group["group"]}
-        row["role"] = group["role"]
-        if said is None:
-            row |= {"in_sync": False, "reason": "hafw-syncd did not answer"}
-        else:
-            row |= {key: said[key] for key in SYNC_KEYS if key in said}
-            row["flows"] = said["owned"] if group["role"] == "ACTIVE" else said["replicas"]
-            row["in_sync"] = said["synced"]
-        if stream is not None and group["role"] != "ACTIVE":
-            row |= {key: stream[key] for key in SYNC_KEYS if key in stream and key != "node"}
-        rows.append(row)
-    return rows
+    states = {(row["node"], row["group"]): row for row in document["sync"]}
+    streams = {(row["node"], row["peer"]): row for row in document["streams"]}
+    return [
+        _summary_row(
+            group,
+            states.get((group["node"], group["group"])),
+            streams.get((group["node"], group["holder"] or "")),
+        )
+        for group in document["groups"]
+        if group["node"] in gateways
+    ]
 
 
-def _only(rows: list[Row], **wanted: str) -> Row | None:
-    for row in rows:
-        if all(row[key] == value for key, value in wanted.items()):
-            return row
-    return None
+def _summary_row(
+    group: GroupRow, state: SyncRow | None, stream: StreamRow | None
+) -> SyncSummaryRow:
+    """Combine a group's replication state with the lag of the stream from its holder."""
+    row = cast(SyncSummaryRow, dict.fromkeys(SYNC_KEYS))
+    row |= {"node": group["node"], "group": group["group"], "role": group["role"]}
+    active = group["role"] == "ACTIVE"
+    if state is None:
+        row |= {"in_sync": False, "reason": "hafw-syncd did not answer"}
+    else:
+        row |= {
+            "flows": state["owned"] if active else state["replicas"], "in_sync": state["synced"],
+            "reason": state["reason"], "clean_s": state["clean_s"],
+            "differing": state["differing"], "repairs": state["repairs"],
+            "repaired": state["repaired"], "liberal": state["liberal"],
+            "codec": state.get("codec"),
+        }  # fmt: skip
+    if stream is not None and not active:
+        row["lag_deltas"] = stream["lag_deltas"]
+        row["delay_p50_ms"], row["delay_p99_ms"] = stream["delay_p50_ms"], stream["delay_p99_ms"]
+    return row

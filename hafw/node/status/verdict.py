@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hafw.conditions import Condition, comparison, fitness, hafwd, leased, status
 from hafw.conditions.fields import FIELD_TYPES, FieldType
@@ -19,10 +19,12 @@ from hafw.node.status.condition_rows import (
     CANNOT_FORWARD,
     condition_columns,
     condition_of,
+    condition_of_alarm,
     problem_row,
     unfit_of_report,
 )
 from hafw.node.status.differs import find_differences
+from hafw.node.status.model import DaemonRow, ProblemRow, ReportRow, Tables
 
 CAUSE_CHARS_LONG = 60
 SAID_ABOVE = "as said above"
@@ -43,10 +45,6 @@ HOLDER_MISSING = frozenset(
 )
 """The codes for a group that has no ACTIVE node, or none that is known."""
 
-Row = dict[str, Any]
-Tables = dict[str, list[Row]]
-Problem = dict[str, Any]
-
 
 class _Found(NamedTuple):
     """A condition, the node or group that has it, and the daemon that raised it as an alarm."""
@@ -64,7 +62,7 @@ class _Minority(NamedTuple):
     unreachable: list[str]
 
 
-def find_problems(tables: Tables, *, alone: bool = False) -> list[Problem]:
+def find_problems(tables: Tables, *, alone: bool = False) -> list[ProblemRow]:
     """Return the rows of the table ``problems``; there are none if all is healthy.
 
     With `alone`, only the problems of the nodes that were asked count.
@@ -84,7 +82,7 @@ def find_problems(tables: Tables, *, alone: bool = False) -> list[Problem]:
     found += _policy_problems(tables)
     unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
     found += [
-        _Found(row["node"], condition_of(row, "alarm"), row["source"])
+        _Found(row["node"], condition_of_alarm(row), row["source"])
         for row in tables["alarms"]
         if (row["node"], row["alarm"]) not in unfit  # Those are among the fitness problems.
     ]
@@ -111,12 +109,12 @@ def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:
         yield _Found(scope, condition, source)
 
 
-def _daemon_condition(row: Row) -> Condition:
+def _daemon_condition(row: DaemonRow) -> Condition:
     """Return the condition of a daemon that is not up."""
     daemon, state, reason = row["daemon"], row["state"], row["reason"]
     program = daemon if daemon == "hafwd" else f"hafw-{daemon}"
     if row.get("stopped"):
-        return status.DAEMON_STOPPED(daemon=daemon, program=program, pid=row["pid"])
+        return status.DAEMON_STOPPED(daemon=daemon, program=program, pid=row["pid"] or 0)
     if state not in ("down", "silent"):
         return status.DAEMON_NOT_READY(daemon=daemon, program=program, state=state, reason=reason)
     if daemon == "hafwd":
@@ -323,10 +321,10 @@ def _policy_problems(tables: Tables) -> Iterator[_Found]:
 # ---- reports -----------------------------------------------------------------------------------
 
 
-def newest_reports(tables: Tables) -> list[Row]:
+def newest_reports(tables: Tables) -> list[ReportRow]:
     """Return the newest report of each node, unless it is too old to describe the present."""
-    newest: dict[str, Row] = {}
-    for row in sorted(tables["reports"], key=lambda row: float(row["age_ms"])):
+    newest: dict[str, ReportRow] = {}
+    for row in sorted(tables["reports"], key=lambda row: row["age_ms"]):
         if row["age_ms"] <= REPORT_MS_MAX:
             newest.setdefault(row["of"], row)
     return list(newest.values())
@@ -345,7 +343,7 @@ def _difference_problems(tables: Tables) -> Iterator[_Found]:
     yield from (_Found(at.node, at.condition) for at in found if at.what != "policy")
 
 
-def _reported_problems(tables: Tables, known: list[Problem]) -> list[Problem]:
+def _reported_problems(tables: Tables, known: list[ProblemRow]) -> list[ProblemRow]:
     """Return the problems that the nodes which were not asked report, unless they are known."""
     asked = {row["node"] for row in tables["nodes"]}
     seen = {(problem["scope"], problem["problem"]) for problem in known}
@@ -355,8 +353,8 @@ def _reported_problems(tables: Tables, known: list[Problem]) -> list[Problem]:
         if report["of"] in asked:
             continue
         # Who is ACTIVE is known here as well as there, or better.
-        rows = [
-            row | condition_columns(condition_of(row))
+        rows: list[ProblemRow] = [
+            {**row, **condition_columns(condition_of(row))}
             for row in report["problem_texts"]
             if not (row["scope"] in judged and _lacks_holder(report, row))
         ]
@@ -368,18 +366,18 @@ def _reported_problems(tables: Tables, known: list[Problem]) -> list[Problem]:
     return problems + _missing_reports(tables, asked)
 
 
-def _lacks_holder(report: Row, problem: Row) -> bool:
+def _lacks_holder(report: ReportRow, problem: ProblemRow) -> bool:
     """Return True if a peer's problem with a group is that it knows of no holder.
 
     An older release sends no code. Unless it is ACTIVE itself, that is what it means.
     """
     kind = condition_of(problem).kind
     if kind is UNCLASSIFIED:
-        return bool(report["roles"].get(problem["scope"]) != "ACTIVE")
+        return report["roles"].get(problem["scope"]) != "ACTIVE"
     return kind.code in HOLDER_MISSING
 
 
-def _missing_reports(tables: Tables, asked: set[str]) -> list[Problem]:
+def _missing_reports(tables: Tables, asked: set[str]) -> list[ProblemRow]:
     """Return the nodes whose hafwd has stopped reporting, although their heartbeats arrive."""
     ages: dict[str, float] = {}
     for row in tables["reports"]:

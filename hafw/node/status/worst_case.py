@@ -14,6 +14,7 @@ import msgspec
 from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
 from hafw.config.model import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, ClusterConfig, LeaseConfig
+from hafw.node.status.model import LeaseRow, PeerRow
 
 PROFILES = {
     "default": LeaseConfig(),
@@ -90,26 +91,24 @@ def profile_of(lease: LeaseConfig) -> str:
 
 def votes_of(
     config: ClusterConfig,
-    lease: Iterable[Mapping[str, object]] = (),
-    peers: Iterable[Mapping[str, object]] = (),
+    lease: Iterable[LeaseRow] = (),
+    peers: Iterable[PeerRow] = (),
 ) -> Votes:
     """From the rows of status' tables `lease` and `peers`: the newest set in force, as the node
     tells that acts in it. Without any, what cluster.yaml would begin with, everybody voting."""
-    tellers = [row for row in lease if isinstance(row.get("voters"), list)]
-    if not tellers:
+    known = [row for row in lease if row.get("voters") is not None]
+    if not known:
         founders = tuple(map(config.node_name, config.voters.members))
         return Votes(founders, frozenset(founders), "cluster.yaml")
-    teller = max(tellers, key=lambda row: int(str(row["voters_id"])))
-    names = teller["voters"]
-    assert isinstance(names, list)
-    members = tuple(map(str, names))
+    newest = max(known, key=lambda row: row["voters_id"])
+    members = tuple(newest["voters"] or ())
     voting = {
-        str(row["peer"])
+        row["peer"]
         for row in peers
-        if row["node"] == teller["node"] and row.get("alive") and row.get("votes")
+        if row["node"] == newest["node"] and row.get("alive") and row.get("votes")
     }
-    voting |= {str(teller["node"])} if teller.get("may_vote") else set()
-    return Votes(members, frozenset(voting & set(members)), f"set {teller['voters_id']} in force")
+    voting |= {newest["node"]} if newest.get("may_vote") else set()
+    return Votes(members, frozenset(voting & set(members)), f"set {newest['voters_id']} in force")
 
 
 def round_trip_needed(
@@ -326,11 +325,11 @@ def worst_cases(config: ClusterConfig, measured: Measured, votes: Votes) -> list
     ]
 
 
-def worst_round_trips(rows: Iterable[Mapping[str, object]]) -> dict[str, dict[str, float]]:
+def worst_round_trips(rows: Iterable[PeerRow]) -> dict[str, dict[str, float]]:
     """p99 by node and peer, from the rows of status' table `peers`."""
     measured: dict[str, dict[str, float]] = {}
     for row in rows:
         p99_ms = row.get("rtt_p99_ms")
-        if row.get("alive") and isinstance(p99_ms, float | int):
-            measured.setdefault(str(row["node"]), {})[str(row["peer"])] = float(p99_ms)
+        if row.get("alive") and p99_ms is not None:
+            measured.setdefault(row["node"], {})[row["peer"]] = float(p99_ms)
     return measured

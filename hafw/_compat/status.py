@@ -1,0 +1,5 @@
+"""Released names of the status modules that `hafw.node.status.model` has replaced."""
+
+from typing import Any
+
+Row = dict[str, Any]
