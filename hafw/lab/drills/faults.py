@@ -1,8 +1,7 @@
-"""What drills do to the lab and how they look at it: faults, moves, gates, tables. Shell.
+"""Inject faults into the lab's nodes, and observe the state of the cluster.
 
-Looking is done at the kernel (gates' pages, conntrack tables, sysctls); only epochs are asked of
-the daemons, because the kernel does not know them. Everything that hurts a node is undone by
-`Faults.mend`, whatever happened in between.
+Gates, conntrack tables and sysctls are read from the kernel. The daemons are asked only for what
+the kernel does not know, such as epochs. `Faults` can undo every fault at any time.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ STRICT_SYSCTLS = Path("/proc/sys/net/netfilter")
 
 
 def is_established(entry: FlowEntry | None) -> bool:
-    """TCP: ASSURED. Others: seen in both directions."""
+    """Return True if a conntrack entry is ASSURED (TCP) or has seen a reply (other protocols)."""
     if entry is None:
         return False
     wanted = IPS_ASSURED if entry.tcp is not None else IPS_SEEN_REPLY
@@ -58,36 +57,41 @@ def is_established(entry: FlowEntry | None) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Who is ACTIVE: by the gates, with the epoch that its leased names (0 = it did not say)."""
+    """The ACTIVE node according to the gates, and its epoch (0 if hafw-leased did not answer)."""
 
     node: str
     epoch: int
 
 
 class Sight:
-    """Looks at the gateways of a lab."""
+    """A read-only view of the lab's cluster for drills: gates, conntrack tables and daemon
+    status.
+    """
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._group = lab.config.groups[DRILL_GROUP]
 
     def open_gateways(self) -> list[str]:
-        """Gateways whose gate is open for announcing at this moment."""
+        """Return the gateways whose gate is currently open for announcing."""
         return [name for name in self._lab.gateways if self._is_open(name)]
 
     def _is_open(self, node: str) -> bool:
+        """Return True if the node's gate is currently open for announcing."""
         try:
             reader = GateReader.open(NodePaths(node))
         except HafwError:
-            return False  # No pins: nothing of hafw's can be open.
+            return False  # Without pins there is no gate that could be open.
         try:
             return reader.read(self._group.index).announce_ns > now_ns()
         finally:
             reader.close()
 
     def holder(self) -> Holder:
-        """The one gateway with an open gate. Raises StateError if there is not exactly one
-        within `HOLDER_WAIT_S`."""
+        """Return the ACTIVE gateway and its epoch.
+
+        Raises StateError unless exactly one gate is open within `HOLDER_WAIT_S`.
+        """
         found: list[str] = []
 
         def one() -> bool:
@@ -99,10 +103,12 @@ class Sight:
         return Holder(found[0], self.epoch(found[0]))
 
     def _leased(self, node: str) -> LeasedStatus | None:
+        """Return the status of a node's hafw-leased, or None if it does not answer."""
         answer = LocalClient(NodePaths(node)).ask_leased()
         return None if isinstance(answer, Unavailable) else answer
 
     def epoch(self, node: str) -> int:
+        """Return the group's epoch according to a node's hafw-leased, or 0 if unknown."""
         answer = self._leased(node)
         groups = answer.groups if answer else []
         return next((g.epoch for g in groups if g.group == self._group.index), 0)
@@ -113,14 +119,16 @@ class Sight:
         return [at for at in answer.conditions if at.code == code] if answer else []
 
     def path_is_silent(self, node: str, path: str) -> bool:
-        """A node shows that nobody is heard over a link or segment, though others are."""
+        """Return True if a node reaches no peer over `path`, but does over another link or
+        segment.
+        """
         answer = self._leased(node)
         links = [link for peer in answer.peers for link in peer.links] if answer else []
         heard = {link.name for link in links if link.alive}
         return bool(heard) and path not in heard
 
     def heard_over(self, node: str, peer: str) -> set[str]:
-        """Links and segments over which a node hears a peer. Raises StateError."""
+        """Return the links and segments over which a node receives a peer's heartbeats."""
         answer = self._leased(node)
         if answer is None:
             raise StateError(f"hafw-leased on {node} does not say whom it hears")
@@ -129,31 +137,34 @@ class Sight:
         return {link.name for link in links if link.alive}
 
     def rtt_ms(self, node: str, peer: str) -> float:
-        """How long a node's leased waits for an answer of a peer's; 0 if it cannot say."""
+        """Return the round-trip time from a node's hafw-leased to a peer, or 0 if unknown."""
         peer_id = self._lab.config.nodes[peer].id
         answer = self._leased(node)
         peers = answer.peers if answer else []
         return next((p.rtt_ms or 0.0 for p in peers if p.node_id == peer_id), 0.0)
 
     def stands_in(self, node: str, peer: str) -> str:
-        """The segment over which a node's syncd replicates with a peer because all links to it
-        are cut, if both nodes say so; else empty."""
+        """Return the segment over which two nodes replicate in place of their links, or "".
+
+        Both nodes must report the same segment.
+        """
         found = {self._replicates_over(node, peer), self._replicates_over(peer, node)}
         return found.pop() if len(found) == 1 and "links" not in found else ""
 
     def _replicates_over(self, node: str, peer: str) -> str:
+        """Return the path over which a node replicates with a peer: "links", a segment, or ""."""
         answer = LocalClient(NodePaths(node)).ask_syncd()
         peers = [] if isinstance(answer, Unavailable) else answer.peers
         return next((p.over for p in peers if p.name == peer), "")
 
     def is_synced(self, node: str) -> bool:
-        """By its syncd's own word, for the group of the drills."""
+        """Return True if the node's hafw-syncd reports that the drill's group is synced."""
         answer = LocalClient(NodePaths(node)).ask_syncd()
         groups = [] if isinstance(answer, Unavailable) else answer.groups
         return any(g.group == self._group.index and g.synced for g in groups)
 
     def raft_leader(self) -> tuple[str, int]:
-        """The node that leads and its term, by its own word; ("", 0) if none says so."""
+        """Return the Raft leader and its term, or ("", 0) if no node claims to lead."""
         found = ("", 0)
         for node in self._lab.config.nodes:
             answer = RaftClient(NodePaths(node)).status()
@@ -162,7 +173,7 @@ class Sight:
         return found
 
     def raft_read_only(self, node: str) -> bool:
-        """A node's raftd answers that nothing can be agreed on."""
+        """Return True if the node's hafw-raftd reports that it cannot commit changes."""
         answer = RaftClient(NodePaths(node)).status()
         return not isinstance(answer, Unavailable) and answer.read_only
 
@@ -172,7 +183,7 @@ class Sight:
         return answer is not None and answer.may_vote
 
     def mute_voters(self) -> list[str]:
-        """Nodes whose leased does not answer or may not vote (yet), with the reason."""
+        """Describe each node whose hafw-leased does not answer or may not vote yet."""
         found = []
         for node in self._lab.config.nodes:
             answer = LocalClient(NodePaths(node)).ask_leased()
@@ -183,10 +194,11 @@ class Sight:
         return found
 
     def others(self, node: str) -> list[str]:
+        """Return all gateways except `node`."""
         return [name for name in self._lab.gateways if name != node]
 
     def conntrack(self, node: str) -> dict[Tuple, FlowEntry]:
-        """A gateway's conntrack table by original tuple."""
+        """Return a gateway's conntrack entries, keyed by original tuple."""
 
         def dump() -> dict[Tuple, FlowEntry]:
             with RequestSocket() as requests:
@@ -195,7 +207,7 @@ class Sight:
         return call_in(namespace_of(node), dump)
 
     def strict(self, when: str) -> list[StrictReading]:
-        """tcp_loose and tcp_be_liberal of every gateway."""
+        """Read the tcp_loose and tcp_be_liberal sysctls of every gateway, labelled with `when`."""
 
         def read() -> tuple[int, int]:
             return (
@@ -210,7 +222,10 @@ class Sight:
 
 
 class Faults:
-    """Hurts nodes and mends them. Each fault returns CLOCK_BOOTTIME ns, just before it."""
+    """An injector of network and process faults into lab nodes, which can also undo them.
+
+    Each fault returns the CLOCK_BOOTTIME value from just before it took effect.
+    """
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -220,37 +235,40 @@ class Faults:
         self._slow: dict[str, LineProcess] = {}
 
     def silence(self, node: str, direction: Direction = "both") -> int:
+        """Drop all frames of a node in the switch, in one or both directions."""
         for wire in self._slow.values():
             wire.ask(json.dumps([node]).encode(), timeout_s=SLOW_WAIT_S)
         return self._lab.silence(node, direction=direction)
 
     def cut(self, node: str, devices: Collection[str]) -> int:
-        """Silence on some devices; their carrier stays. `heal` ends it."""
+        """Drop the frames of some of a node's interfaces, keeping their carrier, until `heal`."""
         return self._lab.silence(node, devices=devices)
 
     def unplug(self, node: str, device: str) -> int:
-        """The node's device loses its carrier: its port of the switch goes down."""
+        """Make a node's interface lose its carrier by taking its switch port down."""
         self._unplugged.add((node, device))
         before_ns = now_ns()
         _set_port(port_name(node, device), up=False)
         return before_ns
 
     def plug_in(self, node: str, device: str) -> None:
+        """Restore the carrier of an interface after `unplug`."""
         _set_port(port_name(node, device), up=True)
         self._unplugged.discard((node, device))
 
     def slow_down(self, host: str, delay_ms: float) -> int:
-        """Everything from and to a host takes longer, each way (`hafw.lab.drills.slow_wire`)."""
+        """Delay all frames from and to a host by `delay_ms` in each direction."""
         arguments = ["--config", str(self._lab.config_file), "--host", host]
         wire = LineProcess(
             spawn_here, "", "hafw.lab.drills.slow_wire", *arguments, "--delay-ms", str(delay_ms)
         )
         self._slow[host] = wire
-        wire.ask(b"[]", timeout_s=SLOW_WAIT_S)  # It carries frames: the fast way may go.
+        # Wait until the relay runs before cutting the direct path.
+        wire.ask(b"[]", timeout_s=SLOW_WAIT_S)
         return self._lab.silence(host)
 
     def speed_up(self, host: str) -> int:
-        """End `slow_down`; how many frames were carried slowly."""
+        """End `slow_down`, and return the number of frames that were delayed."""
         wire = self._slow.pop(host)
         try:
             return int(wire.ask(b"[]", timeout_s=SLOW_WAIT_S))
@@ -259,23 +277,27 @@ class Faults:
             wire.close()
 
     def heal(self, node: str) -> None:
+        """Stop dropping a node's frames in the switch."""
         self._lab.heal(node)
 
     def power_off(self, node: str) -> int:
-        """Processes, tables, pins and devices of the node are gone; it is held until `start`."""
+        """Kill a node's processes and erase its kernel state. The node stays off until `start`."""
         before_ns = now_ns()
         self._off.add(node)
         self._lab.power_off(node)
         return before_ns
 
     def start(self, node: str) -> int:
+        """Power a node on again after `power_off`."""
         before_ns = now_ns()
         self._lab.start(node)
         self._off.discard(node)
         return before_ns
 
     def freeze(self, node: str) -> int:
-        """SIGSTOP every process of the node. hafwd goes first, or it would mend the others."""
+        """Send SIGSTOP to every process of a node; hafwd first, so that it cannot restart the
+        rest.
+        """
         pids = self._lab.all_pids(node)
         if not pids:
             raise StateError(f"{node} has no process that could be stopped")
@@ -286,20 +308,21 @@ class Faults:
         return before_ns
 
     def stop(self, node: str, daemon: str) -> int:
-        """SIGSTOP one daemon. Raises StateError."""
+        """Send SIGSTOP to one daemon of a node. Raises StateError if it is not running."""
         pid = self._pid_of(node, daemon, "stopped")
         before_ns = now_ns()
         self._stop([pid])
         return before_ns
 
     def _stop(self, pids: Sequence[int]) -> None:
+        """Send SIGSTOP to the processes and remember them for `thaw`."""
         for pid in pids:
-            with suppress(ProcessLookupError):  # A worker that has just ended.
+            with suppress(ProcessLookupError):  # A worker may have just exited.
                 os.kill(pid, signal.SIGSTOP)
                 self._stopped.append((pid, _start_time(pid)))
 
     def thaw(self) -> int:
-        """SIGCONT everything that `freeze` and `stop` stopped."""
+        """Send SIGCONT to every process that `freeze` or `stop` stopped."""
         before_ns = now_ns()
         for pid, started in self._stopped:
             with suppress(ProcessLookupError):
@@ -309,7 +332,7 @@ class Faults:
         return before_ns
 
     def kill(self, node: str, daemon: str) -> int:
-        """SIGKILL one daemon; returns when the kernel has buried it. Raises StateError."""
+        """Send SIGKILL to one daemon of a node and wait until it has exited."""
         pid = self._pid_of(node, daemon, "killed")
         started = _start_time(pid)
         before_ns = now_ns()
@@ -321,14 +344,14 @@ class Faults:
         return before_ns
 
     def restart(self, node: str) -> int:
-        """SIGTERM to hafwd: it stops its daemons and ends; labd starts it again."""
+        """Restart all daemons of a node by sending SIGTERM to hafwd, which labd then restarts."""
         pid = self._pid_of(node, "hafwd", "restarted")
         before_ns = now_ns()
         os.kill(pid, signal.SIGTERM)
         return before_ns
 
     def run(self, node: str, command: str) -> int:
-        """Something that an administrator types there. Raises StateError if it fails."""
+        """Run a command in a node's namespace. Raises StateError if it fails."""
         before_ns = now_ns()
         typed = self._lab.spawn(node, command.split(), stdout=subprocess.DEVNULL)
         if typed.wait(COMMAND_S):
@@ -336,13 +359,16 @@ class Faults:
         return before_ns
 
     def _pid_of(self, node: str, daemon: str, what: str) -> int:
+        """Return a daemon's PID, or raise StateError saying that it cannot be `what`."""
         pid = self._lab.pids(node).get(daemon)
         if pid is None:
             raise StateError(f"{daemon} is not running on {node}, so it cannot be {what}")
         return pid
 
     def move(self, holder: str, target: str) -> int:
-        """A planned hand-over. Raises RefusedError with the holder's reason."""
+        """Request a planned move of the group to `target`. Raises RefusedError if it is
+        refused.
+        """
         request = MoveRequest(
             group=self._lab.config.groups[DRILL_GROUP].index,
             target_id=self._lab.config.nodes[target].id,
@@ -357,7 +383,7 @@ class Faults:
         return before_ns
 
     def mend(self) -> None:
-        """Undo everything: thaw, heal, plug in, release. Safe at any time, also without a lab."""
+        """Undo all injected faults. Safe to call at any time, even without a lab."""
         self.thaw()
         for wire in self._slow.values():
             wire.close()
@@ -373,7 +399,7 @@ class Faults:
 
 
 def _set_port(port: str, *, up: bool) -> None:
-    """A port of the switch, whose other end has carrier while it is up. Raises StateError."""
+    """Set a switch port up or down, which gives or removes carrier at its other end."""
 
     def change() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as asking:
@@ -389,7 +415,7 @@ def _set_port(port: str, *, up: bool) -> None:
 
 
 def _start_time(pid: int) -> int:
-    """Field 22 of /proc/PID/stat; 0 if there is no such process, or only its zombie."""
+    """Return a process's start time from /proc/PID/stat, or 0 if it is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

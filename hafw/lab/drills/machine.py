@@ -1,4 +1,4 @@
-"""Drills of the machine below: CPU, disk, clock, power for all, restarts. Shell."""
+"""Drills of machine faults: CPU overload, full disk, clock steps, power loss and restarts."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ SMALL_DISK_BOUND_S = 20.0
 VOTE_BOUND_S = 6.0
 DAEMONS_BOUND_S = 15.0
 COLD_BOUND_S = 40.0
-"""Twelve Python processes start at once, on whatever the machine is; then M and five leases."""
+"""The timeout of a cold start: twelve Python processes start at once, then wait M and five
+leases.
+"""
 
 
 def cpu(conductor: Conductor, _variant: str) -> None:
+    """Overload all CPUs with busy loops, and require that the group does not move."""
     machine = conductor.machine
     conductor.fault(
         "two busy loops a core", lambda _: machine.starve(), takeover="never", hold_s=STARVE_S
@@ -31,8 +34,10 @@ def cpu(conductor: Conductor, _variant: str) -> None:
 
 
 def disk(conductor: Conductor, _variant: str) -> None:
-    """The node must have been given its small disk before the flows came:
-    `Machine.shrink_disk`."""
+    """Fill the ACTIVE node's disk and require no failover, then kill its hafw-leased.
+
+    The restarted daemon must refuse to vote while the disk is full, and report why.
+    """
     lab, sight, machine = conductor.lab, conductor.sight, conductor.machine
     active = sight.holder().node
     machine.shrink_disk(active)
@@ -49,7 +54,7 @@ def disk(conductor: Conductor, _variant: str) -> None:
         DAEMONS_BOUND_S,
         lambda: lab.pids(active).get("leased") not in (None, old),
     )
-    # M has passed by then: without the full disk it would vote.
+    # Wait until M has passed, after which only the full disk keeps the node from voting.
     time.sleep(VOTE_BOUND_S / 2)
     conductor.require(
         f"{active} does not vote while its disk is full, and says why",
@@ -61,6 +66,7 @@ def disk(conductor: Conductor, _variant: str) -> None:
 
 
 def clock(conductor: Conductor, variant: str) -> None:
+    """Step the gateways' wall clocks by an hour, and require that the group does not move."""
     machine = conductor.machine
     step_s = HOUR_S if variant == "ahead" else -HOUR_S
     gateways = conductor.lab.gateways
@@ -88,6 +94,7 @@ def clock(conductor: Conductor, variant: str) -> None:
 
 
 def cold_start(conductor: Conductor, _variant: str) -> None:
+    """Power all nodes off and on together, and require that the cluster forms and forwards."""
     lab, faults = conductor.lab, conductor.faults
     nodes = list(lab.config.nodes)
     old = {node: lab.pids(node) for node in nodes}
@@ -109,6 +116,7 @@ def cold_start(conductor: Conductor, _variant: str) -> None:
 
 
 def comes_back(conductor: Conductor, _variant: str) -> None:
+    """Power the BACKUP off and on, and require that the group does not move."""
     sight, faults = conductor.sight, conductor.faults
     (backup,) = sight.others(sight.holder().node)
     conductor.fault(f"{backup} switched off", lambda _: faults.power_off(backup), takeover="never")
@@ -118,6 +126,7 @@ def comes_back(conductor: Conductor, _variant: str) -> None:
 
 
 def restart_all(conductor: Conductor, _variant: str) -> None:
+    """Restart the daemons of each node in turn, and require that the ACTIVE node hands over."""
     lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
     for node in lab.config.nodes:
         old = lab.pids(node)

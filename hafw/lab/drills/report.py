@@ -1,7 +1,7 @@
-"""What a drill found, the verdict on it, and how it is shown. Pure.
+"""The results of drills: their types, their evaluation, and their rendering as text.
 
-The JSON form is the structs themselves; its keys are a contract. A drill passed if, and only if,
-nobody has a reason why not: `judge_drill` collects them all.
+The JSON output is these structs, so their field names are a stable interface. A drill passes
+exactly if its evaluation finds no reason for failure.
 """
 
 from __future__ import annotations
@@ -23,9 +23,12 @@ SUMMARY_HEAD = (
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """One flow. `before` and `after` count right answers (streams: bytes) before the first fault
-    and since; `missing` datagrams without an answer; `lost` says why, empty = alive.
-    `replica`: the peer's conntrack table had the flow just before the first fault."""
+    """The result of one probe flow in a drill.
+
+    `before` and `after` count correct answers (for streams, bytes) before and since the first
+    fault. `missing` counts unanswered datagrams. `replica` says whether a peer had the flow just
+    before the first fault. `lost` is why the flow was lost, or "" if it survived.
+    """
 
     name: str
     family: int
@@ -42,10 +45,12 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 class StepResult(msgspec.Struct, frozen=True):
-    """One fault (or move) of a drill. `outage_ms`: the worst gap of a 1 kHz UDP probe.
-    `takeover_ms`: from the fault to another gateway's open gate, by judge (a). `within_ms` and
-    `taken_within_ms`: what both may be at most (None: anything). `note`: what else was found, as
-    it should be."""
+    """The result of one fault or move of a drill.
+
+    `outage_ms` is the longest gap of a 1 kHz UDP probe. `takeover_ms` is the time until another
+    gateway's gate opened. `within_ms` and `taken_within_ms` are their limits, or None for no
+    limit. `note` lists the other requirements that were met.
+    """
 
     what: str
     at_s: float
@@ -63,7 +68,7 @@ class StepResult(msgspec.Struct, frozen=True):
 
 
 class StrictReading(msgspec.Struct, frozen=True):
-    """nf_conntrack_tcp_loose and nf_conntrack_tcp_be_liberal of one gateway; both must be 0."""
+    """A reading of a gateway's conntrack sysctls tcp_loose and tcp_be_liberal. Both must be 0."""
 
     when: str
     node: str
@@ -72,7 +77,7 @@ class StrictReading(msgspec.Struct, frozen=True):
 
 
 class DrillResult(msgspec.Struct, frozen=True):
-    """One drill, with everything that was found. `reasons`: why it failed; empty = passed."""
+    """The full result of one drill. `reasons` lists why it failed, and is empty if it passed."""
 
     drill: str
     variant: str
@@ -86,7 +91,7 @@ class DrillResult(msgspec.Struct, frozen=True):
     passed: bool = False
     reasons: list[str] = []
     timeline: Timeline | msgspec.UnsetType = msgspec.UNSET
-    """Only if a page is to be made of it."""
+    """The data for charts, present only if an HTML report was requested."""
 
     @property
     def title(self) -> str:
@@ -94,8 +99,10 @@ class DrillResult(msgspec.Struct, frozen=True):
 
 
 class DrillReport(msgspec.Struct, frozen=True):
-    """A whole run of `hafwctl drill run`. `unjudged` runs were made again and are not among
-    `drills`."""
+    """The results of a whole `hafwctl drill run`.
+
+    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`.
+    """
 
     started: str
     heartbeat_ms: int
@@ -110,13 +117,15 @@ class DrillReport(msgspec.Struct, frozen=True):
 
 
 def title_of(drill: str, variant: str) -> str:
-    """A row of the table of faults, in a word or two."""
+    """Return a drill's display name: "drill (variant)", or just "drill"."""
     return f"{drill} ({variant})" if variant else drill
 
 
 def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResult:
-    """The result with `reasons` and `passed` set. `problems` are what the conductor could not do
-    (a probe that was never established, a node that did not return)."""
+    """Evaluate a drill's measurements, and return the result with `reasons` and `passed` set.
+
+    `problems` has failures that the conductor already found, such as a node that did not return.
+    """
     reasons = list(problems)
     reasons += [f"{step.what}: {step.problem}" for step in result.steps if step.problem]
     reasons += _delays(result)
@@ -158,8 +167,11 @@ def _delays(result: DrillResult) -> list[str]:
 
 
 def _too_long(step: StepResult, late_ms: float) -> list[str]:
-    """`late_ms`: a probe that ticked late saw gaps of that length itself; as much as the bound is
-    believed at most."""
+    """Describe where a step's outage or failover time exceeded its limit.
+
+    A probe that ran `late_ms` late causes such gaps itself, so the limit is extended by that much,
+    up to twice its value.
+    """
     found = []
     for words, took_ms, within_ms in (
         ("packets were held up", step.outage_ms, step.within_ms),
@@ -173,9 +185,12 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
 
 
 def unjudged(result: DrillResult) -> bool:
-    """Nothing is wrong with it but that judge (a) took no sample for half a lease (and something
-    took too long). It takes them on two CPUs at real-time priority, so the machine itself stood
-    still, the leases with it. Neither passed nor failed."""
+    """Return True if a drill is inconclusive because the whole machine stalled.
+
+    That is the case if the gate checker took no sample for half a lease, and nothing else failed
+    except time limits. The checker samples on two CPUs at real-time priority, so the leases
+    stalled with it.
+    """
     return (
         result.gate is not None
         and result.gate.stalled
@@ -184,7 +199,7 @@ def unjudged(result: DrillResult) -> bool:
 
 
 def judge_failed(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
-    """A drill that could not even begin."""
+    """Return a failed result for a drill that could not start."""
     return DrillResult(
         drill=drill,
         variant=variant,
@@ -201,12 +216,12 @@ def judge_failed(drill: str, variant: str, seconds: float, reason: str) -> Drill
 
 
 def to_json(report: DrillReport) -> bytes:
-    """Indented JSON with a final newline."""
+    """Encode a drill report as indented JSON with a final newline."""
     return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
 
 
 def render_drill(result: DrillResult) -> str:
-    """The tables of one drill, as plain text. Nothing hangs on colour."""
+    """Render one drill's result as plain text: probes, steps, checkers and failure reasons."""
     lines = [
         f"{result.title}: {'passed' if result.passed else 'FAILED'} in {result.seconds:.1f} s"
     ]
@@ -225,8 +240,7 @@ def render_drill(result: DrillResult) -> str:
 
 
 def render_report(report: DrillReport) -> str:
-    """The last lines of a run: one for each row, however often it was run, and the verdict.
-    `packets` are the UDP probes', a thousand a second each."""
+    """Render the summary of a run: one table row per drill variant, and the overall verdict."""
     lines = table(SUMMARY_HEAD, [summary(*runs) for runs in by_title(report).items()])
     without = f", without {', '.join(report.without)}" if report.without else ""
     failed = sum(not result.passed for result in report.drills)
@@ -245,6 +259,7 @@ def render_report(report: DrillReport) -> str:
 
 
 def by_title(report: DrillReport) -> dict[str, list[DrillResult]]:
+    """Group a report's results by drill and variant, keyed by title."""
     runs: dict[str, list[DrillResult]] = {}
     for result in report.drills:
         runs.setdefault(result.title, []).append(result)
@@ -252,6 +267,7 @@ def by_title(report: DrillReport) -> dict[str, list[DrillResult]]:
 
 
 def summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
+    """Return the summary table's row for all runs of one drill variant."""
     probes = [probe for result in results for probe in result.probes]
     steps = [step for result in results for step in result.steps]
     udp = [probe for probe in probes if probe.name.endswith(" udp")]
@@ -275,7 +291,7 @@ def summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Columns as wide as their widest cell; numbers to the right."""
+    """Format a text table with aligned columns, numbers right-aligned."""
     widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
     right = [all(_is_number(row[i]) for row in rows) for i in range(len(head))]
 
@@ -290,6 +306,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def probe_rows(probes: Sequence[ProbeResult]) -> list[tuple[str, ...]]:
+    """Return the table cells for each probe result."""
     return [
         (
             probe.name,
@@ -306,6 +323,7 @@ def probe_rows(probes: Sequence[ProbeResult]) -> list[tuple[str, ...]]:
 
 
 def step_rows(steps: Sequence[StepResult]) -> list[tuple[str, ...]]:
+    """Return the table cells for each step result."""
     return [
         (
             step.what,
@@ -321,6 +339,9 @@ def step_rows(steps: Sequence[StepResult]) -> list[tuple[str, ...]]:
 
 
 def judge_lines(result: DrillResult) -> list[str]:
+    """Return the text lines with the dual-ACTIVE findings of both checkers and the probes'
+    delay.
+    """
     lines = []
     gate = result.gate
     if gate is not None:
@@ -352,6 +373,7 @@ def judge_lines(result: DrillResult) -> list[str]:
 
 
 def _outages(steps: Sequence[StepResult]) -> str:
+    """Format the outages of the steps as median and maximum, or as a single value."""
     ordered = sorted(step.outage_ms for step in steps)
     if not ordered:
         return "-"
@@ -361,6 +383,7 @@ def _outages(steps: Sequence[StepResult]) -> str:
 
 
 def _outage(probe: ProbeResult) -> str:
+    """Format a probe's outage in ms: "<N" if below its resolution, "-" if not measured."""
     if probe.outage_ms is None:
         return "-"
     if probe.outage_ms == 0:
@@ -369,19 +392,21 @@ def _outage(probe: ProbeResult) -> str:
 
 
 def in_ms(milliseconds: float) -> str:
-    """Never rounded to 0 unless it is."""
+    """Format a duration in milliseconds, never rounding a nonzero value to 0."""
     if milliseconds == 0:
         return "0 ms"
     return f"{milliseconds:.0f} ms" if milliseconds >= 10 else f"{milliseconds:.3g} ms"
 
 
 def _amount(count: int, unit: str) -> str:
+    """Format a count, converting bytes to megabytes."""
     if unit == "bytes":
         return f"{count / 1e6:.1f} MB"
     return str(count)
 
 
 def _arrow(before: str, after: str) -> str:
+    """Format a change as "before -> after", or as one value if both are equal."""
     return before if before == after else f"{before} -> {after}"
 
 
@@ -390,4 +415,5 @@ def _indent(lines: Sequence[str]) -> list[str]:
 
 
 def _is_number(cell: str) -> bool:
+    """Return True if a table cell is numeric and should be right-aligned."""
     return cell.lstrip("<-").replace(".", "", 1).removesuffix(" MB").isdigit() or cell == "-"

@@ -1,17 +1,18 @@
-"""Judge (a)'s eyes: what the kernel holds for every gateway's gate, recorded. Shell.
+"""The gate checker's processes: record the kernel state of every gateway's gate.
 
-`python -m hafw.lab.judges.gate_record deadlines|devices --config FILE --prefix hafw-`; JSON lines
-on stdin (`{"op": "report"}` gives what was recorded and forgets it) and stdout; ends with stdin.
+Run as `python -m hafw.lab.judges.gate_record deadlines|devices --config FILE --prefix hafw-`. Each
+line on stdin is answered with the record since the previous one. The process exits at end of
+input.
 
-`deadlines` maps the pinned page of every gateway read-only and samples it every millisecond, from
-two CPUs: what the kernel does without letting go of a CPU (an nft load, the end of a namespace)
-would hide a tenth of a second from whoever waits for that one, however urgent.
-`devices` looks every 100 ms, in each gateway's namespace, for virtual MAC devices that are up
+`deadlines` maps each gateway's pinned gate page read-only and samples it every millisecond. It
+does so from two CPUs, because the kernel can occupy one CPU for a tenth of a second without
+preemption, for example during an nft load.
+
+`devices` checks every 100 ms, in each gateway's namespace, for virtual MAC interfaces that are up
 without a gate first on both hooks. A program counts as a gate only if it drops a test frame after
 its deadline. Its name is not enough, and its instructions depend on the release and the compiler.
 
-A node without pins has no open gate of its own: its devices, if it had any, are unguarded then,
-and the second process says so.
+A node without pins has no gate. Any interfaces it still has are reported as unguarded.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ SAMPLE_S = 0.001
 DEVICES_S = 0.1
 GAPS_MAX = 2_000_000
 _COMMAND_EVERY = 10
-"""Samples between two looks at stdin."""
+"""The number of samples between two polls of stdin."""
 _SIOCGIFFLAGS = 0x8913
 _IFF_UP = 1
 
 
 class DeadlineRecord(msgspec.Struct, frozen=True):
-    """Changes by gateway and group name, the last sample's time, and all sample gaps in ns."""
+    """The sampled gate deadlines: changes by gateway and group, the end time, and sample gaps."""
 
     changes: dict[str, dict[str, list[Change]]]
     end_ns: int
@@ -60,8 +61,11 @@ class DeadlineRecord(msgspec.Struct, frozen=True):
 
 
 class DeviceRecord(msgspec.Struct, frozen=True):
-    """Unguarded spans by gateway and group name, and what was wrong, in words. `gap_ns_max`: the
-    longest time without a look at one of the gateways."""
+    """The periods in which virtual MAC interfaces were up without a gate, by gateway and group.
+
+    `reasons` says what was wrong. `looks` counts the checks, and `gap_ns_max` is the longest time
+    between two checks of one gateway.
+    """
 
     unguarded: dict[str, dict[str, list[Span]]]
     reasons: dict[str, str]
@@ -73,7 +77,7 @@ _SHUT = Deadlines(0, 0)
 
 
 class _GatewayPage:
-    """One node's page, followed over removal and re-creation of its pin."""
+    """A recorder of one node's gate deadlines, which follows the pin when it is recreated."""
 
     def __init__(self, paths: NodePaths, groups: dict[str, int]) -> None:
         self._paths = paths
@@ -84,6 +88,7 @@ class _GatewayPage:
         self.changes: dict[str, list[Change]] = {name: [] for name in groups}
 
     def sample(self, before_ns: int) -> None:
+        """Read the node's deadlines, and record those that have changed since the last sample."""
         self._follow()
         for name, index in self._groups.items():
             deadlines = _SHUT if self._reader is None else self._reader.read(index)
@@ -94,12 +99,13 @@ class _GatewayPage:
             changes.append(Change(before_ns, now_ns(), announce_ns, accept_ns))
 
     def take(self) -> dict[str, list[Change]]:
-        """What was recorded; the last change stays, so that the next record begins with it."""
+        """Return the recorded changes and clear them, keeping the last one as the new baseline."""
         taken = self.changes
         self.changes = {name: changes[-1:] for name, changes in taken.items()}
         return taken
 
     def _follow(self) -> None:
+        """Reopen the gate's map if its pin was removed or replaced."""
         try:
             inode = os.stat(self._pin).st_ino
         except OSError:
@@ -110,14 +116,14 @@ class _GatewayPage:
             self._reader.close()
             self._reader = None
         if inode:
-            # Between the pin and its first content, or just removed: the next sample tries again.
+            # The pin may be brand new or just removed. The next sample tries again.
             with suppress(HafwError):
                 self._reader = GateReader.open(self._paths)
         self._inode = inode if self._reader is not None else 0
 
 
 class GateSampler:
-    """Samples the pages of all gateways. Any thread may."""
+    """A thread-safe sampler of the gate deadlines of all gateways."""
 
     def __init__(self, config: ClusterConfig) -> None:
         groups = {name: group.index for name, group in config.groups.items()}
@@ -131,21 +137,24 @@ class GateSampler:
         self._gaps_ns: list[int] = []
 
     def sample(self) -> None:
+        """Take one sample of every gateway's deadlines, under the lock."""
         with self._lock:
             self._sample()
 
     def _sample(self) -> None:
+        """Sample every gateway's deadlines and record the time since the previous sample."""
         # Taken before the reading, so that what is read is true at this moment or later.
         now = now_ns()
         for page in self._pages.values():
             page.sample(self._last_ns)
         if len(self._gaps_ns) < GAPS_MAX:
             self._gaps_ns.append(now - self._last_ns)
-        else:  # Half an hour: the gaps are a sample then, but the longest is among them.
+        else:  # After half an hour, keep only the longest further gap.
             self._gaps_ns[-1] = max(self._gaps_ns[-1], now - self._last_ns)
         self._last_ns = now
 
     def take(self) -> DeadlineRecord:
+        """Return the record since the last call, and start a new one."""
         with self._lock:
             gaps_ns, self._gaps_ns = self._gaps_ns, []
             changes = {name: page.take() for name, page in self._pages.items()}
@@ -153,7 +162,9 @@ class GateSampler:
 
 
 class DeviceWatch(threading.Thread):
-    """Looks at one gateway's virtual MAC devices from inside its namespace."""
+    """A thread that checks periodically that a gateway's virtual MAC interfaces have their
+    gate.
+    """
 
     def __init__(self, namespace: str, node: str, config: ClusterConfig) -> None:
         super().__init__(name=f"devices-{node}", daemon=True)
@@ -172,6 +183,7 @@ class DeviceWatch(threading.Thread):
         self._gap_ns_max = 0
 
     def run(self) -> None:
+        """Enter the gateway's namespace and check its interfaces every 100 ms, forever."""
         while True:
             try:
                 enter(self._namespace)
@@ -186,7 +198,9 @@ class DeviceWatch(threading.Thread):
             time.sleep(DEVICES_S)
 
     def take(self) -> tuple[dict[str, list[Span]], str, int, int]:
-        """Unguarded spans, the first reason ever, looks, and the longest time without one."""
+        """Return and reset the unguarded spans, with the first reason, check count and longest
+        gap.
+        """
         with self._lock:
             gap_ns = max(self._gap_ns_max, now_ns() - self._looked_ns)
             self._gap_ns_max = 0
@@ -196,12 +210,14 @@ class DeviceWatch(threading.Thread):
             return taken, self.reason, looks, gap_ns
 
     def _look(self, probe: socket.socket, last_ns: int) -> None:
+        """Check each group's interfaces once, and record a span for those that are unguarded."""
         for name, group in self._groups.items():
             why = ""
             for segment in group.vips:
                 if segment in self._segments:
                     why = why or self._unguarded(probe, group.index, group.device(segment))
-            # What was open at two looks in a row was open between them.
+            # An interface that is unguarded at two consecutive checks counts as unguarded in
+            # between.
             now = now_ns()
             with self._lock:
                 if why:
@@ -218,7 +234,10 @@ class DeviceWatch(threading.Thread):
             self._looked_ns = now
 
     def _unguarded(self, probe: socket.socket, group_index: int, device: str) -> str:
-        """Why the device is open, or nothing. Twice the same, or it is a device in the making."""
+        """Return why an interface is up without its gate, or "" if it is guarded or down.
+
+        The check runs twice, because the interface may be in the middle of being created.
+        """
         why = ""
         for _ in range(2):
             if not _is_up(probe, device):
@@ -230,6 +249,7 @@ class DeviceWatch(threading.Thread):
 
 
 def _is_up(probe: socket.socket, device: str) -> bool:
+    """Return True if the interface exists and is administratively up."""
     request = struct.pack("16sH14x", device.encode(), 0)
     try:
         answer = fcntl.ioctl(probe, _SIOCGIFFLAGS, request)
@@ -244,7 +264,7 @@ def _hooks_problem(paths: NodePaths, group_index: int, device: str, proven: set[
     try:
         ifindex = socket.if_nametoindex(device)
     except OSError:
-        return ""  # It has just gone.
+        return ""  # The interface has just been removed.
     try:
         with bpf.closing(bpf.open_pin(paths.bpf / "gate")) as fd:
             page_id = bpf.map_id(fd)
@@ -283,7 +303,7 @@ def _drops_when_closed(paths: NodePaths, group_index: int, hook: Hook, fd: int) 
 
 
 def main() -> None:
-    """See the module's first lines."""
+    """Run the deadline sampler or the interface check, as the command line selects."""
     parser = argparse.ArgumentParser(prog="probe_gate")
     parser.add_argument("role", choices=["deadlines", "devices"])
     parser.add_argument("--config", type=Path, required=True)
@@ -297,8 +317,9 @@ def main() -> None:
 
 
 def _run_deadlines(config: ClusterConfig) -> None:
+    """Sample the gate deadlines every millisecond, and answer requests until stdin ends."""
     sampler = GateSampler(config)
-    # Our own nft loads keep off the lease loop's CPU, whose own priority is higher than ours.
+    # Sample on the lease loop's CPU, which hafw's nft loads avoid. That loop has higher priority.
     cpus = usable_cpus()
     own = lease_cpu(config.cpus, cpus)
     if others := cpus - {own}:
@@ -315,6 +336,7 @@ def _run_deadlines(config: ClusterConfig) -> None:
 
 
 def _sample_beside(sampler: GateSampler, cpu: int) -> None:
+    """Sample the gate deadlines forever from a second CPU, at real-time priority."""
     become_realtime(cpu)
     while True:
         sampler.sample()
@@ -322,6 +344,7 @@ def _sample_beside(sampler: GateSampler, cpu: int) -> None:
 
 
 def _run_devices(config: ClusterConfig, prefix: str) -> None:
+    """Start an interface check for each gateway, and answer requests until stdin ends."""
     watches = {
         name: DeviceWatch(f"{prefix}{name}", name, config)
         for name, node in config.nodes.items()

@@ -1,26 +1,25 @@
-"""Who was ACTIVE when, and did two overlap? The arithmetic of the judges. Pure.
+"""Compute from the checkers' records when each gateway was ACTIVE, and whether two overlapped.
 
-Judge (a) samples the deadlines that the gates' kernel maps hold, and whether every virtual MAC
-device that is up has our program on both hooks. It trusts neither hafw's daemons nor its logs.
+The gate checker, (a) in reports, samples the deadlines in the gates' kernel maps, and checks that
+every virtual MAC interface that is up has the gate on both hooks. It trusts neither hafw's daemons
+nor their logs.
 
-Between two samples a value may have been stored at any moment, so every change gives two answers:
-*proved* open (open whenever the store was) and *possible* (open for some moment of the store)::
+A deadline may have been stored at any time between two samples. Each change therefore gives a
+*proved* open period, which holds whenever the store happened, and a *possible* one::
 
       sample            sample                 old deadline D0, new deadline D1
     ----|-----------------|------> time        proved   until min(D0, D1)
-     before              seen                  possible until max(D0, D1)
+      before             seen                  possible until max(D0, D1)
 
-A deadline that simply passes has no such doubt: the kernel compares it on every frame. Overlap of
-what is proved is dual-ACTIVE; overlap of what is only possible is shown as within resolution.
+A deadline that simply expires is exact, because the kernel compares it for every frame. An overlap
+of proved periods is dual-ACTIVE. An overlap of possible periods is shown as within resolution. The
+gaps between samples, the gaps between interface checks, and merely possible overlaps each have a
+limit, beyond which there is no verdict.
 
-A judge who did not look has not seen that nothing happened: a gap between two samples, a gap
-between two looks at the devices and an overlap that only such a gap leaves possible each have a
-bound, and beyond it there is no verdict.
-
-Judge (b) counts frames that two gateways forwarded, at the same moment or at two. There is one
-innocent cause of the latter: a frame that waited in a softirq backlog, before the gate of the
-second gateway, until that had taken over. It needs a takeover and gives a handful of numbers, so
-each fault excuses `APART_PER_FAULT_MAX` of them; more than that is all dual-ACTIVE.
+The frame checker, (b) in reports, counts frames that two gateways forwarded. If they did so at
+different times, there is one harmless cause: the frame waited in a softirq backlog of the second
+gateway until that had taken over. This affects only a few frames, so each fault excuses
+`APART_PER_FAULT_MAX` of them. If there are more, all count as dual-ACTIVE.
 """
 
 from __future__ import annotations
@@ -34,17 +33,19 @@ import msgspec
 
 SPANS_SHOWN_MAX = 20
 FRAME_TOGETHER_NS = 2_000_000
-"""Two gateways forwarded one sequence number *together* if the kernel's stamps are this close: no
-queue excuses that."""
+"""Two forwardings of one frame this close together are simultaneous, and are never excused."""
 APART_PER_FAULT_MAX = 3
-"""Numbers forwarded by two gateways at different moments that one fault may explain."""
+"""The most frames per fault that two gateways may forward at different times."""
 DARK_GAP_NS_MAX = 1_000_000_000
-"""Between two samples where all nodes start at once: two that load their rules at the same moment
-hold both CPUs, and nobody can be ACTIVE within M (2 s) of the start of a majority."""
+"""The longest sample gap allowed in a cold start.
+
+Two nodes that load their rules at once occupy both CPUs, and no node can be ACTIVE within M (2 s)
+of the start of a majority.
+"""
 LOOK_GAP_NS_MAX = 500_000_000
-"""The devices are looked at every 100 ms; nobody saw what came and went in five times that."""
+"""The longest gap allowed between two interface checks, which normally run every 100 ms."""
 FORWARDED_SHARE_MIN = 0.5
-"""Below this share of forwarded sequence numbers the frame judge saw too little to judge."""
+"""The least share of injected frames that must be forwarded for the frame checker to decide."""
 NO_SAMPLE = "no sample of the gates was taken"
 _MS = 1e6
 
@@ -52,7 +53,7 @@ Field = Literal["announce", "accept"]
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """From `seen_ns` on the deadlines are these; at `before_ns` they were still the former."""
+    """New gate deadlines, stored at some time between the samples at `before_ns` and `seen_ns`."""
 
     before_ns: int
     seen_ns: int
@@ -61,14 +62,16 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """[start, end), CLOCK_BOOTTIME ns."""
+    """A half-open time interval [start, end) in CLOCK_BOOTTIME nanoseconds."""
 
     start_ns: int
     end_ns: int
 
 
 class MoveWindow(msgspec.Struct, frozen=True):
-    """A commanded move: in it two gateways may accept for one lease at most."""
+    """The period of a planned move, in which two gateways may both accept for at most one
+    lease.
+    """
 
     start_ns: int
     end_ns: int
@@ -76,11 +79,13 @@ class MoveWindow(msgspec.Struct, frozen=True):
 
 
 class GateVerdict(msgspec.Struct, frozen=True):
-    """What judge (a) found. `dual_ms` is proved; `possible_ms` is beyond it and within the
-    judge's resolution, `possible_max_ms` the longest piece of that outside commanded moves;
-    `allowed_ms` is accept overlap in commanded moves; `unguarded_ms` counts
-    virtual MAC devices up without our gate, whoever held the lease. `problem`: why the judge
-    could not judge, which fails the drill."""
+    """The gate checker's findings about split brain.
+
+    `dual_ms` is the proved overlap. `possible_ms` is further overlap within the sampling
+    resolution, and `possible_max_ms` its longest piece outside planned moves. `allowed_ms` is
+    accept overlap in planned moves. `unguarded_ms` is the time that virtual MAC interfaces were up
+    without the gate. `problem` is why there is no verdict, which fails the drill.
+    """
 
     dual_ms: float
     possible_ms: float
@@ -98,23 +103,29 @@ class GateVerdict(msgspec.Struct, frozen=True):
 
     @property
     def clean(self) -> bool:
+        """True if the checker reached a verdict and found no split brain."""
         return self.dual_ms == 0 and not self.problem
 
 
 def sample_gap_ns_max(lease_ns: int) -> int:
-    """Beyond half a lease without a sample, a lease could be taken, used and given up unseen."""
+    """Return the longest allowed gap between samples: half a lease.
+
+    In a longer gap a lease could be acquired, used and released unseen.
+    """
     return lease_ns // 2
 
 
 def doubt_ns_max(lease_ns: int) -> int:
-    """The longest single overlap outside moves that may stay unproved. One store in one sample
-    gap of the usual 1 to 5 ms explains no more than that gap; a quarter of the lease leaves room
-    for a busy machine, and is less than any mistake about a lease would make."""
+    """Return the longest possible but unproved overlap allowed outside moves: a quarter lease.
+
+    A normal sample gap explains 1 to 5 ms. A quarter of a lease leaves room for a busy machine,
+    and is shorter than the overlap that a lease bug would cause.
+    """
     return lease_ns // 4
 
 
 class DualFrame(msgspec.Struct, frozen=True, array_like=True):
-    """A sequence number that two gateways forwarded, and how far apart."""
+    """A sequence number that two gateways both forwarded, and the time between the two."""
 
     seq: int
     sent_ns: int
@@ -122,8 +133,11 @@ class DualFrame(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrameVerdict(msgspec.Struct, frozen=True):
-    """What judge (b) found. `apart` counts the excused numbers that two gateways forwarded at
-    different moments. `problem`: why the judge could not judge, which fails the drill."""
+    """The frame checker's findings about split brain.
+
+    `apart` counts the excused frames that two gateways forwarded at different times. `problem` is
+    why there is no verdict, which fails the drill.
+    """
 
     dual_ms: float
     allowed_ms: float
@@ -134,13 +148,14 @@ class FrameVerdict(msgspec.Struct, frozen=True):
 
     @property
     def clean(self) -> bool:
+        """True if the checker reached a verdict and found no split brain."""
         return self.dual_ms == 0 and not self.problem
 
 
 def open_spans(
     changes: Sequence[Change], end_ns: int, field: Field
 ) -> tuple[list[Span], list[Span]]:
-    """(proved, possible) spans in which one gate was open, up to `end_ns` (the last sample)."""
+    """Return the spans in which a gate was certainly open, and those in which it possibly was."""
     proved: list[Span] = []
     possible: list[Span] = []
     for number, change in enumerate(changes):
@@ -158,7 +173,7 @@ def open_spans(
 
 
 def overlaps(spans_by_gateway: Sequence[Sequence[Span]]) -> list[Span]:
-    """Where at least two gateways are open."""
+    """Return the spans in which at least two gateways were open at once."""
     edges = sorted(
         (moment, step)
         for spans in spans_by_gateway
@@ -188,9 +203,11 @@ def judge_gates(
     dark: bool = False,
     problem: str = "",
 ) -> GateVerdict:
-    """The verdict of judge (a) over deadlines and unguarded spans, one sequence a gateway.
-    `look_gap_ns`: the longest time that nobody looked at a gateway's devices; `dark`: all nodes
-    have started at once."""
+    """Evaluate the gateways' deadline changes and unguarded spans for split brain.
+
+    `look_gap_ns` is the longest gap between two interface checks. `dark` means that the drill had
+    a cold start.
+    """
     dual: list[Span] = []
     possible_ns = possible_ns_max = 0
     allowed_ns = 0
@@ -234,7 +251,7 @@ def judge_gates(
 def _blindness(
     gaps: Sequence[int], look_gap_ns: int, possible_ns: int, lease_ns: int, gap_ns_max: int
 ) -> str:
-    """Why judge (a) saw too little to judge; empty if it saw enough. `gaps` ascend."""
+    """Return why the gate checker observed too little for a verdict, or "". `gaps` is sorted."""
     if not gaps:
         return NO_SAMPLE
     bounds = (
@@ -250,7 +267,7 @@ def _blindness(
 
 
 def taken_over_ns(changes: Sequence[Change], after_ns: int) -> int | None:
-    """When a gate was first seen open for announcing after a moment at which it was shut."""
+    """Return when a gate was first seen open for announcing after `after_ns`, or None."""
     for change in changes:
         if change.seen_ns > after_ns and change.announce_ns > change.seen_ns:
             return change.seen_ns
@@ -270,12 +287,14 @@ def judge_frames(
     dark_ns: int = 0,
     problem: str = "",
 ) -> FrameVerdict:
-    """The verdict of judge (b): each number forwarded by two gateways is one interval, unless a
-    fault (`faults_ns`, ascending) explains it. `unnoted`: numbers that were forwarded twice and
-    are not among `frames`. With less than `share_min` of all forwarded it saw too little;
-    `dark_ns`: how long nobody could forward, by the drill's plan."""
+    """Evaluate the frames that two gateways both forwarded for split brain.
+
+    Each such frame counts as one interval of overlap, unless a fault in the sorted `faults_ns`
+    excuses it. `unnoted` counts duplicates missing from `frames`. There is no verdict if less than
+    `share_min` of the frames were forwarded, not counting `dark_ns`, when no node could forward.
+    """
     excused = _excused(frames, moves, faults_ns)
-    # As spans of one interval each, so that the pardon is counted exactly as for gates.
+    # Convert to spans, so that the allowance for moves is applied exactly as for gates.
     spans = [
         Span(frame.sent_ns, frame.sent_ns + interval_ns)
         for frame in frames
@@ -301,11 +320,14 @@ def judge_frames(
 def _excused(
     frames: Sequence[DualFrame], moves: Sequence[MoveWindow], faults_ns: Sequence[int]
 ) -> set[int]:
-    """Numbers whose second forwarding a fault explains: apart, outside moves, and few."""
+    """Return the duplicated sequence numbers that queueing during a failover explains.
+
+    They must have been forwarded at different times, outside planned moves, and be few per fault.
+    """
     by_fault: dict[int, int] = {}
     for frame in frames:
         in_move = any(move.start_ns <= frame.sent_ns < move.end_ns for move in moves)
-        # Whose queue it waited in is unknown; when it left, the takeover had happened.
+        # It is unknown in whose queue the frame waited, but it left after the failover.
         fault = bisect_right(faults_ns, frame.sent_ns + frame.apart_ns)
         if frame.apart_ns > FRAME_TOGETHER_NS and not in_move and fault:
             by_fault[frame.seq] = fault
@@ -314,7 +336,7 @@ def _excused(
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:
-    """Nearest rank of an ascending sequence; 0 for an empty one."""
+    """Return the nearest-rank percentile of a sorted sequence, or 0 if it is empty."""
     if not ordered:
         return 0.0
     rank = max(1, -(-len(ordered) * percent // 100))
@@ -322,11 +344,12 @@ def percentile(ordered: Sequence[float], percent: float) -> float:
 
 
 def _deadline(change: Change, field: Field) -> int:
+    """Return the announce or the accept deadline of a change."""
     return change.announce_ns if field == "announce" else change.accept_ns
 
 
 def _pardon(spans: list[Span], moves: Sequence[MoveWindow]) -> tuple[list[Span], int]:
-    """Take from each move window up to one lease of overlap; what is left, and how much went."""
+    """Subtract up to one lease of overlap per planned move. Return the rest and the amount."""
     pardoned_ns = 0
     left = spans
     for move in moves:
@@ -350,7 +373,7 @@ def _pardon(spans: list[Span], moves: Sequence[MoveWindow]) -> tuple[list[Span],
 
 
 def _outside(spans: list[Span], moves: Sequence[MoveWindow | Span]) -> list[Span]:
-    """What of the spans lies in no move window (or other span)."""
+    """Return the parts of `spans` that lie outside all of `moves`."""
     left = spans
     for move in moves:
         left = [
@@ -366,6 +389,7 @@ def _outside(spans: list[Span], moves: Sequence[MoveWindow | Span]) -> list[Span
 
 
 def _merge(spans: Sequence[Span]) -> list[Span]:
+    """Sort spans, join those that overlap or touch, and drop empty ones."""
     merged: list[Span] = []
     for span in sorted(spans):
         if span.end_ns <= span.start_ns:
@@ -378,4 +402,5 @@ def _merge(spans: Sequence[Span]) -> list[Span]:
 
 
 def _length(spans: Sequence[Span]) -> int:
+    """Return the total duration of the spans, in nanoseconds."""
     return sum(span.end_ns - span.start_ns for span in spans)
