@@ -62,7 +62,7 @@ class GateWatch:
         self.unfit: tuple[tuple[int, Condition], ...] = ()
         """The group index and the reason for each device that lacks the gate's programs."""
 
-    def look(self, now_ns: int) -> str:
+    def poll(self, now_ns: int) -> str:
         """Collect finished checks and start those that are due, without blocking.
 
         Return the reason why this node must give up its leases, or an empty string.

@@ -351,8 +351,8 @@ class Leased:
             collector.collect_if_due(now_ns)
             self._clock_rate.observe(*read_clocks())
         for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.
-            announcer.go_on()
-        return "" if self._gate_watch is None else self._gate_watch.look(now_ns)
+            announcer.send_batch()
+        return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
 
     def _receive_datagrams(self, ready: Iterable[int]) -> None:
         """Receive and authenticate the peers' datagrams, and pass each to the core once."""

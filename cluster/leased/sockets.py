@@ -253,9 +253,9 @@ class AnnouncementSender:
         """
         begun = self.pending
         self._queue.start()
-        return 0 if begun else self.go_on()
+        return 0 if begun else self.send_batch()
 
-    def go_on(self) -> int:
+    def send_batch(self) -> int:
         """Send the next batch of frames, and return how many of them the kernel accepted."""
         sent = 0
         for ifname, frame in self._queue.take():

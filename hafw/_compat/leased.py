@@ -80,6 +80,8 @@ class GateWatch(watch.GateWatch):
     ) -> None:
         super().__init__(paths, writer, devices, errands or Errands())
 
+    look = watch.GateWatch.poll
+
 
 class LocalSocket(local_socket.LocalSocket[bytes]):
     """A Unix datagram socket whose `receive` returns the datagrams undecoded."""

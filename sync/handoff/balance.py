@@ -71,7 +71,7 @@ class Balance:
         self._left_out = message.why_not
         self._directing.core.weights = message.weights
         usual = self._site.handoff_packets
-        self._directing.table.report_from(min(message.least_packets or usual, usual))
+        self._directing.table.set_report_threshold(min(message.least_packets or usual, usual))
 
     def on_role(self, effect: RoleEffect, *, now: float) -> None:
         """React to a change of this node's role: stop directing, or release the flows it owns."""

@@ -214,7 +214,7 @@ class Directing:
                 case Send(order):
                     self._ports.send(order)
                 case Open(owner, until):
-                    self.table.open(owner, until)
+                    self.table.set_deadline(owner, until)
                 case Dispatch(number, owner):
                     self._move(self.flows[number], owner, now)
                 case TakeBack(number):
@@ -254,7 +254,9 @@ class Directing:
         """Start tracking a reported flow if it has enough packets, and some in each direction."""
         if entry.key.orig in self._by_tuple or entry.reply in self._by_tuple:
             return
-        (sent, first), (answered, second) = map(self.table.seen, (entry.key.orig, entry.reply))
+        (sent, first), (answered, second) = map(
+            self.table.count_and_segment, (entry.key.orig, entry.reply)
+        )
         wanted = wished_packets(mark_wish(entry.mark), self._site.handoff_packets)
         # A direction that arrives another way (a tunnel, another group) could not be dispatched.
         if sent and answered and sent + answered >= wanted:
@@ -339,7 +341,7 @@ class Directing:
         its timeout when due.
         """
         self._count_packets(flow, now)
-        stop = self.table.stopped(flow.slot)
+        stop = self.table.stop_reason(flow.slot)
         silent = now - flow.heard_at > min(flow.timeout_s / 2, SILENT_S_MAX)
         record = self._ports.registry.get(flow.key)
         if silent or stop == STOP_SYN or not is_alive(record, flow.life):
@@ -433,7 +435,7 @@ class Directing:
         self.core.counters["handoff_closed" if end.tcp_state else "handoff_entries_gone"] += 1
         entry = self._look_up_entry(flow)
         closes = entry and entry.tcp and OPEN <= entry.tcp.state < end.tcp_state
-        if entry is None or not closes or self.table.stopped(flow.slot) == STOP_SYN:
+        if entry is None or not closes or self.table.stop_reason(flow.slot) == STOP_SYN:
             self._forget(flow, now)
         elif end.doubtful:  # As in `sync.groups.close_verifier`.
             self._forget(flow, now)
@@ -441,7 +443,7 @@ class Directing:
             self._ports.ask_hosts(entry)
         else:
             closed = self._set_state(entry, end.tcp_state)
-            if self.table.stopped(flow.slot) == STOP_SYN and self._entry_has_state(
+            if self.table.stop_reason(flow.slot) == STOP_SYN and self._entry_has_state(
                 flow, end.tcp_state
             ):
                 self._set_state(entry, OPEN)  # The SYN arrived between the check and the write.

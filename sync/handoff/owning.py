@@ -69,7 +69,7 @@ class Owning:
         KernelError.
         """
         self._macs = [mac_bytes(device) for device in self._site.links.values()]
-        self._table.keep()
+        self._table.refresh()
 
     def on_order(
         self, director: int, session: int, order: Order, *, why_not: str, load: float, now: float

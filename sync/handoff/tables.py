@@ -80,7 +80,7 @@ class DispatchTable:
         self._links: dict[str, int] = {}
         maps = [self._page.fd, *known.values(), self._young.fd, self._reports.fd]
         self._attach = AsRoot(self._load_and_attach, uses=maps)
-        self.report_from(site.handoff_packets)
+        self.set_report_threshold(site.handoff_packets)
 
     def attach_next(self) -> bool:
         """Attach the dispatch program to one virtual MAC device that lacks it.
@@ -116,7 +116,7 @@ class DispatchTable:
 
     # -- unknown tuples
 
-    def report_from(self, packets: int) -> None:
+    def set_report_threshold(self, packets: int) -> None:
         """Set the number of packets, in both directions together, from which a flow is
         reported.
         """
@@ -129,9 +129,9 @@ class DispatchTable:
 
     def counted(self, one: Tuple) -> int:
         """Return how many packets of an unknown tuple the program has counted."""
-        return self.seen(one)[0]
+        return self.count_and_segment(one)[0]
 
-    def seen(self, one: Tuple) -> tuple[int, int]:
+    def count_and_segment(self, one: Tuple) -> tuple[int, int]:
         """Return an unknown tuple's packet count, and the segment on which the last one came
         in.
         """
@@ -163,7 +163,7 @@ class DispatchTable:
         """Return how many packets of a known flow have been counted, modulo 2^32."""
         return self._page.u32[(p.SLOTS + slot * p.SLOT_BYTES) // 4]
 
-    def stopped(self, slot: int) -> int:
+    def stop_reason(self, slot: int) -> int:
         """Return why the program has stopped dispatching a flow (`STOP_SYN`, `STOP_UNUSUAL`), or
         0.
         """
@@ -171,7 +171,7 @@ class DispatchTable:
 
     # -- owners
 
-    def open(self, owner: int, until: float) -> None:
+    def set_deadline(self, owner: int, until: float) -> None:
         """Allow dispatching to an owner until a time in seconds on the monotonic clock."""
         self._page.u64[(p.OWNERS + owner * p.OWNER_BYTES) // 8] = int(until * 1e9)
 
@@ -197,7 +197,7 @@ class AdmitTable:
         self._id = bpf.program_info(self._fd).id
         self._replace = AsRoot(self._replace_program, uses=[self._fd])
 
-    def keep(self) -> None:
+    def refresh(self) -> None:
         """Refresh the segments' interfaces in the map, and attach the program to links that lack
         it.
 
