@@ -1,4 +1,7 @@
-"""hafwctl. Until `hafw.cli.main` can answer Ctrl-C, it ends the command without a traceback."""
+"""The hafwctl command line.
+
+Until `hafw.cli.main` can handle Ctrl-C, SIGINT ends the process without a traceback.
+"""
 
 import signal
 import sys

@@ -1,4 +1,4 @@
-"""hafwctl check: is a cluster.yaml or a policy.yaml right, and what does it mean?"""
+"""hafwctl check: validate a cluster.yaml or a policy.yaml, and summarize it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     help="Of a policy file: the cluster.yaml it is for.  [default: the one beside it]",
 )
 def check(file: Path, cluster: Path | None) -> None:
-    """Check FILE, a cluster.yaml and the policy that it names, or a policy.yaml.
+    """Validate FILE: a cluster.yaml with the policy that it names, or a policy.yaml.
 
-    Loads nothing, asks nobody, needs no root. Every problem is named with its line and with what
-    would be right. `nft:` conditions are tried in a namespace of their own, where the machine lets
-    people make one. For root on a gateway, a cluster.yaml must also fit the policy generation in
-    force, because a boot loads that.
+    The check loads nothing, contacts no daemon and does not need root. Each problem is reported
+    with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
+    user may create one. When root runs the check on a gateway, a cluster.yaml must also be
+    compatible with the policy generation in force, because that generation is loaded at boot.
     """
     from hafw.cli.check_file import check_file
 
@@ -44,6 +44,7 @@ def check(file: Path, cluster: Path | None) -> None:
 
 
 def _show(report: CheckReport) -> None:
+    """Print the facts and notes of a report, and those of the policy that a cluster.yaml names."""
     if not report.problems:
         click.echo(f"{report.file}: fine")
         for what, value in report.facts:

@@ -1,8 +1,8 @@
-"""What `hafwctl check FILE` finds: whether a cluster or policy file is right, and what it means.
+"""Validate and summarize a cluster.yaml or a policy.yaml, as `hafwctl check` does.
 
-The kind is told by the file's own keys. A cluster file is checked together with the policy it
-names; a policy file with the cluster.yaml beside it, if there is one. Of the kernel only `nft:`
-conditions are asked, in a namespace of their own (`hafw.policy.trial`); nothing is changed.
+The top-level keys decide which kind a file is. A cluster file is checked together with the policy
+that it names, and a policy file with the cluster.yaml beside it, if there is one. Only `nft:`
+conditions involve the kernel, in a separate namespace (`hafw.policy.trial`). Nothing is changed.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ _CLUSTER_KEYS = {"name", "nodes", "groups", "devices", "lease", "sync", "cpus", 
 
 @dataclass(slots=True)
 class CheckReport:
-    """`facts` are (what, value) of a file that is right; `notes` are legal but worth a look;
-    `warnings` are legal but not what a cluster is for; `also` is the report on the policy that a
-    cluster file names."""
+    """The result of checking one configuration file.
+
+    `facts` are (label, value) pairs that summarize a valid file. `notes` point out unusual
+    settings, and `warnings` settings that are valid but probably harmful. `also` is the report on
+    the policy that a cluster file names.
+    """
 
     file: str
     kind: Kind
@@ -47,18 +50,22 @@ class CheckReport:
 
     @property
     def ok(self) -> bool:
+        """Whether neither this file nor the policy that it names has a problem."""
         return not self.problems and (self.also is None or self.also.ok)
 
     @property
     def lines(self) -> list[str]:
-        """One line a problem, ``FILE:LINE: path: message``, of this file and of `also`."""
+        """One line, ``FILE:LINE: path: message``, for each problem of this file and of `also`."""
         own = str(ConfigError(self.file, self.problems)).splitlines() if self.problems else []
         return own + (self.also.lines if self.also else [])
 
 
 def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
-    """Never raises for what is wrong with the files. `cluster_file` is for a policy file:
-    one that is named must be right; the default, cluster.yaml beside it, may be missing."""
+    """Check a cluster.yaml or a policy.yaml, and report its problems instead of raising them.
+
+    A policy is checked against `cluster_file`, which must then be valid. The default is the
+    cluster.yaml beside the policy, which may be missing.
+    """
     try:
         document = read_document(file)
     except ConfigError as error:
@@ -79,6 +86,7 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
 
 
 def _kind(document: Document) -> Kind:
+    """Decide from its top-level keys whether a document is a cluster file or a policy."""
     keys = set(document.value)
     cluster, policy = len(keys & _CLUSTER_KEYS), len(keys & _POLICY_KEYS)
     if cluster == policy:
@@ -87,11 +95,12 @@ def _kind(document: Document) -> Kind:
 
 
 def _check_cluster(file: Path, document: Document) -> CheckReport:
+    """Check a cluster.yaml, its permissions and the policy that it names. Raises ConfigError."""
     cluster = validate(document, ClusterConfig)
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
     report.warnings += _cluster_warnings(cluster)
     report.notes += _cluster_notes(cluster)
-    # Only a warning: the file may be a working copy, which no hafwd reads.
+    # This is only a warning, because the file may be a working copy that no hafwd reads.
     if problem := write_access_problem(file, cluster):
         report.warnings.append(f"hafwd would refuse this file: {problem}")
     if note := read_access_note(file, cluster):
@@ -105,6 +114,7 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
 
 
 def _named_policy(file: Path, cluster_file: Path) -> CheckReport:
+    """Check the policy that a cluster.yaml names, and report its problems instead of raising."""
     try:
         return _check_policy(file, read_document(file), *_cluster_beside(cluster_file))
     except ConfigError as error:
@@ -112,6 +122,7 @@ def _named_policy(file: Path, cluster_file: Path) -> CheckReport:
 
 
 def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
+    """Summarize a cluster's nodes, voters, timers, groups and devices as (label, value) pairs."""
     voters = cluster.voters
     facts = [
         ("cluster", cluster.name),
@@ -144,6 +155,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
 
 
 def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
+    """Warn if the cluster has too few voters for a safe failover."""
     nodes = cluster.voters.members
     if len(nodes) == 1:
         return [
@@ -163,6 +175,7 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
 
 
 def _cluster_notes(cluster: ClusterConfig) -> list[str]:
+    """List settings that are valid but unusual, such as a node with a single link."""
     notes = []
     for name, group in cluster.groups.items():
         if len(group.order) == 1:
@@ -178,7 +191,10 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
 
 
 def _strange_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iterator[str]:
-    """Legal (a VIP may be routed to the segment), but most often a slip of the pen."""
+    """Yield notes on a group's VIPs that lie outside the networks of their segment.
+
+    Such a VIP is valid, because it may be routed to the segment, but it is usually a typo.
+    """
     for segment, vips in group.vips.items():
         networks = {
             address.network
@@ -203,7 +219,7 @@ def _strange_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iter
 
 
 def _check_policy_for(file: Path, document: Document, cluster_file: Path) -> CheckReport:
-    """Against the cluster file that was asked for: without it nothing can be said."""
+    """Check a policy against an explicitly named cluster.yaml, which must itself be valid."""
     try:
         cluster = validate(read_document(cluster_file), ClusterConfig)
     except ConfigError as error:
@@ -214,6 +230,7 @@ def _check_policy_for(file: Path, document: Document, cluster_file: Path) -> Che
 def _check_policy(
     file: Path, document: Document, cluster: ClusterConfig | None, notes: list[str]
 ) -> CheckReport:
+    """Validate a policy and, if `cluster` is given, compile and lint it. Raises ConfigError."""
     policy = validate_policy(document, cluster)
     report = CheckReport(str(file), "policy", facts=_policy_facts(policy), notes=notes)
     if cluster is not None:
@@ -240,6 +257,7 @@ def _check_policy(
 
 
 def _cluster_beside(file: Path) -> tuple[ClusterConfig | None, list[str]]:
+    """Load a cluster.yaml, or return None and a note if it is missing or invalid."""
     if not file.exists():
         return None, [f"no {file}: segments and VIPs were not checked"]
     try:
@@ -250,6 +268,7 @@ def _cluster_beside(file: Path) -> tuple[ClusterConfig | None, list[str]]:
 
 
 def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
+    """Summarize a policy's zones, rules, NAT, helpers and hash as (label, value) pairs."""
     nat = policy.nat
     zones = ", ".join(f"{name} ({', '.join(s)})" for name, s in policy.zones.items())
     translations = f"{len(nat.snat)} snat, {len(nat.masquerade)} masquerade, {len(nat.dnat)} dnat"
@@ -264,13 +283,14 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
 
 
 def forwards_nothing(policy: Policy) -> bool:
-    """Whether all that is accepted is for the gateways themselves."""
+    """Return True if the policy accepts only traffic to the gateways themselves."""
     accepts = (rule for rule in policy.rules if rule.action == "accept")
     by_others = policy.nat.dnat or policy.notrack or any(rule.jump for rule in policy.rules)
     return not by_others and all(set(rule.to) == {"self"} for rule in accepts)
 
 
 def _policy_notes(policy: Policy) -> list[str]:
+    """Return notes if the policy forwards nothing or does not allow ssh to the nodes."""
     notes = []
     if forwards_nothing(policy):
         notes.append("nothing is forwarded: no rule leads from one segment to another")

@@ -21,7 +21,10 @@ from hafw.policy.trial import try_words
 
 
 def check_generation(file: Path, report: CheckReport) -> None:
-    """Add to `report`, that of the valid cluster `file`, whether a boot could load the policy."""
+    """Add to `report` whether the policy generation in force is compatible with a cluster.yaml.
+
+    A boot loads the stored generation and not policy.yaml. `file` must be valid.
+    """
     cluster = load_cluster(file)
     if os.geteuid() != 0:
         if file.resolve() == DEFAULT_CONFIG:
@@ -32,9 +35,9 @@ def check_generation(file: Path, report: CheckReport) -> None:
         store = Store(paths)
         ledger = store.ledger()
         head = ledger.head
-        if not head.step or ledger.own_file:  # Then a boot loads policy.yaml.
+        if not head.step or ledger.own_file:  # In this case a boot loads policy.yaml.
             continue
-        # A boot ends a trial, and a restart of hafwd does not.
+        # A reboot undoes a trial and a restart of hafwd keeps it, so check both generations.
         for pack in (head.pack, head.last.back) if head.on_trial else (head.pack,):
             generation = head.generation_of(pack)
             if generation is None or pack in tried or not store.pack(pack):
@@ -50,7 +53,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
 
 
 def _local_gateways(file: Path, cluster: ClusterConfig) -> list[NodePaths]:
-    """Return the gateways that keep generations on this machine, if `file` is their cluster's."""
+    """Return the paths of the local gateways that belong to this cluster and store generations."""
     found = []
     for name, node in cluster.nodes.items():
         paths = NodePaths(name)
@@ -62,6 +65,7 @@ def _local_gateways(file: Path, cluster: ClusterConfig) -> list[NodePaths]:
 
 
 def _name(scope: Scope) -> str | None:
+    """Return the name of the scope's cluster, or None if it cannot be determined."""
     try:
         return scope.cluster_name()
     except HafwError:
@@ -69,6 +73,7 @@ def _name(scope: Scope) -> str | None:
 
 
 def _problems(pack: Path, cluster: ClusterConfig) -> list[str]:
+    """Return the errors of a stored policy when it is compiled for each gateway of `cluster`."""
     try:
         document, policy = read_policy(pack, cluster)
         for name, node in cluster.nodes.items():

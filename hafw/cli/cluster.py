@@ -1,4 +1,4 @@
-"""hafwctl cluster: what the nodes have agreed on by Raft, and who belongs to it."""
+"""hafwctl cluster: the members and the other state that the nodes agree on through Raft."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TOKEN_MINUTES_MAX = 7 * 24 * 60
 
 @click.group()
 def cluster() -> None:
-    """Members, history of moves, join tokens: what the nodes have agreed on."""
+    """Show members, voters and the history of moves, and create join tokens."""
 
 
 cluster.add_command(voters)
@@ -29,7 +29,7 @@ cluster.add_command(voters)
 @scope_options
 @format_option
 def members(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Who belongs to the cluster, in which state, and who is heard."""
+    """List the cluster's members, their states and whether they are reachable."""
     require_root()
     from hafw.node.local.client import LocalClient, Unavailable
     from hafw.node.status.raft_rows import member_rows
@@ -45,7 +45,7 @@ def members(node: str | None, config_file: Path | None, fmt: str) -> None:
 @scope_options
 @format_option
 def groups(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Each group's candidates in the order in force, and whether it falls back."""
+    """List each group's candidates in the current order, and its failback setting."""
     require_root()
     from cluster.raft.state import decode_state
     from hafw.node.status.raft_rows import group_rows
@@ -63,11 +63,12 @@ def groups(node: str | None, config_file: Path | None, fmt: str) -> None:
 def history(
     group: str | None, last: int | None, node: str | None, config_file: Path | None, fmt: str
 ) -> None:
-    """Which node took which group when, and why. Oldest first; the newest 200 are kept.
+    """Show which node took over which group, when and why.
 
-    Every reason but that of a planned move is what the taker heard at that moment. `when` is the
-    moment of the record, by the taker's clock: a second after the move, later while Raft has no
-    leader, as at a start of all.
+    The newest 200 entries are kept, and the oldest is listed first. Except for a planned move, the
+    reason is what the new holder observed at the time. `when` is the time of the record by the new
+    holder's clock: a second after the move, or later if Raft had no leader, as when all nodes
+    start.
     """
     require_root()
     from cluster.raft.state import decode_state
@@ -93,9 +94,9 @@ def history(
 )
 @scope_options
 def token(minutes: int, node: str | None, config_file: Path | None) -> None:
-    """Make a token with which one node that left can join again, once.
+    """Create a one-time token with which a node that has left can join again.
 
-    It is shown here and nowhere else: the cluster keeps its hash.
+    The token is shown only here. The cluster stores only its hash.
     """
     require_root()
     from cluster.raft.state import AddToken, hash_token

@@ -1,6 +1,7 @@
-"""The reference pages and JSON Schemas of cluster.yaml and policy.yaml, from their models.
+"""Generate the reference pages and JSON Schemas of cluster.yaml and policy.yaml.
 
-``python -m hafw.cli.config_reference`` writes docs/reference; a test holds the two equal.
+``python -m hafw.cli.config_reference`` writes them from the models into docs/reference, and a test
+checks that they are current.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Schema = dict[str, Any]
 
 
 def pages() -> dict[str, str]:
-    """File name in docs/reference to content."""
+    """Return the content of each generated configuration reference file, by file name."""
     cluster = _Page(ClusterConfig, "cluster.yaml", CLUSTER_RELATIONS).text()
     policy = _Page(Policy, "policy.yaml", POLICY_RELATIONS).text()
     return {
@@ -38,11 +39,13 @@ def pages() -> dict[str, str]:
 
 
 def _json(model: type[BaseModel]) -> str:
+    """Return the JSON Schema of a model as text."""
     schema = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
     return json.dumps(schema | model.model_json_schema(by_alias=True), indent=2) + "\n"
 
 
 def _services() -> str:
+    """Return the Markdown table of the built-in services."""
     rows = ["## Built-in services", "", "| service | what |", "| --- | --- |"]
     for name, item in sorted(BUILT_IN.items()):
         what = "; ".join(f"{key} {', '.join(map(str, value))}" for key, value in item.items())
@@ -51,6 +54,7 @@ def _services() -> str:
 
 
 def _icmp_types() -> str:
+    """Return the Markdown table of the ICMP type names."""
     rows = ["## ICMP types", "", "| key | types |", "| --- | --- |"]
     for key, known in (("icmp", ICMP_TYPES), ("icmpv6", ICMPV6_TYPES)):
         rows.append(f"| `{key}` | `{ANY_TYPE}` (all), {', '.join(known)} |")
@@ -58,12 +62,16 @@ def _icmp_types() -> str:
 
 
 def _helpers() -> str:
+    """Return the Markdown table of the conntrack helpers and their protocols."""
     rows = ["## Helpers", "", "| helper | assigned to first packets of |", "| --- | --- |"]
     rows += [f"| `{name}` | {', '.join(on)} |" for name, on in sorted(HELPER_PROTOCOLS.items())]
     return "\n".join(rows) + "\n"
 
 
 class _Page:
+    """The Markdown reference page of one configuration file, built from its model's JSON
+    Schema.
+    """
     def __init__(self, model: type[BaseModel], file: str, relations: tuple[str, ...]) -> None:
         self._schema = model.model_json_schema(by_alias=True)
         self._file = file
@@ -71,6 +79,7 @@ class _Page:
         self._seen: set[str] = set()
 
     def text(self) -> str:
+        """Render the whole page as Markdown."""
         lines = [
             f"# {self._file}",
             "",
@@ -93,13 +102,16 @@ class _Page:
         return "\n".join(lines) + "\n"
 
     def _resolve(self, schema: Schema) -> Schema:
+        """Replace a schema's ``$ref`` with the definition that it refers to."""
         if "$ref" in schema:
             target = self._schema["$defs"][schema["$ref"].rsplit("/", 1)[1]]
             return {**target, **{k: v for k, v in schema.items() if k != "$ref"}}
         return schema
 
     def _section(self, path: str, schema: Schema) -> Iterator[str]:
-        """A heading, the model's words, its keys, then the models inside it."""
+        """Yield the heading, description and key table of a model, then those of its nested
+        models.
+        """
         title = schema.get("title", "")
         if title in self._seen:
             return
@@ -122,6 +134,7 @@ class _Page:
                 yield from self._section(inner_path, inner)
 
     def _models(self, path: str, raw: Schema) -> Iterator[tuple[str, Schema]]:
+        """Yield the key path and schema of each model that a key's value can contain."""
         schema = self._resolve(raw)
         if "properties" in schema:
             yield path, schema
@@ -133,12 +146,14 @@ class _Page:
             yield from self._models(f"{path}.NAME", inner)
 
     def _mapped(self, schema: Schema) -> Iterator[Schema]:
+        """Yield the schemas of a mapping's values."""
         yield from schema.get("patternProperties", {}).values()
         inner = schema.get("additionalProperties")
         if isinstance(inner, dict):
             yield inner
 
     def _default(self, raw: Schema) -> str:
+        """Format a key's default value for the table."""
         default = raw.get("default")
         if default is None or default == [] or (default == {} and "$ref" not in raw):
             return "none"
@@ -147,6 +162,7 @@ class _Page:
         return f"`{json.dumps(default)}`".replace('"', "")
 
     def _words(self, raw: Schema) -> str:
+        """Describe in words which values a key accepts, such as "list of: whole number"."""
         schema = self._resolve(raw)
         if "properties" in schema:
             return "mapping, see below"
@@ -189,6 +205,7 @@ class _Page:
         return f"{name} {bounds}" if bounds else name
 
     def _size(self, schema: Schema) -> str:
+        """Describe the allowed length of a list, such as " (1 to 4)"; empty without a minimum."""
         low, high = schema.get("minItems"), schema.get("maxItems")
         if low and high:
             return f" ({low} to {high})"
@@ -198,7 +215,7 @@ class _Page:
 @click.command()
 @click.argument("folder", type=Path, default=Path("docs/reference"))
 def main(folder: Path) -> None:
-    """Write a page for each file of the configuration into FOLDER."""
+    """Write the reference page and schema of each configuration file into the directory FOLDER."""
     folder.mkdir(parents=True, exist_ok=True)
     for name, content in pages().items():
         (folder / name).write_text(content)

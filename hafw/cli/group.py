@@ -1,4 +1,4 @@
-"""hafwctl group: what can be done with a virtual gateway by hand."""
+"""hafwctl group: move a virtual gateway and change its settings by hand."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 
 REPORT_S, POLL_S = 5.0, 0.25
-"""How long the first report of a node that has just started is waited for."""
+"""How long to wait for the first report of a node that has just started, and how often to poll."""
 
 
 @click.group()
 def group() -> None:
-    """Groups: a virtual gateway each, with one ACTIVE node."""
+    """Manage groups. A group is a virtual gateway with one ACTIVE node."""
 
 
 @group.command()
@@ -46,11 +46,12 @@ def group() -> None:
 def move(
     name: str, target: str, yes: bool, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
-    """Hand GROUP over to NODE, established flows and all.
+    """Move GROUP to NODE, with its established flows.
 
-    Says what will move, and how NODE differs from the node that has it (routes, policy, files,
-    sizes), and asks. Refused, and nothing changed, if NODE is not synced or cannot forward. First
-    packets of new flows wait some milliseconds, until NODE has taken over.
+    The command shows what will move and how NODE differs from the current holder (routes, policy,
+    files, sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
+    synced or cannot forward. The first packets of new flows wait a few milliseconds until NODE has
+    taken over.
     """
     require_root()
     from hafw.cli.show.differences import say_differences
@@ -67,7 +68,7 @@ def move(
     if holder == target:
         click.echo(f"group {name} is already ACTIVE on {target}; nothing to move", err=True)
         return
-    # The holder's leased if it is on this machine; any other forwards the wish to the holder's.
+    # Ask the holder if it is on this machine. Any other leased forwards the request to the holder.
     asked = holder if NodePaths(holder).run.is_dir() else scope.nodes[0]
     _request(scope, asked, api.Move(name, target, wait_s, dry_run=True))
     click.echo(_what_moves(document, name, holder, target, rows[0]), err=True)
@@ -85,11 +86,12 @@ def move(
 def force_active(
     name: str, target: str, yes: bool, node: str | None, config_file: Path | None
 ) -> None:
-    """Make NODE ACTIVE for GROUP although it is not synced, not the best, or being drained.
+    """Make NODE ACTIVE for GROUP even if it is unsynced, not preferred, or being drained.
 
-    Run it on NODE. Overrides: sync state of NODE and of the holder (flows without a replica on
-    NODE are lost), the group's order, a drain. Never overrides: the votes of a majority, the
-    running lease of a node that is not heard, maintenance. So there are never two.
+    Run the command on NODE. It overrides the group's order, a drain, and the sync state of NODE
+    and of the holder: flows without a replica on NODE are lost. It never overrides the majority
+    vote, the unexpired lease of an unreachable node, or maintenance, so it cannot cause a split
+    brain.
     """
     require_root()
     from hafw.node.local import api
@@ -117,10 +119,10 @@ def force_active(
 def order(
     name: str, nodes: tuple[str, ...], reset: bool, node: str | None, config_file: Path | None
 ) -> None:
-    """Who comes first for GROUP: all its candidates, best first.
+    """Set the order of preference for GROUP: all its candidates, best first.
 
-    Kept by Raft, through restarts, until cluster.yaml's own order of the group changes. Moves
-    nothing by itself, unless the group has `preempt`.
+    The order is stored in Raft and survives restarts, until the group's order in cluster.yaml
+    changes. The group does not move unless it has `preempt`.
     """
     from cluster.raft.state import SetOrder
 
@@ -147,10 +149,9 @@ def order(
 def preempt(
     name: str, wanted: str, after_s: float, node: str | None, config_file: Path | None
 ) -> None:
-    """Whether GROUP goes back to a better node of its order by itself. Off unless set.
+    """Turn automatic failback of GROUP to a preferred node on or off. The default is off.
 
-    The move back is a planned one: nothing is lost, and it is not made while the better node is
-    not synced.
+    Failback is a planned move: it loses nothing, and waits until the preferred node is synced.
     """
     from cluster.raft.state import SetGroup
 
@@ -171,8 +172,9 @@ def weights(
 ) -> None:  # fmt: skip
     """Show or change how a balanced GROUP shares its flows: gw1=50 gw2=50.
 
-    A weight is 0 to 1000; a candidate that is not named keeps its own. Established flows move too.
-    Kept by Raft, through restarts and changes of cluster.yaml, until --reset.
+    A weight is 0 to 1000. A candidate that is not named keeps its weight. Established flows move
+    too. The weights are stored in Raft and survive restarts and changes to cluster.yaml, until
+    --reset.
     """
     if reset and pairs:
         raise click.UsageError("give weights or --reset, not both")
@@ -219,6 +221,7 @@ def weights(
 
 
 def _parse_weights(pairs: tuple[str, ...]) -> dict[str, int]:
+    """Parse ``NODE=WEIGHT`` arguments. Raises UsageError."""
     from hafw.config.model import WEIGHT_MAX
 
     given: dict[str, int] = {}
@@ -235,8 +238,11 @@ def _parse_weights(pairs: tuple[str, ...]) -> dict[str, int]:
 
 
 def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywhere: bool) -> None:
-    """Raises RefusedError. A node that runs without balance may be of a release that knows no
-    weights: its raftd would refuse the command, and follow the log no further."""
+    """Raise RefusedError unless the group is balanced; with `everywhere`, on all running nodes.
+
+    A node that runs without balancing may have a release that does not know weights. Its raftd
+    would refuse the command and stop following the log.
+    """
     from hafw.cli.status import collect
     from hafw.node.status.verdict import newest_reports
 
@@ -262,7 +268,7 @@ def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywh
 
 
 def _agree(node: str | None, config_file: Path | None, command: Command) -> None:
-    """Raises RefusedError, StateError."""
+    """Commit a command through the Raft of a local node. Raises RefusedError or StateError."""
     require_root()
     from hafw.cli.raft_asking import ask_raft, propose
 
@@ -271,7 +277,11 @@ def _agree(node: str | None, config_file: Path | None, command: Command) -> None
 
 
 def _holder(name: str, rows: list[dict[str, Any]]) -> str:
-    """The node whose gate is open, else the one that the nodes' leased name. RefusedError."""
+    """Return the group's ACTIVE node according to its status rows.
+
+    A node with an open gate counts before the holder that the nodes report. Raises RefusedError
+    unless there is exactly one.
+    """
     active = [row["node"] for row in rows if row["gate"] == "open" or row["role"] == "ACTIVE"]
     named = [row["holder"] for row in rows if row["holder"] not in (None, "-")]
     candidates = list(dict.fromkeys(active or named))
@@ -284,6 +294,7 @@ def _holder(name: str, rows: list[dict[str, Any]]) -> str:
 def _what_moves(
     document: Document, name: str, holder: str, target: str, row: dict[str, Any]
 ) -> str:
+    """Describe a planned move in one line: the group, its VIPs and flows, and both nodes."""
     owned = next(
         (r["owned"] for r in document["sync"] if r["node"] == holder and r["group"] == name), None
     )
@@ -297,7 +308,11 @@ def _what_moves(
 
 
 def _request(scope: Scope, asked: str, request: api.Move) -> None:
-    """Raises RefusedError if the group does not move, or would not; StateError."""
+    """Send a move request to the node `asked`, and print the result.
+
+    The request goes to hafwd, or directly to leased if hafwd is down. Raises RefusedError if the
+    group does not or would not move, and StateError if the node does not answer.
+    """
     import asyncio
 
     from hafw.node.group_move import move_group, unanswered

@@ -1,4 +1,4 @@
-"""hafwctl import: the files of keepalived and conntrackd as a cluster.yaml."""
+"""hafwctl import: convert the files of keepalived and conntrackd to a cluster.yaml."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hafw.keepalived.sources import LeftOut
 
 NAMED_MAX = 8
-"""Words, and lines of a file, for one reason; `--json` has them all."""
+"""The most keywords or line numbers that are printed for one reason; `--json` has them all."""
 
 
 @click.command("import")
@@ -27,14 +27,15 @@ NAMED_MAX = 8
 @click.option("--force", is_flag=True, help="Replace the file that --output names.")
 @format_option
 def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str) -> None:
-    """Turn keepalived.conf and conntrackd.conf into a cluster.yaml.
+    """Convert keepalived.conf and conntrackd.conf to a cluster.yaml.
 
-    FILES are those of one node or, better, of both, in any order. The nodes' own addresses are
-    this machine's if it is one of them. What has no key in cluster.yaml is named, with what hafw
-    has instead; with --json or --format tsv that list goes to standard output, and cluster.yaml
-    to --output alone. Nothing is asked of the old daemons, and nothing but --output is written.
+    FILES are the files of one node or, preferably, of both, in any order. If this machine is one
+    of the nodes, its addresses are used for that node. Settings without an equivalent in
+    cluster.yaml are listed, with what hafw offers instead. With --json or --format tsv that list
+    goes to standard output, and cluster.yaml is written only to --output. The old daemons are not
+    contacted, and no other file is written.
 
-    A file may have 4 MiB with all that it includes, 16 files deep.
+    A file may be 4 MiB in size with everything it includes, and includes may nest 16 deep.
     """
     from hafw.errors import RefusedError
     from hafw.keepalived.importing import import_files
@@ -71,7 +72,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
 
 
 def _lines(left_out: list[LeftOut]) -> list[str]:
-    """One reason a line, with everything that it is about; first what asks for something."""
+    """Format the settings that were not imported, a line per reason, those with advice first."""
     from hafw.keepalived.names import visible
 
     alike: dict[tuple[str, str], list[LeftOut]] = {}
@@ -86,7 +87,7 @@ def _lines(left_out: list[LeftOut]) -> list[str]:
 
 
 def _places(rows: list[LeftOut]) -> str:
-    """``gw1.conf:3,9 gw2.conf:3``"""
+    """Format the files and line numbers of some settings, as in ``gw1.conf:3,9 gw2.conf:3``."""
     lines: dict[str, dict[str, None]] = {}
     for row in rows:
         lines.setdefault(row.file, {}).setdefault(str(row.line))
@@ -94,6 +95,7 @@ def _places(rows: list[LeftOut]) -> str:
 
 
 def _few(words: Iterable[str], between: str = ", ") -> str:
+    """Join the first `NAMED_MAX` words, and append how many more there are."""
     found = list(words)
     more = len(found) - NAMED_MAX
     return between.join(found[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

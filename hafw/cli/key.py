@@ -1,4 +1,4 @@
-"""hafwctl key: the keys of a node; replacing the sync key while it is in use."""
+"""hafwctl key: create a node's keys, and rotate the sync key while it is in use."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def key() -> None:
-    """The keys of a node. Every node of a cluster has the same ones."""
+    """Manage a node's keys. All nodes of a cluster use the same keys."""
 
 
 @key.command()
@@ -34,11 +34,11 @@ def key() -> None:
 @click.option("--force", is_flag=True, help="Replace existing keys.")
 @click.option("--missing", is_flag=True, help="Only those that are not there yet.")
 def init(node: str, source: Path | None, witness: bool, force: bool, missing: bool) -> None:
-    """Make the keys of a node, or copy those of another.
+    """Create a node's keys, or copy those of another node.
 
-    The first node makes them. Every other one gets the same files: bring the folder
-    /etc/hafw/NODE of the first over a channel you trust, and name it with --from. A witness gets
-    the lease key and the raft key, and never the sync key.
+    Create the keys on the first node. For every other node, copy the first node's directory
+    /etc/hafw/NODE over a trusted channel and name the copy with --from. A witness gets the lease
+    key and the raft key, but never the sync key.
     """
     from hafw.errors import RefusedError
     from hafw.node.keepers.keys import init_keys
@@ -59,16 +59,17 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
 @click.option("--node", required=True, envvar="HAFW_NODE", help="The node to ask (or HAFW_NODE).")
 @format_option
 def show(node: str, fmt: str) -> None:
-    """Which sync keys this node and its peers open and seal with.
+    """Show which sync keys this node and its peers decrypt (open) and encrypt (seal) with.
 
-    A row for each gateway: this node's from its file, the others' as their sealed beacons say.
+    There is a row for each gateway. This node's row comes from its key file, and the others from
+    the peers' encrypted beacons.
 
     \b
-    opens      NUMBER:FINGERPRINT of each key; the fingerprint tells keys apart and nothing else
-    seals      the number of the key it seals with
-    seals_s    for how long, as heard here
-    state      rest: no rotation. accepted: it opens a new key. switched: it seals with it.
-               not heard: nothing is known of it now. another key N: two rotations were begun
+    opens      NUMBER:FINGERPRINT of each accepted key; a fingerprint only identifies the key
+    seals      the number of the key that the node encrypts with
+    seals_s    how long the node has encrypted with that key, as observed here
+    state      rest: no rotation. accepted: it accepts a new key. switched: it encrypts with it.
+               not heard: the peer is unreachable. another key N: two rotations were started
     """
     from hafw.keyring import read_keyring
     from hafw.node.keepers.rotate import syncd_status
@@ -101,6 +102,7 @@ def show(node: str, fmt: str) -> None:
 def _row(
     node: str, opens: dict[int, int], seals: int | None, seals_s: float | None, state: str
 ) -> dict[str, Any]:
+    """Build one gateway's row of `hafwctl key show`."""
     from hafw.keyring import show_fingerprint
 
     return {
@@ -113,7 +115,7 @@ def _row(
 
 
 def _is_witness(node: str) -> bool:
-    """As the node's configuration says, if there is one here to read."""
+    """Return True if the local cluster.yaml is readable and makes this node a witness."""
     from hafw.cli.where import find_scope
     from hafw.errors import HafwError
 
@@ -126,7 +128,10 @@ def _is_witness(node: str) -> bool:
 
 
 def _require_sync_key(paths: NodePaths) -> None:
-    """Raises RefusedError or StateError where making a key would be the wrong advice."""
+    """Raise RefusedError or StateError if the node is a witness or has no keys on this machine.
+
+    In these cases the usual advice, to create a sync key, would be wrong.
+    """
     from hafw.errors import RefusedError, StateError
 
     if _is_witness(paths.node):
@@ -147,29 +152,30 @@ def _require_sync_key(paths: NodePaths) -> None:
 
 
 def _is_missing(path: Path) -> bool:
+    """Return True only if the path certainly does not exist."""
     try:
         path.stat()
     except FileNotFoundError:
         return True
-    except OSError:  # Whoever opens it says why.
+    except OSError:  # The caller reports this error when it opens the file.
         return False
     return False
 
 
 @key.group()
 def rotate() -> None:
-    """Replace the sync key while flows are replicated.
+    """Replace the sync key without interrupting replication.
 
     \b
-    begin    on one gateway: make the new key
-    accept   on every other gateway: take it from a copy of that one's folder
-    switch   on every gateway: seal with it, once all open it
-    finish   on every gateway: drop the old one, once all seal with the new one
+    begin    on one gateway: create the new key
+    accept   on every other gateway: import it from a copy of that gateway's key directory
+    switch   on every gateway: encrypt with the new key, once all accept it
+    finish   on every gateway: drop the old key, once all encrypt with the new one
     abort    go back one step
 
-    Each step changes this node only, refuses what would lose replication, and can be done again
-    or left for tomorrow: between the steps everything works. hafwctl key show tells where all
-    gateways are. Every step wants --node, or HAFW_NODE in the environment.
+    Each step changes only this node, and is refused if it would break replication. A step can be
+    repeated or postponed, because everything works between steps. hafwctl key show lists the
+    progress of all gateways. Every step needs --node, or HAFW_NODE in the environment.
     """
 
 
@@ -188,9 +194,9 @@ _WITHOUT = click.option(
 @rotate.command()
 @_NODE
 def begin(node: str) -> None:
-    """Make a new key. Nothing is sealed with it yet.
+    """Create a new sync key, without encrypting with it yet.
 
-    Refused while another gateway is heard to have a rotation under way.
+    This is refused while another gateway reports a rotation in progress.
     """
     _say(node, _step(node, "begin"))
     click.echo(
@@ -211,9 +217,9 @@ def begin(node: str) -> None:
     help="A copy of the key folder of a gateway that has the new key.",
 )
 def accept(node: str, source: Path) -> None:
-    """Take the new key from another gateway's folder. Nothing is sealed with it yet.
+    """Import the new key from another gateway's key directory, without encrypting with it yet.
 
-    A gateway that was away while the others finished a rotation gets back in by this, too.
+    This also brings back a gateway that was down while the others finished a rotation.
     """
     ring = _step(node, "accept", source=source)
     _say(node, ring)
@@ -225,7 +231,7 @@ def accept(node: str, source: Path) -> None:
 @_NODE
 @_WITHOUT
 def switch(node: str, without: tuple[str, ...]) -> None:
-    """Seal with the new key. Refused unless every other gateway opens it."""
+    """Start encrypting with the new key. Every other gateway must already accept it."""
     _say(node, _step(node, "switch", without=without))
     _next("once every gateway has switched, on each", "finish")
 
@@ -234,7 +240,7 @@ def switch(node: str, without: tuple[str, ...]) -> None:
 @_NODE
 @_WITHOUT
 def finish(node: str, without: tuple[str, ...]) -> None:
-    """Drop the old key. Refused unless every other gateway seals with the new one."""
+    """Drop the old key. Every other gateway must already encrypt with the new one."""
     _say(node, _step(node, "finish", without=without))
 
 
@@ -242,7 +248,7 @@ def finish(node: str, without: tuple[str, ...]) -> None:
 @_NODE
 @_WITHOUT
 def abort(node: str, without: tuple[str, ...]) -> None:
-    """Go back one step: from switched to accepted, from accepted to before."""
+    """Undo one step of a rotation: from switched to accepted, or from accepted to rest."""
     ring = _step(node, "abort", without=without)
     _say(node, ring)
     if ring.other is not None:
@@ -255,6 +261,7 @@ def _step(
     source: Path | None = None,
     without: tuple[str, ...] = (),
 ) -> Keyring:
+    """Carry out one step of a sync key rotation on this node, and return the new keyring."""
     from hafw.cli.where import require_root
     from hafw.node.keepers.rotate import rotate as do
     from hafw.paths import NodePaths
@@ -266,6 +273,7 @@ def _step(
 
 
 def _say(node: str, ring: Keyring) -> None:
+    """Print which keys the node decrypts and encrypts with."""
     from hafw.keyring import show_keys
 
     plural = "s" if len(ring.keys) > 1 else ""
@@ -274,5 +282,7 @@ def _say(node: str, ring: Keyring) -> None:
 
 
 def _next(when: str, step: str) -> None:
-    """After the result, so that both are in this order where both go to one file."""
+    """Print the command for the next rotation step to stderr. Call this after printing the
+    result.
+    """
     click.echo(f"Next, {when}: hafwctl key rotate {step} --node NODE", err=True)

@@ -1,5 +1,8 @@
-"""hafwctl: the command line. Subcommands are imported when they are used, so that `--help` is
-fast: this module imports click and nothing heavier."""
+"""The entry point of hafwctl.
+
+Subcommands are imported on use, and this module imports nothing heavier than click, so that
+`--help` is fast.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,10 @@ from hafw.errors import HafwError
 EXIT_REFUSED = 1
 EXIT_USAGE = click.UsageError.exit_code
 EXIT_UNKNOWN = 3
-"""Of `status` and `doctor`: whether all is well cannot be known here."""
+"""The exit code of `status` and `doctor` when the health cannot be determined on this machine."""
 
 _COMMANDS: dict[str, tuple[str, str]] = {
-    # name: (module:object, the line in --help)
+    # Each entry is the command's name: ("module:object", its line in --help).
     "setup": ("hafw.cli.setup.command:setup", "Make a cluster of this machine and others."),
     "status": ("hafw.cli.status:status", "Is the cluster well, what is wrong, what to type."),
     "top": ("hafw.cli.live.commands:top", "The cluster live: rates, the busiest hosts and flows."),
@@ -59,7 +62,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are named in `_COMMANDS` and imported on use."""
+    """A click group that imports each command of `_COMMANDS` only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 click's
         return list(_COMMANDS)
@@ -95,13 +98,17 @@ def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool)
     help="Show the version and exit.",
 )
 def cli() -> None:
-    """Two or more Linux gateways that behave as one stateful firewall.
+    """Run two or more Linux gateways as one stateful firewall.
 
-    Exit codes: 0 fine, 1 refused or unhealthy, 2 usage, 3 not to be known (status, doctor).
+    Exit codes: 0 success, 1 refused or unhealthy, 2 usage error, 3 health unknown (status,
+    doctor).
     """
 
 
 def _in_words(error: OSError) -> str:
+    """Return a one-line message for an OS error, with the file name and a hint if root is
+    needed.
+    """
     text = error.strerror or str(error) or type(error).__name__
     if error.filename is not None:
         text = f"{error.filename}: {text}"
@@ -109,10 +116,10 @@ def _in_words(error: OSError) -> str:
 
 
 def main(argv: list[str] | None = None) -> NoReturn:
-    """Console script. An error that an operator can act on is one line, never a traceback."""
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # See this package.
+    """Run hafwctl and exit. Errors that an operator can act on are printed without a traceback."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo what hafw/cli/__init__.py set.
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Names of files and what people write may have characters that a terminal has not.
+    # File names and user input may contain characters that the terminal cannot encode.
     with suppress(AttributeError):
         sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
     try:
@@ -127,8 +134,8 @@ def main(argv: list[str] | None = None) -> NoReturn:
         for line in str(error).splitlines() or [""]:
             click.echo(f"hafwctl: error: {line}", err=True)
         sys.exit(EXIT_REFUSED)
-    except OSError as error:  # A file or the machine, not the code: a traceback would not help.
-        if not isinstance(error, BrokenPipeError):  # Else the reader (head, less) went away.
+    except OSError as error:  # Not a bug in the code, so a traceback would not help.
+        if not isinstance(error, BrokenPipeError):  # The reader (head, less) has exited.
             click.echo(f"hafwctl: error: {_in_words(error)}", err=True)
         _forget_output()
         sys.exit(EXIT_REFUSED)
@@ -137,6 +144,6 @@ def main(argv: list[str] | None = None) -> NoReturn:
 
 
 def _forget_output() -> None:
-    """What could not be written is tried again at the end of the process, with a traceback."""
+    """Redirect stdout to /dev/null, so that the flush at exit cannot fail with a traceback."""
     with suppress(OSError, ValueError, AttributeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

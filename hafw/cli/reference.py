@@ -1,7 +1,7 @@
-"""The reference page of hafwctl's commands, from the commands themselves.
+"""Generate the reference page of hafwctl from the commands' help texts.
 
-``python -m hafw.cli.reference`` writes docs/reference/commands.md; a test holds the two equal. The
-Debian package makes its man page of the same texts (`texts`).
+``python -m hafw.cli.reference`` writes docs/reference/commands.md, and a test checks that the page
+is current. The man page of the Debian package is built from the same texts.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ usage.
 Many commands take these options, and then name them in their last line; all take `--help`:
 """
 COMMON_TO = 10
-"""An option that more commands than this have, in the same words, is explained once."""
+"""An identical option that more commands than this share is explained only once."""
 
 
 def commands(width: int = WIDTH) -> Iterator[tuple[str, click.Command, click.Context]]:
-    """Every command that does something, by its whole name, in the order of ``--help``."""
-    # As long a line as the page has, wherever it is generated.
+    """Yield the full name, command and context of each runnable command, in ``--help`` order."""
+    # Fix the width, so that the page does not depend on the terminal.
     top = click.Context(
         cli,
         info_name="hafwctl",
@@ -46,6 +46,7 @@ def commands(width: int = WIDTH) -> Iterator[tuple[str, click.Command, click.Con
 def _below(
     group: click.Group, ctx: click.Context
 ) -> Iterator[tuple[str, click.Command, click.Context]]:
+    """Yield the runnable commands under a click group, recursively."""
     for name in group.list_commands(ctx):
         command = group.get_command(ctx, name)
         assert command is not None, name
@@ -58,13 +59,15 @@ def _below(
 
 
 class Texts(NamedTuple):
+    """The help texts of all commands, as the reference page and the man page print them."""
     common: str
-    """The options that are explained once."""
+    """The help of the options that many commands share."""
     commands: list[tuple[str, str, str]]
-    """Of each: its whole name, what it does in a few words, its help."""
+    """The full name, short description and full help of each command."""
 
 
 def texts(width: int = WIDTH) -> Texts:
+    """Collect the help texts of all commands, with the shared options set apart."""
     found = list(commands(width))
     counted = Counter(record for _, _, ctx in found for record in _options(ctx))
     common = [record for record, times in counted.most_common() if times > COMMON_TO]
@@ -80,6 +83,7 @@ def texts(width: int = WIDTH) -> Texts:
 
 
 def page() -> str:
+    """Return the command reference as Markdown."""
     common, found = texts()
     lines = [HEAD, "```", common, "```", ""]
     lines += ["| command | what |", "| --- | --- |"]
@@ -90,7 +94,9 @@ def page() -> str:
 
 
 def _options(ctx: click.Context) -> list[tuple[str, str]]:
-    """Each option as `--help` has it: how it is written, and what it does."""
+    """Return the usage and the description of each option of a command, as `--help` prints
+    them.
+    """
     return [
         record
         for option in ctx.command.get_params(ctx)
@@ -99,7 +105,7 @@ def _options(ctx: click.Context) -> list[tuple[str, str]]:
 
 
 def _help(command: click.Command, ctx: click.Context, common: list[tuple[str, str]]) -> str:
-    """What `--help` says, with the common options by name alone."""
+    """Return a command's `--help` text, in which the shared options are only named."""
     formatter = ctx.make_formatter()
     command.format_usage(ctx, formatter)
     command.format_help_text(ctx, formatter)
@@ -117,7 +123,7 @@ def _help(command: click.Command, ctx: click.Context, common: list[tuple[str, st
 @click.command()
 @click.argument("file", type=Path, default=Path("docs/reference/commands.md"))
 def main(file: Path) -> None:
-    """Write the page of all commands to FILE."""
+    """Write the reference page of all commands to FILE."""
     file.write_text(page())
 
 

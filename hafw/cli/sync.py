@@ -1,4 +1,4 @@
-"""hafwctl sync: how replication is, whether tables are equal now, fetching all of them again."""
+"""hafwctl sync: show, verify and repeat the replication of flows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOOK_EVERY_S = 0.3
 
 @click.group()
 def sync() -> None:
-    """Replication of flows between the gateways."""
+    """Inspect the replication of flows between the gateways."""
 
 
 @sync.command()
@@ -34,9 +34,9 @@ def sync() -> None:
 @format_option
 @click.pass_context
 def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Each group on each gateway: flows, in sync or why not, lag, repairs.
+    """Show the flows, sync state, lag and repairs of each group on each gateway.
 
-    Exit code 0 if every gateway could carry every group, 1 if one could not.
+    The exit code is 0 if every gateway could take over every group, and 1 otherwise.
     """
     require_root()
     from hafw.cli.status import collect
@@ -44,7 +44,7 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 
     scope = find_scope(node, config_file)
     rows = sync_rows(collect(Scope(_gateways(scope), scope.config_file)))
-    if not rows:  # Where no configuration can be read, the nodes' own words decide.
+    if not rows:  # The configuration was unreadable, and no node reported itself as a gateway.
         raise _no_gateway(scope)
     click.echo(render(rows, fmt), nl=False)
     ctx.exit(0 if all(row["in_sync"] for row in rows) else EXIT_REFUSED)
@@ -55,16 +55,17 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 @format_option
 @click.pass_context
 def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Compare now: each kernel's table with what syncd knows, and that with the holder's digest.
+    """Compare each kernel's table with syncd's records, and those with the holder's digest.
 
     \b
-    missing     syncd knows a flow that the kernel has not
-    stale       the kernel has another life of it, or windows that may be out of date
+    missing     syncd knows a flow that the kernel does not have
+    stale       the kernel has another connection with this tuple, or possibly outdated windows
     left_over   the kernel has a flow that syncd does not know
-    differing   of 256 digest buckets, those that differ from the holder's at its position seq
+    differing   how many of the 256 digest buckets differ from the holder's at position seq
 
-    Changes nothing: what digests find is repaired by itself within seconds. Exit code 0 if all is
-    equal, 1 if anything differs or could not be compared.
+    The command changes nothing. Differences in the digests are repaired automatically within
+    seconds. The exit code is 0 if everything is equal, and 1 if anything differs or could not be
+    compared.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -87,11 +88,11 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     help="cluster.yaml, if the node's daemon cannot be asked for it.",
 )
 def resync(target: str, yes: bool, config_file: Path | None) -> None:
-    """Fetch all flows of the groups that others hold into NODE again, and wait until it is done.
+    """Make NODE fetch all flows of the groups that other nodes hold, and wait for it.
 
-    Replication repairs itself; this is for when you do not believe it. Until it is done NODE is
-    unsynced: the group does not move there while another synced gateway lives. Run it on the
-    machine of NODE.
+    Replication repairs itself, so use this only if you doubt the result. NODE is unsynced until it
+    has finished, and no group moves there while another synced gateway is up. Run the command on
+    NODE.
     """
     require_root()
     if not NodePaths(target).run.is_dir():
@@ -115,7 +116,7 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
 
 
 def _gateways(scope: Scope) -> list[str]:
-    """Of the scope. If the configuration cannot be read, each node is asked and says itself."""
+    """Return the gateways in the scope, or all its nodes if cluster.yaml cannot be read."""
     try:
         nodes = scope.config().nodes
     except HafwError:
@@ -130,10 +131,14 @@ def _gateways(scope: Scope) -> list[str]:
 
 
 def _no_gateway(scope: Scope) -> RefusedError:
+    """Build the error for a scope that contains no gateway."""
     return RefusedError(f"{', '.join(scope.nodes)} is no gateway: it holds no flows")
 
 
 def _verify(scope: Scope, node: str) -> Rows:
+    """Have one node verify its flows, and return a row for each group or one row with the
+    error.
+    """
     from hafw.node.local import api
     from hafw.node.local.client import VERIFY_S
     from hafw.node.status.sync_rows import unverified, verified
@@ -146,6 +151,7 @@ def _verify(scope: Scope, node: str) -> Rows:
 
 
 def _resync(scope: Scope, node: str) -> dict[str, Any]:
+    """Ask one node to fetch snapshots, and return the groups that it accepted and refused."""
     from hafw.node.local import api
     from hafw.node.local.client import HAFWD_S
 
@@ -155,7 +161,7 @@ def _resync(scope: Scope, node: str) -> dict[str, Any]:
 def _ask(
     scope: Scope, node: str, request: SyncVerify | SyncResync, timeout_s: float
 ) -> dict[str, Any]:
-    """hafwd relays to syncd; without it syncd is asked directly. Raises HafwError."""
+    """Send a request to syncd through hafwd, or directly if hafwd is down. Raises HafwError."""
     from hafw.messages import VerifyReply
     from hafw.node.local import api
     from hafw.node.local.client import LocalClient, Unavailable, ask_hafwd
@@ -179,7 +185,7 @@ def _ask(
 
 
 def _counted(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
-    """Full snapshots fetched since syncd began, and of each group why it is not in sync."""
+    """Return a node's count of completed snapshots, and by group the reason for being unsynced."""
     from hafw.cli.status import collect
 
     document = collect(Scope([node], scope.config_file))
@@ -190,10 +196,15 @@ def _counted(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
 
 
 def _done(scope: Scope, node: str) -> int:
+    """Return how many full snapshots the node has fetched since syncd started."""
     return _counted(scope, node)[0]
 
 
 def _wait(scope: Scope, node: str, groups: list[str], before: int) -> None:
+    """Wait until the node has fetched a new snapshot of each group and is synced.
+
+    `before` is the snapshot count before the request. Raises StateError after a timeout.
+    """
     began = time.monotonic()
     while True:
         count, reasons = _counted(scope, node)

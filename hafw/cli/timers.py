@@ -1,4 +1,4 @@
-"""hafwctl timers: the profile, the relations it keeps, and the worst case that it gives."""
+"""hafwctl timers: the timer profile, its constraints, and the worst-case outage that it gives."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ def timers(
     rtt_ms: float | None,
     fmt: str,
 ) -> None:
-    """How long nobody forwards after each kind of fault, at worst, as a sum with its reasons.
+    """Show the worst-case outage after each kind of fault, and what it consists of.
 
-    With the round trips and loop delays that the nodes measure now; of a FILE, a cluster.yaml,
-    with an assumed round trip, and no daemon is asked. Exit code 0 if every relation holds, else
-    1.
+    The calculation uses the round-trip times and loop delays that the nodes currently measure. If
+    FILE, a cluster.yaml, is given, it assumes a round-trip time and contacts no daemon. The exit
+    code is 0 if every relation between the timers holds, and 1 otherwise.
     """
     from hafw.config.load import load_cluster
 
@@ -72,7 +72,10 @@ def timers(
 def timers_document(
     config: ClusterConfig, status: Document, rtt_ms: float | None = None
 ) -> Document:
-    """`status`: the document of `hafwctl status`, or one without rows."""
+    """Build the JSON document of `hafwctl timers`: profiles, relations and worst-case outages.
+
+    `status` is the document of `hafwctl status`, or one without rows if nothing was measured.
+    """
     from hafw.node.status.worst_case import (
         ASSUMED_MS,
         Measured,
@@ -114,6 +117,7 @@ def timers_document(
 
 
 def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
+    """Return a row for each timer profile: whether it fits, and its outage after a power cut."""
     from hafw.node.status.worst_case import PROFILES, needed_ms, profile_of, worst_cases
 
     own = profile_of(config.lease)
@@ -133,6 +137,7 @@ def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
 
 
 def _round_trips(status: Document) -> Rows:
+    """Return a row of measured round-trip times for each peer and each link."""
     keys = ("rtt_min_ms", "rtt_p50_ms", "rtt_p99_ms")
     return [
         {"node": row["node"], "peer": row["peer"], "path": path, **{key: row[key] for key in keys}}
@@ -143,6 +148,7 @@ def _round_trips(status: Document) -> Rows:
 
 
 def _fault(fault: Fault) -> dict[str, Any]:
+    """Return the JSON row of one fault, with its outage times and the terms of their sum."""
     return {
         "fault": fault.fault,
         "worst_ms": None if fault.until else _rounded(fault.worst_ms),
@@ -154,6 +160,7 @@ def _fault(fault: Fault) -> dict[str, Any]:
 
 
 def _pretty(document: Document) -> str:
+    """Format the timers document for a terminal."""
     parts = [
         f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
         f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
@@ -180,12 +187,15 @@ def _pretty(document: Document) -> str:
 
 
 def _voters(rows: Rows) -> str:
+    """Join the voters' names, and mark those that do not vote."""
     return ", ".join(f"{row['voter']}{'' if row['votes'] else ' (does not vote)'}" for row in rows)
 
 
 def _ms(milliseconds: float) -> str:
+    """Format milliseconds as a duration with a suitable unit."""
     return format_duration_s(milliseconds / 1e3)
 
 
 def _rounded(milliseconds: float) -> float:
+    """Round milliseconds to three decimal places."""
     return round(milliseconds, 3)

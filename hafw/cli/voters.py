@@ -1,4 +1,4 @@
-"""hafwctl cluster voters: who votes for leases, and changing that by one voter at a time."""
+"""hafwctl cluster voters: show the nodes that vote for leases, and add or remove one."""
 
 from __future__ import annotations
 
@@ -47,13 +47,14 @@ def voters(
     config_file: Path | None,
     fmt: str,
 ) -> None:
-    """Who votes for leases; with --add or --remove, change it by one node.
+    """Show the nodes that vote for leases, or add or remove one.
 
-    What is wanted is agreed on by Raft; hafwd beside its leader has it done. A change comes into
-    force once majorities of the old and of the new voters have it on disk, two seconds after.
-    Until then it is shown as "next", with the nodes that have stored it. It cannot be taken back;
-    the next change waits for it. Exit 1 if it is not in force after --wait; it goes on. Refused
-    without --force if too few of the voters to come are heard, or a single one would be left.
+    The requested change is stored in Raft, and hafwd on the Raft leader carries it out. It takes
+    effect two seconds after majorities of both the old and the new voters have it on disk. Until
+    then it is shown as "next", with the nodes that have stored it. A change cannot be cancelled,
+    and the next change waits for it. If it is not in force after --wait, the exit code is 1 and
+    the change continues. Without --force, a change is refused if too few of the new voters are
+    reachable or only one would be left.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -68,7 +69,7 @@ def voters(
 
 
 def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
-    """The first node of the scope whose leased answers. Raises StateError."""
+    """Return the name and status of the first node whose leased answers. Raises StateError."""
     from hafw.node.local.client import LocalClient, Unavailable
 
     reasons = []
@@ -81,7 +82,7 @@ def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
 
 
 def member_of(scope: Scope, name: str) -> Member:
-    """As agreed on, by its name or id. Raises RefusedError if there is no such member."""
+    """Return the Raft member with this name or id. Raises RefusedError if there is none."""
     state = _agreed(scope)
     found = [m for m in state.members if m.name == name]
     found += [m for m in state.members if m.id == _id_of(name)]
@@ -92,6 +93,7 @@ def member_of(scope: Scope, name: str) -> Member:
 
 
 def _agreed(scope: Scope) -> State:
+    """Return the cluster state that Raft has agreed on."""
     from cluster.raft.state import decode_state
 
     _, status = ask_raft(scope)
@@ -99,13 +101,15 @@ def _agreed(scope: Scope) -> State:
 
 
 def _id_of(name: str) -> int:
-    """The id that ``3`` or ``node3`` names; 0: none."""
+    """Return the node id in a name such as ``3`` or ``node3``, or 0 if there is none."""
     digits = name.removeprefix("node")
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 3 else 0
 
 
 def check_change(scope: Scope, member: Member, *, add: bool) -> None:
-    """Raises RefusedError if it could not be done now, as the leased asked here sees it."""
+    """Raise RefusedError if the local leased finds that the voter cannot be added or removed
+    now.
+    """
     from hafw.node.keepers.voters import change_problem
 
     asked, leased = ask_leased(scope)
@@ -120,7 +124,10 @@ def check_change(scope: Scope, member: Member, *, add: bool) -> None:
 
 
 def wait_for_change(scope: Scope, member: Member, *, add: bool, wait_s: float) -> None:
-    """Until the set in force has the member, or no longer has it. Raises RefusedError."""
+    """Wait until the member has been added to or removed from the voter set in force.
+
+    Raises RefusedError after `wait_s`.
+    """
     from hafw.node.keepers.voters import change_words, spare_words
 
     deadline = time.monotonic() + wait_s
@@ -144,6 +151,7 @@ def wait_for_change(scope: Scope, member: Member, *, add: bool, wait_s: float) -
 
 
 def _as_agreed(scope: Scope, member: Member) -> Member:
+    """Return Raft's current record of a member, or the given one if Raft has none."""
     from cluster.raft.state_machine import outsiders
 
     state = _agreed(scope)
@@ -151,6 +159,7 @@ def _as_agreed(scope: Scope, member: Member) -> Member:
 
 
 def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -> None:
+    """Check and propose that a voter is added or removed, then wait for the change."""
     import msgspec
 
     from cluster.raft.state import DropVoter, SetVotes
@@ -171,7 +180,9 @@ def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -
 
 
 def _outsider(scope: Scope, name: str, leased: LeasedStatus) -> Member | None:
-    """The voter of that id, if it votes and cluster.yaml, as agreed on, does not have it."""
+    """Return a placeholder member for a voter that is not a member of the cluster, or else
+    None.
+    """
     from cluster.raft.state import Dropped, State
     from cluster.raft.state_machine import outsiders
 
@@ -183,6 +194,7 @@ def _outsider(scope: Scope, name: str, leased: LeasedStatus) -> Member | None:
 
 
 def _rows(config: ClusterConfig, leased: LeasedStatus) -> list[dict[str, object]]:
+    """Return the table rows of the voter set in force and of the pending one."""
     found = (("in force", leased.voters), ("next", leased.voters_next))
     return [
         {

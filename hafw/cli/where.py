@@ -1,7 +1,7 @@
-"""Which nodes a command is about, and where their configuration is.
+"""Find the nodes that a command applies to, and their configuration file.
 
-In this order: ``--node`` or HAFW_NODE; beside a running lab all of its nodes; on a machine with
-one node that one.
+The first of these wins: ``--node`` or HAFW_NODE; all nodes of a running lab; the only node of this
+machine.
 """
 
 from __future__ import annotations
@@ -27,20 +27,25 @@ DEFAULT_CONFIG = Path("/etc/hafw/cluster.yaml")
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """`config_file` is read only when a daemon cannot be asked: status must work beside a file
-    that somebody is breaking just now."""
+    """The nodes that a command applies to, and the path of their cluster.yaml.
+
+    The file is read only on demand, because `status` must work while the file is invalid.
+    """
 
     nodes: list[str]
     config_file: Path
 
     def config(self) -> ClusterConfig:
-        """Raises ConfigError."""
+        """Load cluster.yaml. Raises ConfigError."""
         from hafw.config.load import load_cluster
 
         return load_cluster(self.config_file)
 
     def cluster_name(self) -> str:
-        """As the running hafwd knows it, else from the file. Raises ConfigError."""
+        """Return the cluster name that hafwd recorded, or else the one in cluster.yaml.
+
+        Raises ConfigError.
+        """
         for node in self.nodes:
             name = _hafwd_record(NodePaths(node)).get("cluster")
             if isinstance(name, str):
@@ -49,7 +54,7 @@ class Scope:
 
 
 def wait_option(default_s: float, help_text: str) -> Callable[..., Any]:
-    """``--wait``, as `wait_s`; 0 does not wait."""
+    """Return a decorator that adds ``--wait SECONDS`` to a command, as the argument `wait_s`."""
     return click.option(
         "--wait",
         "wait_s",
@@ -62,7 +67,7 @@ def wait_option(default_s: float, help_text: str) -> Callable[..., Any]:
 
 
 def scope_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--node`` and ``--config`` for a command."""
+    """Add the options ``--node`` and ``--config`` to a command."""
     command = click.option(
         "--config",
         "config_file",
@@ -76,7 +81,9 @@ def scope_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def find_scope(node: str | None, config_file: Path | None) -> Scope:
-    """Raises StateError if it is not clear which node is meant."""
+    """Return the nodes that a command applies to. Raises StateError for none or an ambiguous
+    one.
+    """
     run_root = NodePaths("lab").run.parent
     lab_file = run_root / "lab" / "cluster.yaml"
     if node is not None:
@@ -100,6 +107,9 @@ def find_scope(node: str | None, config_file: Path | None) -> Scope:
 
 
 def _config_of(node: str, lab_file: Path) -> Path:
+    """Return the path of a node's cluster.yaml: as hafwd recorded it, the lab's, or the
+    default.
+    """
     named = _hafwd_record(NodePaths(node)).get("config")
     if isinstance(named, str):
         return Path(named)
@@ -107,7 +117,7 @@ def _config_of(node: str, lab_file: Path) -> Path:
 
 
 def _hafwd_record(paths: NodePaths) -> dict[str, Any]:
-    """What the last hafwd of the node wrote about itself; empty if there was none."""
+    """Read hafwd.json, which the node's last hafwd wrote about itself; empty if unreadable."""
     try:
         record = json.loads((paths.run / "hafwd.json").read_text())
     except (OSError, ValueError):
@@ -116,6 +126,6 @@ def _hafwd_record(paths: NodePaths) -> dict[str, Any]:
 
 
 def require_root() -> None:
-    """Raises StateError: the daemons' sockets lie where only root may go."""
+    """Raise StateError unless the user is root, who alone can reach the daemons' sockets."""
     if os.geteuid() != 0:
         raise StateError(f"only root may talk to the daemons (uid is {os.geteuid()})")

@@ -1,4 +1,4 @@
-"""hafwctl policy and hafwctl set."""
+"""The commands `hafwctl policy` and `hafwctl set`."""
 
 from hafw.cli.policy.commands import apply, policy, show
 from hafw.cli.policy.importing import import_

@@ -1,4 +1,4 @@
-"""What `hafwctl policy` and `hafwctl set` share: which gateway is asked, and how."""
+"""Requests to a gateway's hafwd, and other helpers of `hafwctl policy` and `hafwctl set`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ if TYPE_CHECKING:
     from hafw.node.local.api import Request
 
 ANSWER_S_MAX = 480.0
-"""Longer than hafwd gives all steps of a change."""
+"""Longer than hafwd allows for all steps of a policy change together."""
 _UNITS_S = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400, "w": 604800}
 
 
 class Duration(click.ParamType[int]):
-    """``90``, ``60s``, ``1h30m``, as seconds."""
+    """A click parameter type that converts ``90``, ``60s`` or ``1h30m`` to seconds, within
+    limits.
+    """
 
     name = "duration"
 
@@ -36,12 +38,16 @@ class Duration(click.ParamType[int]):
 
 
 def _seconds(text: str) -> int:
+    """Parse a duration such as ``1h30m`` to seconds, or return 0 if it is malformed."""
     if not re.fullmatch(r"\d{1,9}|(\d{1,9}(min|[smhdw]))+", text):
         return 0
     return sum(int(count) * _UNITS_S[unit] for count, unit in re.findall(r"(\d+)(\D*)", text))
 
 
 def gateways_of(scope: Scope) -> list[str]:
+    """Return the names of the gateways in the scope. Raises HafwError without root or a
+    gateway.
+    """
     require_root()
     roles = scope.config().nodes
     names = [name for name in scope.nodes if name not in roles or roles[name].role == "gateway"]
@@ -51,7 +57,7 @@ def gateways_of(scope: Scope) -> list[str]:
 
 
 def a_gateway(scope: Scope) -> NodePaths:
-    """This machine's; beside a lab the first that runs."""
+    """Return the paths of this machine's gateway; in a lab, of the first one whose hafwd runs."""
     from hafw.instance import running_pid
 
     found = [NodePaths(name) for name in gateways_of(scope)]
@@ -59,7 +65,11 @@ def a_gateway(scope: Scope) -> NodePaths:
 
 
 def ask(paths: NodePaths, request: Request, see: str) -> dict[str, Any]:
-    """`see` is the command that tells what came of it if hafwd does not."""
+    """Send a request to a gateway's hafwd and return the result.
+
+    Raises RefusedError or StateError. If hafwd does not answer, the error names the command `see`,
+    which shows the outcome.
+    """
     from hafw.node.local.client import Unavailable, ask_hafwd
 
     reply = ask_hafwd(paths, request, ANSWER_S_MAX)
@@ -72,4 +82,5 @@ def ask(paths: NodePaths, request: Request, see: str) -> dict[str, Any]:
 
 
 def warn(text: str) -> None:
+    """Print a warning to stderr."""
     click.echo(f"hafwctl: warning: {text}", err=True)

@@ -1,4 +1,4 @@
-"""hafwctl policy: one policy for all gateways, tried, applied, confirmed and taken back."""
+"""hafwctl policy: check, apply, confirm and roll back the policy on all gateways."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ _flush = click.option(
 
 
 def _together(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--without`` and the scope and format options to a cluster-wide policy command."""
     return click.option(
         "--without",
         multiple=True,
@@ -58,9 +59,9 @@ def _together(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def policy() -> None:
-    """The policy of the cluster; type it on any gateway.
+    """Manage the cluster's policy from any gateway.
 
-    FILE is by default the one that cluster.yaml names.
+    FILE defaults to the policy that cluster.yaml names.
     """
 
 
@@ -70,7 +71,7 @@ def policy() -> None:
 def check(
     file: Path | None, node: str | None, config_file: Path | None, fmt: str, **how: Any
 ) -> None:
-    """Have the kernel of every gateway try FILE. Nothing changes."""
+    """Test FILE in the kernel of every gateway, without changing anything."""
     scope = find_scope(node, config_file)
     file = _meant(scope, file)
     result = _change(scope, verb="check", file=str(file), **how)
@@ -103,6 +104,10 @@ def apply(
 ) -> None:
     """Load FILE on all gateways, or on none.
 
+    Each gateway first tests the policy in its kernel, and then stores it, with all files that it
+    names, so that it survives a reboot. A gateway that is down loads the policy before it forwards
+    again. --node implies --local, but HAFW_NODE does not.
+
     Each tries it in its kernel first, and keeps it with all files that it names, also over a
     reboot. A gateway that is down loads it before it forwards again. --node, but not HAFW_NODE,
     means --local.
@@ -127,7 +132,7 @@ def apply(
         raise RefusedError(f"--flush-changed takes all gateways: {result['alone']}")
     else:
         rows = _apply_here(scope, file)
-        if fmt == "pretty":  # A local load is no generation; the key counts this node's loads.
+        if fmt == "pretty":  # A local load is not a generation; the key counts this node's loads.
             rows = [{key: row[key] for key in row if key != "generation"} for row in rows]
         _show(rows, fmt)
         if not local:
@@ -139,9 +144,9 @@ def apply(
 @_flush
 @_together
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
-    """Keep the generation that is on trial.
+    """Keep the policy generation that is on trial.
 
-    Type it in a new ssh session: an established one goes on whatever the policy says.
+    Run the command in a new ssh session, because an established session survives any policy.
     """
     scope = find_scope(node, config_file)
     _tell(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)
@@ -160,7 +165,7 @@ def rollback(
     fmt: str,
     **how: Any,
 ) -> None:
-    """Go back to the policy of before, or to that of a GENERATION."""
+    """Return to the previous policy, or to that of GENERATION."""
     _refuse_flush_on_trial(flush, how["confirm_s"])
     scope = find_scope(node, config_file)
     _tell(scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush)
@@ -170,7 +175,7 @@ def rollback(
 @scope_options
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """The last generations: who, when, and what came of them."""
+    """List the recent policy generations: who applied each, when, and its state."""
     head = Store(a_gateway(find_scope(node, config_file))).ledger().head
     rows = [
         {
@@ -197,9 +202,9 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
 def diff(
     sides: tuple[str, ...], exit_code: bool, node: str | None, config_file: Path | None
 ) -> None:
-    """What an apply would change, in the policy and the files that it names.
+    """Show what an apply would change in the policy and the files that it names.
 
-    OLD and NEW are files or numbers of generations. OLD is by default what is in force.
+    OLD and NEW are files or generation numbers. OLD defaults to the policy in force.
     """
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
@@ -240,7 +245,7 @@ def show(
     config_file: Path | None,
     fmt: str,
 ) -> None:
-    """What is in force, and why not if it is not; or the text of a GENERATION."""
+    """Show whether the policy is in force on each gateway, or print the text of GENERATION."""
     require_root()
     scope = find_scope(node, config_file)
     if text or folder or generation is not None:
@@ -262,6 +267,7 @@ def show(
 
 
 def _refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
+    """Raise UsageError if --flush-changed is combined with --confirm."""
     if flush and confirm_s:
         raise click.UsageError(
             "--flush-changed does not go with --confirm, for it could not be undone. Leave it out "
@@ -270,17 +276,19 @@ def _refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
 
 
 def _meant(scope: Scope, file: Path | None) -> Path:
+    """Return the absolute path of `file`, or by default of the policy that cluster.yaml names."""
     return (file or scope.config_file.parent / scope.config().policy).resolve()
 
 
 def _change(scope: Scope, **what: Any) -> dict[str, Any]:
+    """Send a cluster-wide policy change to a local gateway's hafwd, and return the result."""
     given = {key: value for key, value in what.items() if value is not None}
     request = api.PolicyChange(user=environ.get("SUDO_USER", "root"), **given)
     return ask(a_gateway(scope), request, "hafwctl policy history")
 
 
 def _apply_here(scope: Scope, file: Path) -> list[dict[str, Any]]:
-    """Beside a lab on one gateway after the other, up to the first that refuses it."""
+    """Load a policy on the local gateways only, one at a time, and stop at the first error."""
     from hafw.node.local.client import Unavailable, ask_hafwd
 
     rows: list[dict[str, Any]] = []
@@ -296,12 +304,16 @@ def _apply_here(scope: Scope, file: Path) -> list[dict[str, Any]]:
 
 
 def _show(rows: list[dict[str, Any]], fmt: str) -> None:
+    """Print the rows' warnings, each once, and then the rows as a table."""
     for warning in dict.fromkeys(text for row in rows for text in row.pop("warnings", ())):
         warn(warning)
     click.echo(render(rows, fmt), nl=False)
 
 
 def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
+    """Print the result of a cluster-wide policy change, and with `flush` end the affected
+    flows.
+    """
     head = msgspec.convert(result["head"], Decision)
     loaded = head.generation_of(head.pack) or head.last
     rows = [
@@ -309,7 +321,7 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
         | {"file": loaded.file, **facts, "cluster_generation": loaded.number}
         for name, facts in result["done"].items()
     ]
-    if fmt == "pretty":  # To people a node's count of its loads says nothing.
+    if fmt == "pretty":  # A node's own count of loads means nothing to an operator.
         for row in rows:
             row["generation"] = row.pop("cluster_generation")
     _show(rows, fmt)
@@ -321,7 +333,7 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
     if (left_s := result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
-    if left_s is None:  # A trial ends by itself.
+    if left_s is None:  # A trial is undone automatically, so it cannot lock anybody out.
         _warn_of_lockout(scope)
     replaced = head.last.pack if head.last.undone else loaded.back
     if flush and replaced:
@@ -332,7 +344,7 @@ def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> Non
 
 
 def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
-    """By a file, or by what is in force."""
+    """Warn if `file`, or else the policy in force, would refuse a new login of an ssh client."""
     from hafw.cli.traffic.lockout import locked_out
 
     paths = a_gateway(scope)
@@ -351,6 +363,7 @@ def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
 
 
 def _state(head: Decision, one: Generation) -> str:
+    """Return a generation's state for the history: undone, on trial, in force or replaced."""
     if one.undone:
         return f"undone: {one.undone}"
     if one.confirm_s:
@@ -359,7 +372,10 @@ def _state(head: Decision, one: Generation) -> str:
 
 
 def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
-    """The files of what is in force, of a generation by its number, or of a policy file."""
+    """Return the texts of a policy's files by name.
+
+    `which` is a generation number, the path of a policy file, or None for the policy in force.
+    """
     if which is None:
         if not paths.loaded_pack.exists():
             raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
@@ -405,7 +421,7 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
     for pattern in filter(is_pattern, texts):
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
             warn(f"{directory / name} is not part of the generation, but {pattern} includes it")
-    # To fetch an older generation by its number is a deliberate edit of the current one.
+    # Fetching an older generation by its number counts as a deliberate edit of the current one.
     pack = name_of(paths.loaded_pack.read_bytes()) if in_force else head.pack
     if head.step and main in targets and (base := head.generation_of(pack)):
         files.record_written(main, base)

@@ -1,4 +1,4 @@
-"""hafwctl policy import: a router's ruleset as a policy."""
+"""hafwctl policy import: convert a router's ruleset to a policy."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ if TYPE_CHECKING:
     from hafw.policy.importing.report import Note
 
 SHOWN_MAX = 10
-"""Rules for one reason; `--json` has them all."""
+"""The most rules that are printed for one reason; `--json` has them all."""
 
 
 def _pairs(
     _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
 ) -> dict[str, str]:
+    """Parse the ``OLD=NEW`` values of a repeated option into a dictionary, as a click callback."""
     pairs = dict(text.partition("=")[::2] for text in given)
     if len(pairs) < len(set(given)) or not all(old and new for old, new in pairs.items()):
         raise click.BadParameter("write OLD=NEW, and each OLD once")
@@ -76,12 +77,12 @@ def import_(
     force: bool,
     fmt: str,
 ) -> None:
-    """Turn a router's iptables, nft or shorewall rules into a policy.
+    """Convert a router's iptables, nftables or Shorewall rules to a policy.
 
-    FILES are what iptables-save, ip6tables-save and `ipset save` print, files for `nft -f`, or
-    shorewall's folder. What policy.yaml cannot say goes to an nft file. The report tells what
-    became of each rule. Nothing is loaded. If the policy may let more pass than the original, it
-    is written all the same, and the exit code is 1.
+    FILES are the output of iptables-save, ip6tables-save and `ipset save`, files for `nft -f`, or
+    Shorewall's directory. Rules that policy.yaml cannot express go to an nft file. The report
+    shows how each rule was converted. Nothing is loaded. If the policy may allow more than the
+    original, it is still written, and the exit code is 1.
     """
     from hafw.config.load import load_cluster
     from hafw.policy.importing.translate import import_policy
@@ -115,13 +116,14 @@ def import_(
 
 
 def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) -> None:
+    """Write the generated files. Never replace an original, and other files only with `force`."""
     try:
         for file in filter(Path.exists, texts):
             if any(map(file.samefile, originals)):
                 raise RefusedError(f"{file} is the original: name another --output")
             if not force:
                 raise RefusedError(f"{file} exists, and nothing was written: --force replaces it")
-        for file, text in reversed(texts.items()):  # No policy without its files.
+        for file, text in reversed(texts.items()):  # Write the policy after the files it names.
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text, encoding="utf-8")
     except OSError as error:
@@ -129,6 +131,7 @@ def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) 
 
 
 def _check(file: Path, cluster: ClusterConfig) -> None:
+    """Validate the generated policy, and raise RefusedError if it needs manual fixes."""
     from hafw.policy.load import read_policy
     from hafw.policy.trial import try_words
 
@@ -140,7 +143,9 @@ def _check(file: Path, cluster: ClusterConfig) -> None:
 
 
 def _lines(notes: list[Note]) -> Iterator[str]:
-    """The gravest last, where it is seen."""
+    """Yield the lines of the import report, grouped by outcome and reason, the most serious
+    last.
+    """
     from hafw.keepalived.names import visible
     from hafw.policy.importing.report import Origin
 

@@ -17,7 +17,10 @@ from hafw.policy.checks.own_networks import OwnNetwork, own_host, own_networks
 
 
 def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:
-    """List what cluster.yaml names, and the routes and ssh clients of the gateways here."""
+    """List the networks that `hafwctl set` must not block without confirmation.
+
+    These are the cluster's networks, and the routes and ssh clients of the local gateways.
+    """
     found = own_networks(scope.config())
     connection = ssh_connection()
     for name in gateways_of(scope):
@@ -28,7 +31,7 @@ def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:
             except KernelError as error:
                 warn(f"the next hops of {name} are not known: {error}")
         found += [own_host(client, "ssh client") for client in clients(connection, logins)]
-    # `blocked` never drops what comes from a link-local IPv6 address.
+    # `blocked` never drops packets from a link-local IPv6 address.
     return [one for one in found if not (one.network.version == 6 and one.network.is_link_local)]
 
 

@@ -1,4 +1,4 @@
-"""hafwctl set: address lists that change at run time, on all gateways."""
+"""hafwctl set: change live address lists on all gateways."""
 
 from __future__ import annotations
 
@@ -41,22 +41,23 @@ from hafw.policy.stored.store import Store
 
 FILE_BYTES_MAX = 64 << 20
 WIDE = {4: 1 << 30, 6: 1 << 125}
-"""Addresses of a /2, and of 2000::/3."""
+"""The size from which an entry counts as a large part of the Internet: a /2, or 2000::/3."""
 Sets = dict[int, str]
-"""The kernel's sets of a list, by family."""
+"""The names of a list's nftables sets, by IP version."""
 
 
 @click.group("set")
 def set_() -> None:
-    """Address lists that change at run time, on all gateways.
+    """Change address lists at run time, on all gateways.
 
-    NAME is a list of policy.yaml with `live: true`, or `blocked` (also blocked4, blocked6): what
-    comes from there is dropped before all rules, in established flows too. An ENTRY is an address,
-    a network or a range.
+    NAME is a list in policy.yaml with `live: true`, or `blocked` (also blocked4 and blocked6).
+    Packets from a blocked address are dropped before all rules, even in established flows. An
+    ENTRY is an address, a network or a range.
     """
 
 
 def _entries(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the arguments NAME and ENTRY, ``--from`` and the scope options to a command."""
     command = click.option(
         "--from",
         "file",
@@ -83,7 +84,7 @@ _except_local_option = click.option(
 @_except_local_option
 @click.option("--yes", is_flag=True, help="Also if that blocks those, or much of the Internet.")
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
-    """Add entries. What is listed for longer already stays so."""
+    """Add entries to a list. An entry that is already listed for longer keeps its timeout."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, **what)
 
@@ -96,10 +97,10 @@ def add(timeout: int | None, node: str | None, config_file: Path | None, **what:
     "--yes", is_flag=True, help="Also if that blocks those or much of the Internet, or is empty."
 )
 def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
-    """Make these the only entries, in one step.
+    """Replace all entries of a list in one step.
 
-    This refreshes a feed. An address that is in both the old and the new content stays listed
-    throughout. As with `add`, what is listed for longer already stays so.
+    Use this to refresh a feed. An address that is in both the old and the new content stays listed
+    throughout. As with `add`, an entry that is already listed for longer keeps its timeout.
     """
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, replaces=True, **what)
@@ -108,7 +109,7 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
 @set_.command("del")
 @_entries
 def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
-    """Take entries out, also out of a network. All: 0.0.0.0/0 ::/0."""
+    """Remove entries, or parts of a listed network. To remove all, name 0.0.0.0/0 ::/0."""
     _change(find_scope(node, config_file), DELETED, **what)
 
 
@@ -120,7 +121,7 @@ def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
 def list_(
     name: str | None, entries: Sequence[str], node: str | None, config_file: Path | None, fmt: str
 ) -> None:
-    """The lists, what was added to one, or what it has of some entries."""
+    """Show the live lists, or the entries added to NAME, optionally only those within ENTRY."""
     paths = a_gateway(find_scope(node, config_file))
     now, stored = now_ms(), read_lists(Store(paths))
     lists = {set_name: listed(spans, now) for set_name, spans in stored.items()}
@@ -152,6 +153,10 @@ def _change(
     except_local: bool = False,
     replaces: bool = False,
 ) -> None:
+    """Add, replace or delete entries of a live list on all gateways, after safety checks.
+
+    `until` is the entries' expiry in Unix milliseconds, or `FOREVER` or `DELETED`.
+    """
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
     paths, given = a_gateway(scope), _read(entries, file)
@@ -191,7 +196,7 @@ def _change(
 
 
 def _except_local(scope: Scope, given: AddressList) -> AddressList:
-    """Take out what must stay reachable, and the source of hosts that have no address yet."""
+    """Return the entries without the networks that must stay reachable, 0.0.0.0 and ``::``."""
     own = [one.network for one in must_stay_reachable(scope)]
     unspecified = map(ip_network, ("0.0.0.0", "::"))  # DHCP and duplicate address detection.
     kept = given.without(list_of([*own, *unspecified]))
@@ -208,7 +213,7 @@ def _except_local(scope: Scope, given: AddressList) -> AddressList:
 def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | None) -> None:
     """Refuse entries for `blocked` that would cut off the site or its operator.
 
-    `adds_to` is the gateway whose present entries stay, and count with the new ones.
+    `adds_to` is the gateway whose current entries stay and are counted with the new ones.
     """
     stored, now = read_lists(Store(adds_to)) if adds_to else {}, now_ms()
     ipv4, ipv6 = (tuple(map(range_of, listed(stored.get(BLOCKED[f], []), now))) for f in (4, 6))
@@ -226,6 +231,9 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
 
 
 def _replacing(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
+    """Return the changes that turn the stored lists into the wanted ones; warn of kept
+    timeouts.
+    """
     longer = sum(
         len(within(listed(stored.get(set_name, []), until), spans))
         for set_name, spans in wanted.items()
@@ -249,7 +257,7 @@ def _send(paths: NodePaths, name: str, wanted: Lists) -> str:
 
 
 def _read(entries: Sequence[str], file: str | None) -> AddressList:
-    """Read what was typed and the file. Nothing is stored yet, so a doubtful line is refused."""
+    """Parse the entries from the command line and the file. Raises RefusedError for a bad one."""
     typed = read_entries(re.split(r"[,\r\n]", "\n".join(entries)))
     addresses = typed.addresses
     problems = [f"{entry}: {why}" for _, entry, why in typed.problems + typed.doubts]
@@ -269,16 +277,19 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
 
 
 def _in_use(paths: NodePaths) -> list[str]:
+    """Ask hafwd for the names of the live nftables sets in the loaded policy."""
     return list(ask(paths, api.LiveSets(), "hafwctl status")["sets"])
 
 
 def _named(set_names: Sequence[str]) -> dict[str, Sets]:
+    """Group nftables set names by live list and IP version, and add blocked4 and blocked6."""
     names = {name[len("live_") : -len("_4")] for name in set_names if name not in BLOCKED.values()}
     built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
     return built_in | {name: {f: f"live_{name}_{f}" for f in (4, 6)} for name in sorted(names)}
 
 
 def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
+    """Return the nftables sets of a live list. Raises RefusedError if the list is unknown."""
     known = {"blocked": BLOCKED} | known
     if name not in known:
         raise RefusedError(
@@ -289,5 +300,6 @@ def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
 
 
 def _texts(spans: list[Span], family: int) -> list[str]:
+    """Format spans as addresses, networks or ranges."""
     ranges = tuple(map(range_of, spans))
     return (AddressList(ipv4=ranges) if family == 4 else AddressList(ipv6=ranges)).texts()

@@ -1,7 +1,7 @@
-"""End the flows that only an undone trial let in: ``python -m hafw.cli.policy.undone_trial``.
+"""The worker process that ends the flows that only an undone policy trial allowed.
 
-hafwd runs this worker when it has gone back from a trial that no operator rolled back. It does
-what ``hafwctl policy rollback --flush-changed`` does, and prints the number of ended flows.
+hafwd runs this module when it has undone a trial that no operator rolled back. It does the same as
+``hafwctl policy rollback --flush-changed``, and prints the number of ended flows.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from hafw.errors import HafwError
 @click.argument("trial", type=Path)
 @click.argument("restored", type=Path)
 def main(node: str, config: Path, trial: Path, restored: Path) -> None:
+    """End the flows that the policy RESTORED treats differently from TRIAL, and print how many."""
     try:
         click.echo(flush_changed(Scope([node], config), trial, restored))
     except HafwError as error:

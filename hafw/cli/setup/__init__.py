@@ -1,7 +1,7 @@
-"""hafwctl setup: from bare machines to a tested cluster.
+"""The parts of `hafwctl setup`, which turns bare machines into a cluster.
 
-On the first node `command` finds out what the machine has (`here`), proposes a plan (`plan`), asks
-for the rest (`asking`), writes it down as a person would (`writing`) and puts all files in place
-at once (`placing`). Then the other nodes fetch them (`handing`, `fetching`), cluster.yaml is made
-to fit their devices (`fitting`), and the cluster is started and tried (`starting`).
+The first node inspects its machine (`discovery`), proposes a cluster (`plan`), renders the YAML
+files (`templates`) and installs them atomically (`node_files`). The other nodes then fetch the
+files (`join_server`, `join_client`), which are adjusted to their devices (`adapt`). The command,
+its questions and the first start are in `hafw.cli`.
 """

@@ -1,7 +1,7 @@
-"""The plan of a new cluster, from flags, from proposals and from who sits at the terminal.
+"""Build the plan of a new cluster from flags, proposals and the operator's answers.
 
-A question has a flag that answers it and a proposal. With ``--yes`` proposals are taken; but what
-this machine cannot know must be said, and everything that is missing is told at once.
+Each question has a proposal and a flag that answers it. ``--yes`` accepts the proposals, except
+for what this machine cannot know. All missing flags are then reported at once.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ VRID = 51
 
 @dataclass(frozen=True, slots=True)
 class Wishes:
-    """The flags of `hafwctl setup`. A node is its name, or ``name=address,address``."""
+    """The flags of `hafwctl setup`. A node is given as a name or as ``name=address,address``."""
 
     name: str | None = None
     node: str | None = None
@@ -61,7 +61,7 @@ class Wishes:
 
     @property
     def any(self) -> bool:
-        """Whether a plan is wished for, and not only to go on."""
+        """Whether any flag describes a new cluster, as opposed to resuming an earlier setup."""
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from,
                     self.vrid != VRID))  # fmt: skip
@@ -69,13 +69,20 @@ class Wishes:
 
 @dataclass(slots=True)
 class Answers:
-    """`missing` are flags that ``--yes`` needs, with what is proposed."""
+    """The source of answers to setup's questions: the terminal, or the proposals with --yes.
+
+    `missing` collects the flags that ``--yes`` requires, with their proposed values.
+    """
 
     by_terminal: bool
     missing: list[str] = field(default_factory=list)
 
     def ask(self, question: str, proposed: str, read: Callable[[str], T], flag: str = "") -> T:
-        """Until the answer can be read. `flag`: must be said, and so with --yes by this flag."""
+        """Prompt until `read` accepts the answer, or use the proposal if there is no terminal.
+
+        A question with a `flag` needs an explicit answer, so with --yes the flag counts as
+        missing.
+        """
         if not self.by_terminal:
             if flag:
                 self.missing += [f"{flag} {shlex.quote(word)}" for word in proposed.split()]
@@ -88,7 +95,10 @@ class Answers:
 
 
 def make_plan(machine: Machine, wishes: Wishes, answers: Answers) -> Plan:
-    """Raises RefusedError, and UsageError if --yes needs more flags."""
+    """Plan a new cluster from the machine, the flags and the answers to any open questions.
+
+    Raises RefusedError, or UsageError if --yes needs more flags.
+    """
     node = _name(wishes.node, "This node's name", name_of_host(socket.gethostname()), answers)
     name = _name(wishes.name, "Name of the cluster", cluster_name_of(node), answers)
     first = _first(machine, node, _named(wishes), answers)
@@ -120,7 +130,7 @@ def make_plan(machine: Machine, wishes: Wishes, answers: Answers) -> Plan:
 
 
 def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers) -> Plan:
-    """What a first policy needs to know of a cluster that has none. Raises RefusedError."""
+    """Build a plan from an existing cluster.yaml, to write a first policy. Raises RefusedError."""
     segments: dict[str, Found] = {}
     for member in (config.nodes[node], *config.nodes.values()):
         for name, port in member.segments.items():
@@ -147,8 +157,10 @@ def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers
 def _outside(
     machine: Machine, first: NodePlan, answers: Answers
 ) -> tuple[str | None, tuple[str, ...]]:
-    """The segment that leads to the internet, and those that surely do not: none of them, if
-    nothing tells and nobody can be asked."""
+    """Determine or ask which segment leads to the Internet, and return it and the inner ones.
+
+    If it cannot be determined and nobody can be asked, no segment counts as inner.
+    """
 
     def read(text: str) -> str:
         if text not in (*first.segments, "-", ""):
@@ -167,16 +179,19 @@ def _outside(
 def _ssh_from(
     machine: Machine, first: NodePlan, inner: Sequence[str], answers: Answers
 ) -> tuple[Network, ...]:
+    """Ask from which networks ssh to the gateways is allowed."""
     who = "who is logged in now" if machine.ssh else "nobody is logged in, so the inner networks"
     proposed = " ".join(map(str, propose_ssh(machine, first, inner)))
     return answers.ask(f"ssh to the gateways from ({who})", proposed, _networks)
 
 
 def _name(given: str | None, question: str, proposed: str, answers: Answers) -> str:
+    """Return the validated name from a flag, or ask for one."""
     return clean_name(given) if given else answers.ask(question, proposed, clean_name)
 
 
 def _named(wishes: Wishes) -> Roles:
+    """Parse the --segment and --link flags into an assignment of devices."""
     roles = Roles()
     for text in wishes.segments:
         name, equals, device = text.partition("=")
@@ -190,6 +205,7 @@ def _named(wishes: Wishes) -> Roles:
 
 
 def _first(machine: Machine, name: str, named: Roles, answers: Answers) -> NodePlan:
+    """Plan this machine's node, and have the operator confirm or correct each device's role."""
     roles = propose_roles(machine, named)
     if not answers.by_terminal or (named.segments and named.links):
         return first_node(machine, name, roles)
@@ -209,6 +225,7 @@ def _first(machine: Machine, name: str, named: Roles, answers: Answers) -> NodeP
 
 
 def _ask_roles(machine: Machine, proposed: dict[str, str]) -> Roles:
+    """Ask for each device which segment or link it is."""
     click.echo(
         "For each device: lan, wan or another name for a network of users; sync0, sync1 for one "
         "between the nodes; - if hafw is not to use it",
@@ -227,6 +244,7 @@ def _ask_roles(machine: Machine, proposed: dict[str, str]) -> Roles:
 def _gateways(
     first: NodePlan, wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> list[NodePlan]:
+    """Plan the other gateways from the --gateway flags, or ask for one."""
     made = [first]
 
     def read(text: str) -> NodePlan:
@@ -244,6 +262,7 @@ def _gateways(
 def _witness(
     nodes: Sequence[NodePlan], wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> NodePlan | None:
+    """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
     def read(text: str) -> NodePlan | None:
         return None if text == "-" else _node(nodes, text, answers, taken, witness=True)
 
@@ -257,7 +276,10 @@ def _node(
     nodes: Sequence[NodePlan], text: str, answers: Answers, taken: set[Address], *,
     witness: bool = False,
 ) -> NodePlan:  # fmt: skip
-    """Its addresses are what its system has, which it tells when it joins: these are proposals."""
+    """Plan another node from ``name[=addresses]``, and ask for the addresses if none are given.
+
+    The addresses are provisional: the node reports its real ones when it joins.
+    """
     first, number = nodes[0], len(nodes) + 1
     name, equals, given = text.partition("=")
     name = clean_name(name)
@@ -281,6 +303,7 @@ def _node(
 def _vips(
     first: NodePlan, outside: str | None, wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> dict[str, tuple[Address, ...]]:
+    """Return the VIPs by segment, from the --vip flags or by asking."""
     if wishes.vips:
         return place_vips(first, wishes.vips)
     vips: dict[str, tuple[Address, ...]] = {}
@@ -296,7 +319,7 @@ def _vips(
 
 
 def _networks(text: str) -> tuple[Network, ...]:
-    """Raises RefusedError."""
+    """Parse networks that are separated by commas or spaces. Raises RefusedError."""
     try:
         return tuple(parse_network(word) for word in text.replace(",", " ").split())
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""A key and a certificate for one run of setup, made in memory. Shell."""
+"""The TLS contexts of setup, with a temporary key and certificate that exist only in memory."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from hafw.cli.setup.token import fingerprint_of
 
 _DAYS = 3650
-"""Nobody looks at the dates: the other node knows the fingerprint, and its clock may be wrong."""
+"""The dates are never checked: the other node knows the fingerprint, and its clock may be
+wrong.
+"""
 
 
 def serving_context() -> tuple[ssl.SSLContext, bytes]:
-    """For the first node, and the fingerprint for the tokens."""
+    """Return a TLS server context with a new self-signed certificate, and its fingerprint."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "hafw setup")])
     now = datetime.now(UTC)
@@ -34,7 +36,7 @@ def serving_context() -> tuple[ssl.SSLContext, bytes]:
     )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # OpenSSL reads files only. This one is memory, and gone with the descriptor.
+    # OpenSSL reads only files. This one is in memory, and disappears with the descriptor.
     fd = os.memfd_create("hafw-setup", os.MFD_CLOEXEC)
     try:
         secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -47,7 +49,7 @@ def serving_context() -> tuple[ssl.SSLContext, bytes]:
 
 
 def asking_context() -> ssl.SSLContext:
-    """For a node that joins. It trusts no authority, and compares the fingerprint itself."""
+    """Return a TLS client context that verifies nothing. The caller must check the fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

@@ -1,4 +1,4 @@
-"""hafwctl setup: from bare machines to a tested cluster."""
+"""hafwctl setup: turn bare machines into a tested cluster."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
 
 HEALTHY_S = 600.0
-"""hafwd of another node may be started by hand."""
+"""How long to wait for a healthy cluster. hafwd may have to be started by hand on other nodes."""
 
 
 def say(text: str) -> None:
+    """Print a progress message to stderr."""
     click.echo(text, err=True)
 
 
@@ -93,11 +94,11 @@ def setup(
     ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
     **flags: Any,
 ) -> None:  # fmt: skip
-    """Make a cluster of this machine and others: files, keys, start, and a first move.
+    """Create a cluster from this machine and others: files, keys, start and a test move.
 
-    Finds out what this machine has, proposes the rest and asks. Then shows a command for each
-    other node, waits for them, starts hafwd and moves a group once. Typed again, it goes on where
-    it was. Replaces no file unless --force is given.
+    Setup inspects this machine, proposes a configuration and asks for the rest. It then shows a
+    command for each other node, waits for the nodes, starts hafwd and moves a group once. If setup
+    is interrupted, run it again. No file is replaced without --force.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -121,7 +122,9 @@ def setup(
 
 
 def _say_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
-    """With the lines that a way out needs."""
+    """Warn if the policy forwards nothing, and print the rules that would allow Internet
+    access.
+    """
     from hafw.cli.check_file import forwards_nothing
     from hafw.cli.setup.fitting import read_cluster
     from hafw.cli.setup.placing import POLICY, config_folder
@@ -142,7 +145,7 @@ def _say_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
 
 
 def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
-    """Raises HafwError, and nothing is changed."""
+    """Check, confirm and install the first node's files. Raises HafwError and changes nothing."""
     from hafw.cli.setup import placing
     from hafw.cli.setup.writing import cluster_text, policy_text
 
@@ -168,8 +171,10 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
 def _files_that_are_here(
     name: str | None, *, for_others: bool = False, yes: bool = False
 ) -> NodeFiles:
-    """Of a node that was set up before, or that has an imported cluster.yaml alone; `for_others`:
-    with the keys that they have, too. Raises HafwError."""
+    """Load this node's existing files to resume a setup, and propose a policy if there is none.
+
+    With `for_others`, the policy and the keys must exist already. Raises HafwError.
+    """
     import socket
 
     from hafw.cli.setup import placing
@@ -225,7 +230,7 @@ def _check_ssh(policy: str, machine: Machine, *, refuse: bool) -> None:
 
 
 def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
-    """For a cluster.yaml without one. Raises HafwError."""
+    """Propose a policy for a cluster.yaml that has none, and return its text once confirmed."""
     from hafw.cli.setup import placing
     from hafw.cli.setup.asking import Answers, plan_of
     from hafw.cli.setup.here import read_machine
@@ -240,7 +245,10 @@ def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
 
 
 def _bring_to_others(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
-    """The files of this node, which may have changed to fit the others. Raises HafwError."""
+    """Install the files here and serve them to the other nodes, or print how to copy them.
+
+    Returns this node's files, which may have been adapted to the others. Raises HafwError.
+    """
     from hafw.cli.setup.fitting import read_cluster
     from hafw.cli.setup.placing import place
     from hafw.instance import running_pid
@@ -263,7 +271,7 @@ def _bring_to_others(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFi
 
 
 def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
-    """And try it, unless it runs already. Raises HafwError."""
+    """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
     from hafw.cli.setup.starting import (
         say_what_wants_a_look,
         start_hafwd,
@@ -281,9 +289,11 @@ def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
 
 
 def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
+    """Show a token for each other node, serve the files to them, and return the final files."""
     from hafw.cli.setup.handing import Handing
 
     def invite(name: str, token: str) -> None:
+        """Print the join command for one node."""
         say(f"On {name}:")
         click.echo(f"hafwctl setup join {token}")
         sys.stdout.flush()
@@ -309,11 +319,11 @@ def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
 @click.option("--force", is_flag=True, help="Replace files that are there.")
 @_NO_START
 def join(given: str | None, force: bool, no_start: bool) -> None:
-    """Fetch this node's files from the first one, and start hafwd.
+    """Fetch this node's files from the first node, and start hafwd.
 
-    TOKEN is what hafwctl setup shows there; it is good once, for one node. If it is left out, it
-    is read from the input, which keeps it out of the process list. "-" takes what hafwctl setup
-    pack writes from the input instead.
+    TOKEN is shown by hafwctl setup on the first node, and is valid once, for one node. If it is
+    omitted, it is read from standard input, which keeps it out of the process list. With "-", the
+    output of hafwctl setup pack is read from standard input instead.
     """
     if given not in (None, "-"):
         _hide_argument(str(given))
@@ -327,6 +337,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     machine = read_machine()
 
     def before(texts: Texts) -> None:
+        """Refuse received files that are invalid, overwrite others or would lock out ssh."""
         new = texts.node, texts.cluster, texts.policy, texts.prints, texts.named
         if placing.differences(*new):
             if not force:
@@ -376,9 +387,9 @@ def _hide_argument(secret: str) -> None:
 @setup.command()
 @click.argument("name", metavar="NODE")
 def pack(name: str) -> None:
-    """Write NODE's files, keys too, for hafwctl setup join - there.
+    """Write NODE's files and keys to standard output, for hafwctl setup join - on NODE.
 
-    For nodes without a network between them, or with ssh alone:
+    Use this if the nodes have no network between them, or only ssh:
 
     \b
     hafwctl setup pack gw2 | ssh root@gw2 hafwctl setup join -

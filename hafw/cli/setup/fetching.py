@@ -1,6 +1,6 @@
-"""A node fetches its files from the first one, or takes them from its input. Shell.
+"""Fetch a joining node's files from the first node, or read them from standard input.
 
-Nothing is sent before the first node has shown the certificate that the token tells of.
+Nothing is sent until the first node has presented the certificate that the token identifies.
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ def fetch(
     say: Callable[[str], None],
     place: Callable[[NodeFiles], object],
 ) -> NodeFiles:
-    """Once all nodes are there. `before` refuses the files, and then no key is sent; `place` puts
-    them where they belong, and then the first node is told so. Raises HafwError."""
+    """Download and install this node's files from the first node, once all nodes have connected.
+
+    `before` may refuse the files by raising, in which case no key is sent. `place` installs them,
+    and the first node is then told so. Raises HafwError.
+    """
     with _connect(token) as stream:
         devices = [Device(f.device, [str(at) for at in f.addresses]) for f in machine.devices]
         clients = [str(client) for client in machine.ssh]
@@ -84,7 +87,10 @@ def fetch(
 
 
 def _connect(token: SetupToken) -> ssl.SSLSocket:
-    """To the first address that answers. Raises StateError, RefusedError."""
+    """Open a TLS connection to the token's first reachable address, and verify the certificate.
+
+    Raises StateError or RefusedError.
+    """
     reasons = []
     for address in token.addresses:
         try:
@@ -92,7 +98,7 @@ def _connect(token: SetupToken) -> ssl.SSLSocket:
         except OSError as error:
             reasons.append(f"{address}: {error.strerror or error}")
             continue
-        # While it waits for the other nodes, nothing else would tell that the first one is off.
+        # While this node waits for the others, only keepalives reveal that the first node is down.
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
         try:
@@ -123,7 +129,9 @@ def _connect(token: SetupToken) -> ssl.SSLSocket:
 
 
 def _wait_for_texts(stream: ssl.SSLSocket, say: Callable[[str], None]) -> Texts:
-    """However long the others take: the first node knows when the time is over."""
+    """Wait for the configuration texts and report progress. The first node enforces the
+    timeout.
+    """
     stream.settimeout(ANSWER_S)
     while True:
         answer = _hear(stream)
@@ -138,7 +146,10 @@ def _wait_for_texts(stream: ssl.SSLSocket, say: Callable[[str], None]) -> Texts:
 
 
 def _hear(stream: ssl.SSLSocket) -> Message:
-    """Raises RefusedError with the first node's reason, PeerError, OSError, EOFError."""
+    """Read one message from the first node.
+
+    Raises RefusedError with the first node's reason, or PeerError, OSError or EOFError.
+    """
     (length,) = LENGTH.unpack(_exactly(stream, LENGTH.size))
     if length > MESSAGE_BYTES_MAX:
         raise PeerError("the first node says too much")
@@ -149,6 +160,7 @@ def _hear(stream: ssl.SSLSocket) -> Message:
 
 
 def _exactly(stream: ssl.SSLSocket, size: int) -> bytes:
+    """Read exactly `size` bytes. Raises EOFError if the connection closes first."""
     got = bytearray()
     while len(got) < size:
         part = stream.recv(min(size - len(got), 1 << 16))
@@ -162,7 +174,10 @@ def _exactly(stream: ssl.SSLSocket, size: int) -> bytes:
 
 
 def pack(node: str, files: NodeFiles) -> bytes:
-    """All that `node` needs, keys too. Raises RefusedError if there is no such node."""
+    """Encode the files and keys of `node` as a JSON bundle for `hafwctl setup join -`.
+
+    Raises RefusedError if there is no such node or a key is missing.
+    """
     nodes = read_cluster(files.cluster).nodes
     if node not in nodes:
         raise RefusedError(f"no node is named {node}; there are {', '.join(nodes)}")
@@ -177,7 +192,10 @@ def pack(node: str, files: NodeFiles) -> bytes:
 
 
 def unpack(machine: Machine) -> NodeFiles:
-    """From standard input. Raises RefusedError, also if this machine is not that node."""
+    """Read a node's files and keys from a bundle on standard input.
+
+    Raises RefusedError if the bundle is damaged or does not match this machine's devices.
+    """
     content = sys.stdin.buffer.read(MESSAGE_BYTES_MAX)
     bundle = None
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,8 +1,8 @@
-"""Make cluster.yaml and policy.yaml fit a node that has told what it has. Pure.
+"""Adapt the texts of cluster.yaml and policy.yaml to a joining node. Pure.
 
-The first node wrote the others' devices and addresses by analogy. What the system of a node really
-has on these networks counts. Lines are replaced only where they are as `writing` writes them; a
-person's own are left alone, and it is said what to change.
+The first node only guessed the other nodes' devices and addresses, so what a node reports takes
+precedence. A line is replaced only if it is exactly as `templates` writes it. For a line that was
+edited by hand, the operator is told what to change.
 """
 
 from __future__ import annotations
@@ -27,13 +27,15 @@ from hafw.policy.file.services import BUILT_IN
 
 
 def read_cluster(text: str) -> ClusterConfig:
-    """Raises ConfigError."""
+    """Parse and validate the text of a cluster.yaml. Raises ConfigError."""
     return validate(parse_document("cluster.yaml", text), ClusterConfig)
 
 
 def fit_cluster(text: str, node: str, devices: Sequence[Found]) -> tuple[str, list[str]]:
-    """The text with what the node has, and what was changed, in words. Raises RefusedError if it
-    is not on all of its networks."""
+    """Return cluster.yaml with a node's real devices and addresses, and a line for each change.
+
+    Raises RefusedError if the node is not on all of its networks.
+    """
     said = []
     config = read_cluster(text).nodes[node]
     wanted = [
@@ -59,7 +61,7 @@ def fit_cluster(text: str, node: str, devices: Sequence[Found]) -> tuple[str, li
 
 
 def _where(node: str, name: str, expected: Found, devices: Sequence[Found]) -> Found:
-    """Where the node really is on a network. Raises RefusedError."""
+    """Return the node's real device and addresses on an expected network. Raises RefusedError."""
     for found in devices:
         if set(expected.addresses) <= set(found.addresses):
             return Found(found.device, expected.addresses)
@@ -79,7 +81,7 @@ def _where(node: str, name: str, expected: Found, devices: Sequence[Found]) -> F
 
 
 def _replace(text: str, node: str, old: str, new: str, path: str) -> str:
-    """In the part of the file that is about the node. Raises RefusedError."""
+    """Replace a line in one node's block of cluster.yaml. Raises RefusedError if it is missing."""
     block = re.search(rf"(?m)^  {re.escape(node)}:.*\n(?:    .*\n|\s*\n)*", text)
     if block is None or f"{old}\n" not in block[0]:
         raise RefusedError(f"cluster.yaml does not fit: write {new.strip()} for {path}")
@@ -88,6 +90,7 @@ def _replace(text: str, node: str, old: str, new: str, path: str) -> str:
 
 
 def _listed(addresses: Iterable[Interface]) -> str:
+    """Join addresses with commas."""
     return ", ".join(map(str, addresses))
 
 
@@ -117,7 +120,7 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
     try:
         policy = validate(parse_document("policy.yaml", text), Policy)
     except ConfigError:
-        return []  # The check of the files reports that.
+        return []  # The validation of the files reports this error.
     rules = [rule for rule in policy.rules if "self" in rule.to and rule.action == "accept"]
     if policy.nft or any(rule.services is None for rule in rules):
         return []
@@ -136,7 +139,7 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
 def for_witness(text: str) -> str:
     """Return cluster.yaml without `on_role`, whose commands may hold secrets.
 
-    The file is written anew from its values, so that no comment or anchor keeps a command.
+    The file is regenerated from its values, so that no comment or anchor keeps a command.
     """
     if not has_commands(read_cluster(text)):
         return text
@@ -152,8 +155,9 @@ def for_witness(text: str) -> str:
 
 
 def _as_networks(entries: Iterable[str]) -> Iterator[Network]:
+    """Yield the entries that parse as IP networks, and skip the others."""
     for entry in entries:
         try:
             yield ip_network(entry)
-        except ValueError:  # A named list: who is in it is not looked up here.
+        except ValueError:  # The name of an address list, which is not resolved here.
             continue

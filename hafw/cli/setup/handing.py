@@ -1,8 +1,8 @@
-"""The first node hands cluster.yaml, policy.yaml and keys to the others. Shell.
+"""The server by which the first node gives cluster.yaml, policy.yaml and keys to the others.
 
-It listens on its links while `hafwctl setup` waits, and on nothing else. Nobody gets a file before
-all nodes are here, so that all get the same: cluster.yaml is made to fit each that comes. Who has
-no secret learns nothing and is sent away. A secret gives the keys once.
+It listens only on the node's links, and only while `hafwctl setup` waits. cluster.yaml is adapted
+to each node that connects, so no node gets a file until all have connected. A client without a
+valid secret learns nothing, and each secret yields the keys once.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ from hafw.untrusted import one_line
 
 PORT = 7414
 ANSWER_S = 15.0
-"""For each message of a node that joins, and for its first, with the handshake."""
+"""The timeout for the TLS handshake and for each message of a joining node."""
 CHECK_S = 120.0
-"""More, to take and check the files that a policy names."""
+"""The additional time for a node to receive and check the files that a policy names."""
 CLOSE_S = 1.0
 STRANGERS_MAX = 16
-"""Connections at a time that have shown no secret. More are closed before the TLS handshake."""
+"""The limit on unauthenticated connections. Further ones are closed before the TLS handshake."""
 STRANGERS_PER_ADDRESS_MAX = 8
-"""So that one machine cannot take all places and keep the nodes out."""
+"""This keeps one machine from using all slots and locking the nodes out."""
 STRANGERS_TOLD_MAX = 5
 _DEVICE_NAME = re.compile(r"[\w.@+-]{1,15}")
 
 
 @dataclass(slots=True)
 class Guest:
-    """A node that is to join. It is `here` while its connection stands."""
+    """A node that is expected to join. `here` is True while it is connected."""
 
     name: str
     secret: bytes
@@ -67,8 +67,11 @@ class Guest:
 
 
 class Handing:
-    """`files` are the first node's own, and change until all are here. `say` tells the operator,
-    a line at a time; `invite` gives him a node's name and token."""
+    """The TLS server that gives each joining node its configuration and keys during setup.
+
+    `files` are the first node's own, and may change until all nodes have connected. `say` prints a
+    line for the operator, and `invite` shows a node's name and token.
+    """
 
     def __init__(
         self,
@@ -89,15 +92,18 @@ class Handing:
         self._handed_out = False
         self._connections = 0
         self._unproven: Counter[str] = Counter()
-        """Connections that have shown no secret yet, by address."""
+        """The number of unauthenticated connections, by address."""
         self._strangers = 0
         self._failure: HafwError | None = None
         self._changed = asyncio.Event()
         self._fingerprint = b""
 
     async def run(self) -> None:
-        """Until all nodes have their files. Raises RefusedError when the time is over, StateError
-        if nobody can be listened to or a file cannot be written."""
+        """Show the tokens, and serve until all nodes have their files.
+
+        Raises RefusedError when the tokens expire, and StateError if the port cannot be opened or
+        a file cannot be written.
+        """
         context, self._fingerprint = serving_context()
         links = read_cluster(self.files.cluster).nodes[self.files.node].links.values()
         server = await self._listen([str(link.address.ip) for link in links], context)
@@ -120,6 +126,7 @@ class Handing:
             raise self._failure
 
     async def _listen(self, addresses: Sequence[str], context: ssl.SSLContext) -> asyncio.Server:
+        """Start listening on the setup port of these addresses. Raises StateError."""
         try:
             return await asyncio.start_server(partial(self._serve, context), addresses, PORT)
         except OSError as error:
@@ -127,6 +134,7 @@ class Handing:
             raise StateError(f"cannot listen on {where}: {error.strerror or error}") from None
 
     def _token(self, guest: Guest) -> str:
+        """Return a node's setup token, with this node's addresses on the links that both share."""
         nodes = read_cluster(self.files.cluster).nodes
         own, others = nodes[self.files.node].links, nodes[guest.name].links
         common = tuple(link.address.ip for name, link in own.items() if name in others)
@@ -135,7 +143,7 @@ class Handing:
         )
 
     def _tell(self) -> None:
-        """Wake whoever waits for a change."""
+        """Wake all tasks that wait for a change of state."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -144,6 +152,9 @@ class Handing:
     async def _serve(
         self, context: ssl.SSLContext, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Handle one connection: authenticate the node, wait for the others, and send its
+        files.
+        """
         where = str((writer.get_extra_info("peername") or ("somebody",))[0])
         if (
             self._unproven.total() >= STRANGERS_MAX
@@ -185,7 +196,7 @@ class Handing:
             self._tell()
 
     async def _hear(self, reader: asyncio.StreamReader, more_s: float = 0.0) -> Message:
-        """Raises TimeoutError, EOFError, PeerError."""
+        """Read one message from a joining node. Raises TimeoutError, EOFError or PeerError."""
         async with asyncio.timeout(ANSWER_S + more_s):
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
             if length > HELLO_BYTES_MAX:
@@ -193,7 +204,10 @@ class Handing:
             return decode(await reader.readexactly(length))
 
     def _welcome(self, hello: Message, where: str) -> Guest:
-        """Raises RefusedError, PeerError."""
+        """Authenticate a Hello by its secret, adapt the files to its sender, and return that node.
+
+        Raises RefusedError or PeerError.
+        """
         if not isinstance(hello, Hello):
             raise PeerError("out of turn")
         given = hello.secret.encode()
@@ -231,7 +245,10 @@ class Handing:
     def _fit(
         self, node: str, devices: Sequence[Found], clients: Sequence[Address], ports: Sequence[int]
     ) -> None:
-        """Make the files fit the node. Raises RefusedError if they cannot."""
+        """Adapt cluster.yaml and policy.yaml to a node's devices and ssh logins.
+
+        Raises RefusedError if that is impossible.
+        """
         try:
             cluster, said = fit_cluster(self.files.cluster, node, devices)
             is_gateway = read_cluster(cluster).nodes[node].role == "gateway"
@@ -254,7 +271,10 @@ class Handing:
     async def _wait_for_all(
         self, guest: Guest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Raises EOFError if the node goes away meanwhile."""
+        """Wait until all nodes have connected, and tell this one which are missing.
+
+        Raises EOFError if this node disconnects meanwhile.
+        """
         cluster = read_cluster(self.files.cluster).name
         gone = asyncio.create_task(reader.read(1))
         try:
@@ -273,7 +293,11 @@ class Handing:
     async def _hand_over(
         self, guest: Guest, where: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Raises HafwError, OSError, EOFError, TimeoutError."""
+        """Install the final files locally, then send a node its files and, if it accepts, its
+        keys.
+
+        Raises HafwError, OSError, EOFError or TimeoutError.
+        """
         self._handed_out = True
         place(self.files)
         files = files_for(guest.name, self.files)
@@ -297,6 +321,9 @@ class Handing:
     # ---- for the operator ----------------------------------------------------------------------
 
     def _say_gone(self, guest: Guest, where: str) -> None:
+        """Tell the operator that a node disconnected, with a new token if the old one is used
+        up.
+        """
         if guest.secret not in self._used:
             self._say(f"{guest.name} went away; its command is still good")
             return
@@ -308,6 +335,7 @@ class Handing:
         self._invite(guest.name, self._token(guest))
 
     def _say_stranger(self, text: str) -> None:
+        """Tell the operator of a client with a bad token, but only the first few times."""
         self._strangers += 1
         if self._strangers <= STRANGERS_TOLD_MAX:
             self._say(text)

@@ -1,4 +1,4 @@
-"""What this machine has: devices with lasting addresses, the default route, who is logged in."""
+"""Discover this machine's devices, stable addresses, default route and ssh logins."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from hafw.kernel.logins import clients, read_logins
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 
 _NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
-"""Beginnings of what other programs, or hafw, have made."""
+"""Name prefixes of devices that hafw or other programs create."""
 _NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
 _WRITTEN_BY_HAND = 1 << 16
-"""An IPv6 address whose host part is larger was made by the machine, and may change."""
+"""An IPv6 address with a larger host part is probably autoconfigured, and may change."""
 
 
 def read_machine() -> Machine:
-    """Raises KernelError."""
+    """Inspect this machine's devices, default route and ssh logins. Raises KernelError."""
     devices = usable_devices(read_devices())
     wan, routers = default_route(_lines("/proc/net/route"))
     connection = ssh_connection()
@@ -32,13 +32,14 @@ def read_machine() -> Machine:
 
 
 def _lines(file: str) -> list[str]:
+    """Return the lines of a /proc table without its header; empty if it cannot be read."""
     with suppress(OSError):
         return Path(file).read_text().splitlines()[1:]
     return []
 
 
 def usable_devices(devices: Iterable[DeviceState]) -> tuple[Found, ...]:
-    """Those with an address that could be a segment or a link, in the kernel's order."""
+    """Return the devices that have an address and could be a segment or link, in ifindex order."""
     found = []
     for device in sorted(devices, key=lambda device: device.ifindex):
         if device.name == "lo" or device.kind in _NOT_ETHERNET:
@@ -51,6 +52,7 @@ def usable_devices(devices: Iterable[DeviceState]) -> tuple[Found, ...]:
 
 
 def _lasting(device: DeviceState) -> Iterator[Interface]:
+    """Yield a device's addresses except link-local, host-only and autoconfigured IPv6 ones."""
     for state in device.addresses:
         at = ip_interface(state.text)
         if at.ip.is_link_local or at.network.prefixlen == at.max_prefixlen:
@@ -60,7 +62,9 @@ def _lasting(device: DeviceState) -> Iterator[Interface]:
 
 
 def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
-    """Device of the best one, and all routers, from /proc/net/route."""
+    """Parse /proc/net/route, and return the best default route's device and all default
+    routers.
+    """
     found: list[tuple[int, str]] = []
     routers: list[Address] = []
     for line in lines:

@@ -1,7 +1,8 @@
-"""Put the files of a node in place together, and never over others without being told to. Shell.
+"""Check and install a node's configuration and keys, without overwriting files by accident.
 
-All are written beside their places first. Then each takes its place, cluster.yaml last: a node is
-one when that is there. Signals wait meanwhile, so a terminal that is closed leaves all or nothing.
+All files are first written under temporary names and then renamed. cluster.yaml comes last,
+because its presence marks a configured node. Signals are blocked meanwhile, so closing the
+terminal leaves either all files or none.
 """
 
 from __future__ import annotations
@@ -35,20 +36,20 @@ NO_POLICY = ""
 """The policy text of a witness. No file is written for it."""
 _LATER = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _DIFFERENCES_MAX = 40
-"""Lines."""
+"""The most lines of a diff that are shown for one file."""
 Named = Mapping[str, str] | None
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFiles:
-    """What a node needs. `keys` by their file names."""
+    """The configuration texts and keys that one node needs. `keys` is indexed by file name."""
 
     node: str
     cluster: str
     policy: str
     keys: dict[str, bytes]
     named: dict[str, str] = field(default_factory=dict)
-    """Files that the policy names, as in its pack."""
+    """The texts of the files that the policy names, by their names in the policy's pack."""
 
 
 def files_for(node: str, files: NodeFiles) -> NodeFiles:
@@ -61,11 +62,15 @@ def files_for(node: str, files: NodeFiles) -> NodeFiles:
 
 
 def config_folder() -> Path:
+    """Return the directory of cluster.yaml and policy.yaml, normally /etc/hafw."""
     return NodePaths("node").etc.parent
 
 
 def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
-    """As `hafwctl check` does. Raises ConfigError, in the names that the files will have."""
+    """Validate the texts of cluster.yaml and policy.yaml as `hafwctl check` would.
+
+    Raises ConfigError, with the names that the files will have once they are installed.
+    """
     with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
         folder = Path(name)
         (folder / CLUSTER).write_text(cluster)
@@ -76,7 +81,7 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
         if part is not None and part.problems:
             if (name := Path(part.file).name) in (CLUSTER, POLICY):
                 raise ConfigError(name, part.problems)
-            # From a release that sends none.
+            # An older release does not send the files that a policy names.
             report.warnings.append(f"{POLICY} names {name}, which has not come: copy it by hand")
     if named:
         config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
@@ -91,20 +96,23 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
 
 
 def named_here() -> dict[str, str]:
-    """Raises ConfigError."""
+    """Return the texts of the files that the local policy.yaml names. Raises ConfigError."""
     _, *named = unpack(pack(config_folder() / POLICY)).items()
     return dict(named)
 
 
 def _place_of(name: str) -> Path | None:
-    """Another node does not choose where root writes."""
+    """Return the path for a file that the policy names, if it is in the configuration directory.
+
+    Other paths and patterns give None, because another node must not choose where root writes.
+    """
     folder = config_folder()
     path = Path(os.path.normpath(folder / name))
     return path if folder in path.parents and not is_pattern(name) else None
 
 
 def _lacking(named: Named) -> dict[Path, str]:
-    """What is not here with this text, in whatever encoding."""
+    """Return the files named by the policy that are missing or different here, by their paths."""
     found = {path: text for name, text in (named or {}).items() if (path := _place_of(name))}
     for path in list(found):
         with suppress(ConfigError):
@@ -114,15 +122,14 @@ def _lacking(named: Named) -> dict[Path, str]:
 
 
 def prints_of(keys: Mapping[str, bytes]) -> dict[str, int]:
-    """What tells keys apart, and nothing else, by file name."""
+    """Return the fingerprint of each key, by file name."""
     return {name: fingerprint(key) for name, key in keys.items()}
 
 
 def differences(
     node: str, cluster: str, policy: str, prints: Mapping[str, int], named: Named = None
 ) -> list[str]:
-    """Between these files and what is there already, in words and lines; empty if nothing would
-    be overwritten."""
+    """Describe, as lines to print, which existing files and keys these would overwrite."""
     found = []
     for name, text in ((CLUSTER, cluster), (POLICY, policy)):
         path = config_folder() / name
@@ -142,14 +149,14 @@ def differences(
 def refuse_to_overwrite(
     node: str, cluster: str, policy: str, prints: Mapping[str, int], named: Named = None
 ) -> None:
-    """Raises RefusedError that says what differs."""
+    """Raise RefusedError with the differences if existing files or keys would be overwritten."""
     if found := differences(node, cluster, policy, prints, named):
         found.append("nothing was changed; --force replaces what is there")
         raise RefusedError("\n".join(found))
 
 
 def refuse_beside_hafwd(node: str) -> None:
-    """Raises RefusedError: a running node keeps to the files that it was started with."""
+    """Raise RefusedError if hafwd is running, because it would keep using the old files."""
     if running_pid(NodePaths(node), "hafwd") is not None:
         raise RefusedError(
             f"hafwd runs here as {node}: stop it before its files are replaced (systemctl stop "
@@ -166,10 +173,13 @@ def _cluster_mode(text: str) -> int:
 
 
 def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
-    """Write what is not there yet as it should be; all of it or nothing. Raises StateError."""
+    """Install a node's new or changed files, all or none, and return their paths.
+
+    Raises StateError.
+    """
     folder, keys = config_folder(), NodePaths(files.node).etc
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
-    if with_named:  # Nobody knows here who may read them on the first node.
+    if with_named:  # Their permissions on the first node are unknown, so keep them private.
         wanted += [(path, text.encode(), 0o600) for path, text in _lacking(files.named).items()]
     if files.policy != NO_POLICY:
         wanted.append((folder / POLICY, files.policy.encode(), 0o644))
@@ -205,13 +215,14 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
 
 
 def _forget_generations(paths: NodePaths) -> None:
-    """Other keys, another cluster: the policy of the former one must not spread to it."""
+    """Delete the stored policy generations, so that they cannot spread to a new cluster."""
     for folder in (paths.generations, paths.staged):
         shutil.rmtree(folder, ignore_errors=True)
     (paths.run / "policy.json").unlink(missing_ok=True)
 
 
 def _write(path: Path, content: bytes, mode: int) -> None:
+    """Create a new file with exactly this mode, and flush it to disk."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     with os.fdopen(fd, "wb") as file:
         os.fchmod(fd, mode)
@@ -221,7 +232,7 @@ def _write(path: Path, content: bytes, mode: int) -> None:
 
 
 def _read(path: Path) -> bytes | None:
-    """None if nothing is there. Raises StateError."""
+    """Return a file's content, or None if it does not exist. Raises StateError."""
     try:
         return path.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
@@ -232,6 +243,7 @@ def _read(path: Path) -> bytes | None:
 
 @contextmanager
 def _signals_wait() -> Iterator[None]:
+    """Block SIGHUP, SIGINT and SIGTERM for the duration of the context."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _LATER)
     try:
         yield
@@ -240,7 +252,7 @@ def _signals_wait() -> Iterator[None]:
 
 
 def own_files(node: str, cluster: str, policy: str, role: str) -> NodeFiles:
-    """With the node's keys that are there, and new ones for those that are not."""
+    """Build this node's set of files, with its existing keys and new ones where any is missing."""
     return NodeFiles(node, cluster, policy, {
         name: os.urandom(KEY_BYTES) if key is None else key
         for name, key in _keys_here(node, role).items()
@@ -248,11 +260,14 @@ def own_files(node: str, cluster: str, policy: str, role: str) -> NodeFiles:
 
 
 def _keys_here(node: str, role: str) -> dict[str, bytes | None]:
+    """Read the keys that a node of this role needs, with None for each missing one."""
     return {name: _read(NodePaths(node).etc / name) for name in KEY_NAMES[role]}
 
 
 def require_keys(node: str, role: str) -> None:
-    """Raises StateError: a new key would keep the node apart from those that have the old one."""
+    """Raise StateError if the node lacks a key, since a new key would isolate it from its
+    peers.
+    """
     if lacking := [name for name, key in _keys_here(node, role).items() if key is None]:
         raise StateError(
             f"{NodePaths(node).etc} has no {' and no '.join(lacking)}: copy it from another node "
@@ -261,11 +276,12 @@ def require_keys(node: str, role: str) -> None:
 
 
 def has_policy() -> bool:
+    """Return True if policy.yaml exists in the configuration directory."""
     return (config_folder() / POLICY).exists()
 
 
 def file_here(name: str) -> str:
-    """cluster.yaml or policy.yaml of this machine. Raises ConfigError."""
+    """Return the text of a file in the configuration directory. Raises ConfigError if missing."""
     content = _read(config_folder() / name)
     if content is None:
         problem = ConfigProblem("", "does not exist")

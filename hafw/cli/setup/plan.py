@@ -1,8 +1,8 @@
-"""What a new cluster will be, proposed from what one machine has. Pure.
+"""Propose the layout of a new cluster from the devices of its first machine. Pure.
 
-The default route tells the wan. Of the other devices the last two (or those whose names say so)
-are links between the nodes, and the first is the lan. Another node sits on the same networks, with
-the next free addresses.
+The device with the default route is the wan. Of the others, the last two (or those with names such
+as sync0) are links between the nodes, and the first is the lan. The other nodes are assumed to be
+on the same networks, with the next free addresses.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ Interface = IPv4Interface | IPv6Interface
 Network = IPv4Network | IPv6Network
 
 LINKS_MAX = 2
-"""That are proposed; more can be named."""
+"""The most links that are proposed. The operator can name more."""
 _LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
 _OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
 _LOOKED_AT_MAX = 4096
-"""Addresses of a network that are tried for a free one."""
+"""The most addresses of a network that are tried in the search for a free one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A device of a machine that could be a segment or a link, with its lasting addresses."""
+    """A network device that could be a segment or a link, with its stable addresses."""
 
     device: str
     addresses: tuple[Interface, ...]
@@ -48,8 +48,11 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What the kernel says. `routers`: of the default routes. `ssh`: from where somebody is
-    logged in. sshd listens on `ssh_port` and on `more_ssh_ports`."""
+    """What setup has discovered about a machine: its devices, default route and ssh logins.
+
+    `wan` is the device of the default route, and `routers` are the default routers. `ssh` holds
+    the addresses of the logged-in clients. sshd listens on `ssh_port` and on `more_ssh_ports`.
+    """
 
     devices: tuple[Found, ...]
     wan: str | None = None
@@ -60,12 +63,13 @@ class Machine:
 
     @property
     def ssh_ports(self) -> tuple[int, ...]:
+        """All ports on which sshd listens."""
         return self.ssh_port, *self.more_ssh_ports
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """`segments` and `links` by name. A witness has no segments."""
+    """One planned node, with its segments and links by name. A witness has no segments."""
 
     name: str
     id: int
@@ -78,12 +82,16 @@ class NodePlan:
 
     @property
     def places(self) -> dict[str, Found]:
+        """The node's segments and links together, by name."""
         return {**self.segments, **self.links}
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`outside` is the segment that leads to the Internet, if any does."""
+    """The planned cluster, from which setup writes cluster.yaml and policy.yaml.
+
+    `outside` is the segment that leads to the Internet, if there is one.
+    """
 
     name: str
     nodes: tuple[NodePlan, ...]
@@ -97,7 +105,7 @@ class Plan:
 
 @dataclass(slots=True)
 class Roles:
-    """Which device is what: names of segments and links, in order."""
+    """The assignment of devices to segments and links: two maps from a name to a device."""
 
     segments: dict[str, str] = field(default_factory=dict)
     links: dict[str, str] = field(default_factory=dict)
@@ -107,7 +115,7 @@ class Roles:
 
 
 def clean_name(text: str, what: str = "a node") -> str:
-    """In lower case. Raises RefusedError that says what a name is."""
+    """Return a node or cluster name in lower case. Raises RefusedError if it is invalid."""
     name = text.strip().lower()
     if not re.fullmatch(NAME_PATTERN[1:-1], name):
         words = PATTERN_WORDS[NAME_PATTERN]
@@ -116,13 +124,13 @@ def clean_name(text: str, what: str = "a node") -> str:
 
 
 def name_of_host(host: str) -> str:
-    """What a host name suggests; ``gw1`` if it cannot be a node's name."""
+    """Derive a node name from a host name, or return ``gw1`` if the result is invalid."""
     name = host.partition(".")[0].lower()
     return name if re.fullmatch(NAME_PATTERN[1:-1], name) else "gw1"
 
 
 def next_name(name: str, taken: Collection[str]) -> str:
-    """``gw1`` gives ``gw2``, ``fw-a`` gives ``fw-b``, ``edge`` gives ``edge2``."""
+    """Return the next unused name in a series: gw1 gives gw2, fw-a fw-b, and edge edge2."""
     if match := re.fullmatch(r"(.*?)(\d+)", name):
         stem, number = match[1], int(match[2])
     elif re.fullmatch(r".+-[a-y]", name):
@@ -136,7 +144,7 @@ def next_name(name: str, taken: Collection[str]) -> str:
 
 
 def cluster_name_of(node: str) -> str:
-    """The stem of the nodes' names."""
+    """Derive a cluster name from a node name by removing its trailing number or letter."""
     return re.sub(r"[-\d]+$", "", re.sub(r"-[a-z]$", "", node)) or "cluster"
 
 
@@ -144,7 +152,10 @@ def cluster_name_of(node: str) -> str:
 
 
 def propose_roles(machine: Machine, named: Roles) -> Roles:
-    """For the devices that `named` does not name. What it names of a kind is all of that kind."""
+    """Propose which devices are segments and which are links, keeping the choices in `named`.
+
+    If `named` has any segment or any link, no more of that kind are proposed.
+    """
     taken = {*named.segments.values(), *named.links.values()}
     rest = [found.device for found in machine.devices if found.device not in taken]
     roles = Roles(dict(named.segments), dict(named.links))
@@ -166,7 +177,10 @@ def propose_roles(machine: Machine, named: Roles) -> Roles:
 
 
 def _likely_links(machine: Machine, rest: list[str], keep: int) -> list[str]:
-    """Of these devices; `keep` must remain. Nobody logs in over a cable between two nodes."""
+    """Guess which of the devices in `rest` are links, leaving at least `keep` for segments.
+
+    A device that somebody is logged in through is unlikely to be a link between nodes.
+    """
     if hinted := [device for device in rest if _LINK_NAME.search(device)]:
         return hinted
     by_name = {found.device: found for found in machine.devices}
@@ -186,13 +200,16 @@ def _has_ipv4(found: Found) -> bool:
 
 
 def _segment_name(device: str, taken: Collection[str]) -> str:
+    """Derive a valid, unused segment name from a device name."""
     stem = re.sub(r"[^a-z0-9]", "", device.lower())[:8]
     stem = stem if re.fullmatch(SEGMENT_PATTERN[1:-1], stem) else "net"
     return stem if stem not in taken else next_name(stem[:6], taken)
 
 
 def find_device(machine: Machine, device: str) -> Found:
-    """Raises RefusedError that names what was perhaps meant."""
+    """Return the machine's device of this name. Raises RefusedError that suggests a similar
+    one.
+    """
     for found in machine.devices:
         if found.device == device:
             return found
@@ -203,11 +220,12 @@ def find_device(machine: Machine, device: str) -> Found:
 
 
 def _listed(items: Iterable[object]) -> str:
+    """Join items with commas."""
     return ", ".join(map(str, items))
 
 
 def first_node(machine: Machine, name: str, roles: Roles) -> NodePlan:
-    """This machine. Raises RefusedError if a device is missing or too few networks are there."""
+    """Plan this machine as node 1. Raises RefusedError if a device, segment or link is missing."""
     segments = {place: find_device(machine, device) for place, device in roles.segments.items()}
     links = {place: _link(find_device(machine, device)) for place, device in roles.links.items()}
     for place in segments:
@@ -226,7 +244,7 @@ def first_node(machine: Machine, name: str, roles: Roles) -> NodePlan:
 
 
 def _link(found: Found) -> Found:
-    """It has one IPv4 address. Raises RefusedError."""
+    """Reduce a device to its first IPv4 address, as a link requires. Raises RefusedError."""
     first = next((at for at in found.addresses if at.version == 4), None)
     if first is None:
         raise RefusedError(f"{found.device} has no IPv4 address, which a link needs")
@@ -239,10 +257,13 @@ def _link(found: Found) -> Found:
 def propose_node(
     first: NodePlan, name: str, number: int, taken: set[Address], *, witness: bool = False
 ) -> NodePlan:
-    """The next node on the same networks; its addresses are added to `taken`. Raises RefusedError
-    if a gateway finds no free address."""
+    """Plan another node on the first node's networks, with the next free addresses.
+
+    The addresses are added to `taken`. Raises RefusedError if there are too few free ones.
+    """
 
     def beside(places: dict[str, Found]) -> Iterator[tuple[str, Found]]:
+        """Yield each of these networks with free addresses that follow the first node's."""
         for place, found in places.items():
             made = []
             for at in found.addresses:
@@ -268,8 +289,10 @@ def propose_node(
 def node_with(
     first: NodePlan, name: str, number: int, given: Sequence[str], *, witness: bool = False
 ) -> NodePlan:
-    """A node with these addresses, each on the network where the first node has one. Raises
-    RefusedError."""
+    """Plan a node with the given addresses, each on the matching network of the first node.
+
+    Raises RefusedError if an address fits no network or a required one is missing.
+    """
     places = first.links if witness else first.places
     found: dict[str, list[Interface]] = {}
     for text in given:
@@ -282,12 +305,14 @@ def node_with(
         raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
 
     def those(of: dict[str, Found]) -> dict[str, Found]:
+        """Return those of the first node's networks on which the new node has addresses."""
         return {p: Found(of[p].device, tuple(found[p])) for p in of if p in found}
 
     return NodePlan(name, number, {} if witness else those(first.segments), those(first.links))
 
 
 def _placed(text: str, places: dict[str, Found], name: str) -> tuple[str, Interface]:
+    """Return the segment or link that contains an address, and the address with its prefix."""
     address, _, prefix = text.strip().partition("/")
     ip = parse_address(address)
     for place, found in places.items():
@@ -300,7 +325,7 @@ def _placed(text: str, places: dict[str, Found], name: str) -> tuple[str, Interf
 
 
 def parse_address(text: str) -> Address:
-    """Raises RefusedError."""
+    """Parse an IP address. Raises RefusedError."""
     try:
         return ip_address(text.strip())
     except ValueError:
@@ -308,11 +333,12 @@ def parse_address(text: str) -> Address:
 
 
 def _networks(places: dict[str, Found]) -> str:
+    """Format the name and IP networks of each segment or link for a message."""
     return _listed(f"{p} {_listed(at.network for at in f.addresses)}" for p, f in places.items())
 
 
 def free_address(network: Network, after: Address, taken: Collection[Address]) -> Address | None:
-    """The next one that a host can have, from the start again after the end."""
+    """Return the network's next free host address after `after`, wrapping around, or None."""
     low, high = int(network.network_address) + 1, int(network.broadcast_address)
     high -= 1 if network.version == 4 else 0
     count = min(high - low + 1, _LOOKED_AT_MAX)
@@ -327,13 +353,13 @@ def free_address(network: Network, after: Address, taken: Collection[Address]) -
 
 
 def known_outside(machine: Machine, first: NodePlan) -> str | None:
-    """The segment with the default route, or the one that is called wan."""
+    """Return the segment that has the default route, or else the one named wan, or None."""
     by_route = [name for name, at in first.segments.items() if at.device == machine.wan]
     return next((name for name in (*by_route, "wan") if name in first.segments), None)
 
 
 def likely_outside(first: NodePlan) -> str | None:
-    """By its name or its device's, if one alone is called so."""
+    """Guess the Internet-facing segment from segment and device names; None unless one matches."""
     likely = [
         name
         for name, at in first.segments.items()
@@ -345,8 +371,11 @@ def likely_outside(first: NodePlan) -> str | None:
 def propose_vips(
     first: NodePlan, outside: str | None, taken: Collection[Address]
 ) -> dict[str, tuple[Address, ...]]:
-    """One for each address of the first node: inside the last of the network, which hosts often
-    have as their router, outside the next free one."""
+    """Propose a VIP for each segment address of the first node.
+
+    An inner segment gets the last address of its network, which hosts often use as their router.
+    The outside segment gets the next free address.
+    """
     vips = {}
     for segment, found in first.segments.items():
         made = []
@@ -363,14 +392,14 @@ def propose_vips(
 
 
 def _last_address(network: Network, taken: Collection[Address]) -> Address | None:
-    """Of an IPv6 network the last that is short to write."""
+    """Return a network's highest free host address; for IPv6, the highest up to ``::fe``."""
     high = 0xFE if network.version == 6 else network.num_addresses - 2
     places = range(high, max(0, high - _LOOKED_AT_MAX), -1)
     return next((network[place] for place in places if network[place] not in taken), None)
 
 
 def place_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Address, ...]]:
-    """Each on the segment whose network it is in. Raises RefusedError."""
+    """Assign each given VIP to the segment whose network contains it. Raises RefusedError."""
     vips: dict[str, tuple[Address, ...]] = {}
     for text in given:
         if "/" in text:
@@ -388,9 +417,12 @@ def place_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Address
 
 
 def propose_ssh(machine: Machine, first: NodePlan, inner: Collection[str]) -> tuple[Network, ...]:
-    """From where to let people in: who is logged in, with the network if it is one of `inner` or a
-    link. If nobody is, the inner segments, or else the links. Never a network with a router to the
-    internet."""
+    """Propose the networks from which ssh to the gateways is allowed.
+
+    These are the logged-in clients, each widened to its network if that is an `inner` segment or a
+    link. If nobody is logged in, they are the inner segments, or else the links. A segment with a
+    default router is never proposed.
+    """
     users = [
         at.network
         for name in inner

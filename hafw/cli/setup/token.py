@@ -1,8 +1,8 @@
-"""The token by which a node fetches its files from the first one. Pure.
+"""The token with which a node fetches its files from the first node. Pure.
 
-base64url of: version (1 byte), end of its time (4, UTC seconds), port (2), fingerprint of the
-first node's certificate (16), secret (16), the first node's addresses (4 each), checksum (3).
-Who has it gets the keys of the cluster, once.
+The token is the base64url encoding of: version (1 byte), expiry (4, Unix seconds), port (2),
+fingerprint of the first node's certificate (16), secret (16), the first node's addresses (4 each)
+and a checksum (3). Whoever has the token can get the cluster's keys, once.
 """
 
 from __future__ import annotations
@@ -18,16 +18,18 @@ from hafw.errors import RefusedError
 
 _HEAD = struct.Struct(">BIH16s16s")
 _VERSION = 0x84
-"""So that a token never begins with a dash."""
+"""This value keeps a token from beginning with a dash."""
 _CHECK_BYTES = 3
 SECRET_BYTES = 16
 JOIN_TOKEN_CHARS = 22
-"""Of `hafwctl cluster token`, which is for something else."""
+"""The length of a token from `hafwctl cluster token`, which operators may confuse with this
+one.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SetupToken:
-    """`fingerprint`: the first 16 bytes of SHA-256 over the certificate (DER)."""
+    """A one-time token that tells a joining node how to reach and authenticate the first node."""
 
     addresses: tuple[IPv4Address, ...]
     port: int
@@ -37,10 +39,12 @@ class SetupToken:
 
 
 def fingerprint_of(certificate: bytes) -> bytes:
+    """Return the first 16 bytes of the SHA-256 digest of a DER certificate."""
     return hashlib.sha256(certificate).digest()[:16]
 
 
 def encode_token(token: SetupToken) -> str:
+    """Encode a setup token as base64url text with a checksum."""
     body = _HEAD.pack(
         _VERSION, token.good_until, token.port, token.fingerprint, token.secret
     ) + b"".join(address.packed for address in token.addresses)
@@ -48,7 +52,7 @@ def encode_token(token: SetupToken) -> str:
 
 
 def decode_token(text: str) -> SetupToken:
-    """Raises RefusedError that says what is wrong with it."""
+    """Parse the text of a setup token. Raises RefusedError that says what is wrong with it."""
     text = "".join(text.split())
     if len(text) == JOIN_TOKEN_CHARS:
         raise RefusedError(
@@ -72,4 +76,5 @@ def decode_token(text: str) -> SetupToken:
 
 
 def _checksum(body: bytes) -> bytes:
+    """Return the short checksum that detects a mistyped or truncated token."""
     return hashlib.sha256(b"hafw setup token" + body).digest()[:_CHECK_BYTES]

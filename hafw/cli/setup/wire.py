@@ -1,17 +1,16 @@
-"""What a node that joins and the first one say to each other, over TLS. Pure.
+"""The messages between a joining node and the first node, over TLS. Pure.
 
 ::
 
     the joining node                  the first node
-    Hello (secret, what it has)  ->
-                                 <-   Waiting (for whom), again when that changes
-                                 <-   Texts (cluster.yaml, a gateway's policy), once all are here
-    Ready: they suit it          ->
-                                 <-   Keys: from here on the secret is used up
-    Done: all files are in place ->
+    Hello (secret, its devices)  ->
+                                 <-   Waiting (missing nodes), repeated on each change
+                                 <-   Texts (cluster.yaml, policy), once all have connected
+    Ready: the files are valid   ->
+                                 <-   Keys: the secret is now used up
+    Done: the files are in place ->
 
-Refused, with a reason, can come instead of any answer. Each message is its length (4 bytes) and
-JSON with its type.
+Refused, with a reason, can replace any answer. Each message is a 4-byte length and tagged JSON.
 """
 
 from __future__ import annotations
@@ -25,17 +24,19 @@ from hafw.errors import PeerError
 
 LENGTH = struct.Struct(">I")
 HELLO_BYTES_MAX = 1 << 16
-"""From whom nothing is known yet."""
+"""The size limit for messages from a joining node, which may not be authenticated yet."""
 MESSAGE_BYTES_MAX = 192 << 20
 """A policy with its files may have 128 MiB as JSON."""
 
 
 class Device(msgspec.Struct, frozen=True):
+    """A network device of the joining node, with its addresses."""
     name: str
     addresses: list[str]
 
 
 class Hello(msgspec.Struct, frozen=True, tag=True):
+    """A joining node's first message: its secret, devices, ssh clients and sshd ports."""
     secret: str
     devices: list[Device]
     ssh: list[str] = []
@@ -43,13 +44,14 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
 
 
 class Waiting(msgspec.Struct, frozen=True, tag=True):
+    """The first node's notice that it is still waiting for the `missing` nodes to connect."""
     node: str
     cluster: str
     missing: list[str]
 
 
 class Texts(msgspec.Struct, frozen=True, tag=True):
-    """`prints` tell the keys that will follow from others."""
+    """The message with a joining node's configuration files and the fingerprints of its keys."""
 
     node: str
     cluster: str
@@ -59,18 +61,22 @@ class Texts(msgspec.Struct, frozen=True, tag=True):
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
+    """A joining node's message that it accepts the configuration and wants the keys."""
     pass
 
 
 class Keys(msgspec.Struct, frozen=True, tag=True):
+    """The message with a joining node's keys, in hexadecimal, by file name."""
     keys: dict[str, str]
 
 
 class Done(msgspec.Struct, frozen=True, tag=True):
+    """A joining node's message that it has installed all its files."""
     pass
 
 
 class Refused(msgspec.Struct, frozen=True, tag=True):
+    """The message with which either side aborts the join, and its reason."""
     reason: str
 
 
@@ -78,12 +84,13 @@ Message = Hello | Waiting | Texts | Ready | Keys | Done | Refused
 
 
 def encode(message: Message) -> bytes:
+    """Encode a setup message as JSON with a 4-byte length prefix."""
     body = msgspec.json.encode(message)
     return LENGTH.pack(len(body)) + body
 
 
 def decode(body: bytes) -> Message:
-    """Raises PeerError."""
+    """Decode the JSON body of a setup message. Raises PeerError."""
     try:
         return msgspec.json.decode(body, type=Message)  # type: ignore[no-any-return]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -91,7 +98,7 @@ def decode(body: bytes) -> Message:
 
 
 class Bundle(msgspec.Struct, frozen=True):
-    """All of a node's files, for ``hafwctl setup join -``."""
+    """A node's configuration and keys as one JSON document, for ``hafwctl setup join -``."""
 
     hafw_setup: int
     node: str

@@ -1,4 +1,4 @@
-"""cluster.yaml and policy.yaml of a plan, as a person would write them. Pure."""
+"""Render a plan as a readable, commented cluster.yaml and policy.yaml. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hafw.kernel.logins import SSH_PORT
 
 
 def cluster_text(plan: Plan) -> str:
-    """The whole file."""
+    """Return the text of cluster.yaml for a plan."""
     lines = [
         "# The same file on every node. All keys: docs/reference/cluster.md",
         f"name: {plan.name}",
@@ -35,6 +35,9 @@ def cluster_text(plan: Plan) -> str:
 
 
 def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
+    """Yield the cluster.yaml lines of one node. The first node's lines get explanatory
+    comments.
+    """
     yield f"  {node.name}:"
     yield f"    id: {node.id}"
     if node.is_witness:
@@ -49,21 +52,25 @@ def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
 
 
 def segment_line(name: str, found: Found) -> str:
+    """Return the cluster.yaml line for one segment of a node."""
     return f"      {name}: {{device: {found.device}, addresses: [{_listed(found.addresses)}]}}"
 
 
 def link_line(name: str, found: Found) -> str:
+    """Return the cluster.yaml line for one link of a node."""
     return f"      {name}: {{device: {found.device}, address: {found.addresses[0]}}}"
 
 
 def _listed(items: Iterable[object]) -> str:
-    """An IPv6 address would be a mapping without quotes; one address needs no prefix length."""
+    """Join items for an inline YAML list, with IPv6 quoted and without /32 or /128."""
     texts = [str(item).removesuffix("/32").removesuffix("/128") for item in items]
     return ", ".join(f'"{text}"' if ":" in text else text for text in texts)
 
 
 def policy_text(plan: Plan) -> str:
-    """The whole file: the inside goes out behind the VIP, nobody comes in."""
+    """Return a first policy.yaml, which masquerades outbound traffic and forwards nothing
+    inbound.
+    """
     segments = next(node for node in plan.nodes if not node.is_witness).segments
     inner = [name for name in segments if name != plan.outside]
     zones = ", ".join(f"{name}: [{name}]" for name in segments)
@@ -86,7 +93,10 @@ def policy_text(plan: Plan) -> str:
 
 
 def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str]:
-    """Begin the rules. `ssh_from` opens only port 22, so any other port of sshd gets a rule."""
+    """Return the policy.yaml lines that open the `rules:` section.
+
+    `ssh_from` opens only port 22, so any other port of sshd gets a service and a rule.
+    """
     ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _listed(ssh_from)
     if not (ports and sources):
         return ["rules:"]
@@ -99,19 +109,24 @@ def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str
 
 
 def way_out(inner: Iterable[str], outside: str) -> list[str]:
-    """What a policy without one needs."""
+    """Return the policy.yaml lines that accept and masquerade traffic from `inner` to
+    `outside`.
+    """
     names = list(inner)
     return ["rules:", *_accept(names, outside), *_masquerade(names, outside)]
 
 
 def _accept(inner: Iterable[str], outside: str) -> list[str]:
+    """Return a policy.yaml rule for each inner segment that accepts its traffic to `outside`."""
     return [f"  - {{from: {name}, to: {outside}, action: accept}}" for name in inner]
 
 
 def _masquerade(inner: Iterable[str], outside: str | None) -> list[str]:
+    """Return the `nat:` section that masquerades each inner segment's traffic to `outside`."""
     lines = [f"    - {{from: {name}, to: {outside}}}" for name in inner]
     return ["nat:", "  masquerade:", *lines]
 
 
 def ssh_line(networks: Iterable[object]) -> str:
+    """Return the `ssh_from` line of policy.yaml for these networks."""
     return f"ssh_from: [{_listed(networks)}]"

@@ -1,4 +1,4 @@
-"""``--flush-changed``: end the flows that a new policy would judge or translate otherwise."""
+"""``--flush-changed``: end the flows that a new policy would refuse or translate differently."""
 
 from __future__ import annotations
 
@@ -19,14 +19,18 @@ from sync.conntrack.selection import Filter
 
 
 def flush_changed(scope: Scope, old: Path, new: Path, *, dry_run: bool = False) -> int:
-    """On all gateways, each by its own devices and routes; how many. Says so on stderr. Raises
-    HafwError."""
+    """End the flows that the policy `new` treats differently from `old`, and return how many.
+
+    Each gateway's flows are evaluated with its own devices and routes. A summary is printed to
+    stderr. Raises HafwError.
+    """
     cluster = Cluster(scope)
     with inside(cluster.local[0], NodePaths(cluster.local[0])):
         lists = live_elements()
     unclear: dict[str, int] = {}
 
     def choose(cluster: Cluster, node: str) -> list[FlowEntry]:
+        """Return the flows of one gateway that the policy change affects."""
         network, flows = list(cluster.table(node).network()), cluster.find(node, Filter())
         if (first := next(flows, None)) is None:
             return []

@@ -1,4 +1,4 @@
-"""hafwctl conntrack: the verbs of `conntrack`, for all gateways at once."""
+"""hafwctl conntrack: the commands of conntrack(8), applied to all gateways at once."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 SHOWN_BEFORE_ASKING = 5
 ANEW_S = 0.02
 HOLDERS_S = 2.0
-"""For so long `events` believes who is ACTIVE."""
+"""How long `events` caches which node is ACTIVE."""
 MORE_COLUMNS = ("timeout_s", "mark", "assured", "helper")
 _LETTERS = {
     "-L": "list",
@@ -50,6 +50,7 @@ _YES = click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 
 
 class _Verbs(click.Group):
+    """A click group that also accepts the options of conntrack(8), such as -L, as subcommands."""
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         verbs = [_LETTERS[word] for word in args if word in _LETTERS]
         return super().parse_args(ctx, verbs + [word for word in args if word not in _LETTERS])
@@ -57,18 +58,19 @@ class _Verbs(click.Group):
 
 @click.group(cls=_Verbs)
 def conntrack() -> None:
-    """The conntrack entries of the whole cluster, on whichever gateway it is typed.
+    """List, watch and end the conntrack entries of the whole cluster, from any gateway.
 
-    The filters are those of `conntrack`, and -L, -G, -C, -E, -D and -F stand for the verbs.
+    The filters are those of `conntrack`. -L, -G, -C, -E, -D and -F can replace the subcommands.
     """
 
 
 def _options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the filter, scope and format options to a conntrack subcommand."""
     return filter_options(scope_options(format_option(command)))
 
 
 def _wanted(**given: Any) -> Filter:
-    """But for its group, which only the cluster knows."""
+    """Build a conntrack filter from the options, without the group, which needs cluster.yaml."""
     wanted = Filter(**{key: given[key] for key in given.keys() - {"node", "config_file", "group"}})
     if not wanted.families:
         raise click.UsageError("no flow is of both IPv4 and IPv6: name addresses of one family")
@@ -76,6 +78,7 @@ def _wanted(**given: Any) -> Filter:
 
 
 def _begin(**given: Any) -> tuple[Cluster, Filter]:
+    """Require root, and return the cluster's tables and the complete filter for a subcommand."""
     wanted = _wanted(**given)
     require_root()
     cluster = Cluster(find_scope(given["node"], given["config_file"]))
@@ -83,13 +86,14 @@ def _begin(**given: Any) -> tuple[Cluster, Filter]:
 
 
 def _everywhere(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
+    """Yield each matching flow of all reachable gateways once, with the gateway that has it."""
     return ((node, entry) for node in cluster.reached for entry in cluster.find(node, wanted))
 
 
 @conntrack.command("list")
 @_options
 def list_(fmt: str, **given: Any) -> None:
-    """Each flow once, also those that are not replicated."""
+    """List each flow once, including flows that are not replicated."""
     cluster, wanted = _begin(**given)
     _show(cluster, _everywhere(cluster, wanted), fmt)
 
@@ -97,7 +101,7 @@ def list_(fmt: str, **given: Any) -> None:
 @conntrack.command()
 @_options
 def get(fmt: str, **given: Any) -> None:
-    """One flow, by its whole tuple of either direction. Exit 1 if there is none."""
+    """Show one flow by its complete tuple in either direction. Exit 1 if there is none."""
     if _wanted(**given).key() is None:
         raise click.UsageError(
             "name -p, -s, -d, and --sport and --dport or --icmp-id; or search: "
@@ -112,7 +116,7 @@ def get(fmt: str, **given: Any) -> None:
 @conntrack.command()
 @_options
 def count(fmt: str, **given: Any) -> None:
-    """How many flows `list` would show."""
+    """Count the flows that `list` would show."""
     flows = sum(1 for _ in _everywhere(*_begin(**given)))
     click.echo(f"{flows}\n" if fmt == "pretty" else render([{"flows": flows}], fmt), nl=False)
 
@@ -121,9 +125,10 @@ def count(fmt: str, **given: Any) -> None:
 @_YES
 @_options
 def delete(yes: bool, fmt: str, **given: Any) -> None:
-    """End the flows that match, with their replicas. Exit 1 if there is none.
+    """End the matching flows and their replicas. Exit 1 if none matches.
 
-    Says how many, and asks. TCP connections hang; others may begin anew by the rules in force.
+    The command shows how many flows match and asks for confirmation. TCP connections will hang.
+    Other flows may start again if the policy allows them.
     """
     if _wanted(**given) == Filter() and given["group"] is None:
         raise click.UsageError("name a filter, such as -s ADDRESS; all: hafwctl conntrack flush")
@@ -135,19 +140,21 @@ def delete(yes: bool, fmt: str, **given: Any) -> None:
 @_YES
 @_options
 def flush(yes: bool, fmt: str, **given: Any) -> None:
-    """End all forwarded flows, or those that match. Says how many, and asks.
+    """End all forwarded flows, or those that match, after confirmation.
 
-    The gateways' own connections, such as your ssh, go on. Unlike `conntrack -F` it is not undone.
+    The gateways' own connections, such as your ssh session, are kept. Unlike a plain `conntrack
+    -F`, this flush is not undone by hafw.
     """
     cluster, wanted = _begin(**given)
     _end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
 
 
 def _end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
+    """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
     ended = 0
     if yes or _agreed(cluster, wanted):
-        # A group may have moved while the question stood.
+        # A group may have moved while the prompt was waiting.
         cluster = cluster if yes else Cluster(cluster.scope)
         ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
     said = f"{flows_in_words(ended)} ended\n"
@@ -156,6 +163,7 @@ def _end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
 
 
 def _agreed(cluster: Cluster, wanted: Filter) -> bool:
+    """Show the first matching flows and ask whether to end them. Return False if none matches."""
     found = _everywhere(cluster, wanted)
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
         return False
@@ -178,11 +186,14 @@ def _agreed(cluster: Cluster, wanted: Filter) -> bool:
 )
 @_options
 def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
-    """Replicated flows as they begin, change and end, until Ctrl-C. JSON: an object a line."""
+    """Print replicated flows as they start, change and end, until Ctrl-C.
+
+    JSON output has one object per line.
+    """
     cluster, wanted = _begin(**given)
     node, shown = cluster.local[0], {kind.removesuffix("S") for kind in kinds}
     for group in cluster.config.groups:
-        cluster.source(group)  # Warns.
+        cluster.source(group)  # This warns if the node is not synced.
     with inside(node, NodePaths(node)):
         heard = EventSocket()
     if fmt == "tsv":
@@ -204,7 +215,9 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
 
 
 def _heard(heard: EventSocket) -> Iterator[CtEvent]:
-    """Without the end and the beginning of an entry that hafw-syncd makes anew in one write."""
+    """Yield conntrack events, except the DESTROY and NEW pair when hafw-syncd recreates an
+    entry.
+    """
     deleted: dict[FlowKey, tuple[CtEvent, float]] = {}
     while True:
         sys.stdout.flush()
@@ -230,13 +243,17 @@ def _heard(heard: EventSocket) -> Iterator[CtEvent]:
 
 
 def _kind(event: CtEvent) -> str:
-    """The first that a kernel says of a TCP flow is the end of its handshake
-    (`hafw.policy.tables.event_masks`)."""
+    """Return the event name to print: NEW, UPDATE or DESTROY.
+
+    The first event of a TCP flow is the update that completes its handshake
+    (`hafw.policy.tables.event_masks`), so that update counts as NEW.
+    """
     by_packet = event.kind is EventKind.UPDATE and not event.pid and event.entry.tcp is not None
     return "NEW" if by_packet and state_of(event.entry) == "ESTABLISHED" else event.kind.name
 
 
 def _show(cluster: Cluster, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
+    """Print flows as conntrack-style lines with a count, or as TSV or JSON."""
     if fmt != "pretty":
         stream((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
         return
@@ -249,18 +266,22 @@ def _show(cluster: Cluster, found: Iterable[tuple[str, FlowEntry]], fmt: str) ->
 
 
 def _whose(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
+    """Return a flow's group and owner from its ct mark. A flow without a group belongs to
+    `node`.
+    """
     group = cluster.groups.get(flow.mark_group(mark))
     return group, node if group is None else cluster.owner(group, mark)
 
 
 def _row(cluster: Cluster, node: str, entry: FlowEntry) -> Row:
+    """Build a flow's TSV or JSON row, including its timeout, mark, assured flag and helper."""
     more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
     row = flow_row(*_whose(cluster, node, entry.mark), entry)
     return row | dict(zip(MORE_COLUMNS, more, strict=True))
 
 
 def _line(cluster: Cluster, node: str, entry: FlowEntry) -> str:
-    """As `conntrack -L` has it, so that people's scripts read it; then group and owner."""
+    """Format a flow like `conntrack -L`, for existing scripts, followed by its group and owner."""
     proto = entry.key.orig.proto
     group, owner = _whose(cluster, node, entry.mark)
     words = (
@@ -280,6 +301,7 @@ def _line(cluster: Cluster, node: str, entry: FlowEntry) -> str:
 
 
 def _tuple(of: Tuple) -> str:
+    """Format a tuple like conntrack(8): ``src=... dst=... sport=... dport=...``."""
     ends = f"src={End(of.src).host} dst={End(of.dst).host}"
     if of.proto in ICMP:
         return f"{ends} type={of.dport >> 8} code={of.dport & 0xFF} id={of.sport}"

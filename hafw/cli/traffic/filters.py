@@ -1,4 +1,4 @@
-"""The filters of `conntrack` as options."""
+"""The filter options of `hafwctl conntrack`, which are those of conntrack(8)."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from sync.conntrack.selection import STATUS, Network
 
 
 def parse_network(text: str) -> Network:
+    """Parse ``ADDRESS[/BITS]`` as a network, ignoring host bits. Raises ValueError."""
     return ip_network(text, strict=False)
 
 
 def _parse_ports(text: str) -> range:
+    """Parse a port, a service name or a range ``FROM-TO``. Raises ValueError."""
     ends = text.replace(":", "-").split("-", 1) if text[:1].isdigit() else [text]
     if ports := range(parse_port(ends[0]), parse_port(ends[-1]) + 1):
         return ports
@@ -25,6 +27,10 @@ def _parse_ports(text: str) -> range:
 
 
 def _parse_mark(text: str) -> tuple[int, int]:
+    """Parse ``MARK[/MASK]`` into a value and a mask. Raises ValueError.
+
+    Without a mask, a value that fits the user's bits of the ct mark is compared with those only.
+    """
     try:
         value, *masks = (int(word, 0) for word in text.split("/", 1))
     except ValueError:
@@ -36,7 +42,7 @@ def _parse_mark(text: str) -> tuple[int, int]:
 
 
 def some_of(*known: str) -> Callable[[str], tuple[str, ...]]:
-    """The type of an option that takes words with commas between."""
+    """Return a click option type that parses a comma-separated list of the `known` words."""
 
     def parse(text: str) -> tuple[str, ...]:
         words = tuple(word.strip() for word in text.upper().split(","))
@@ -48,7 +54,10 @@ def some_of(*known: str) -> Callable[[str], tuple[str, ...]]:
 
 
 def _once(_context: click.Context, _option: click.Parameter, values: tuple[Any, ...]) -> Any:
-    """click would take the last one, and other flows would be ended than were meant."""
+    """Return an option's only value, and refuse an option that is repeated.
+
+    click would use the last value, and the wrong flows might be ended.
+    """
     if len(values) > 1:
         raise click.BadParameter("it can be given once")
     return values[0] if values else None
@@ -81,7 +90,7 @@ _OPTIONS: tuple[tuple[str, Any, str, str], ...] = (
 
 
 def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The fields of `Filter`; `group` is a name."""
+    """Add an option for each field of the conntrack `Filter` to a command; `group` is a name."""
     for names, kind, metavar, text in reversed(_OPTIONS):
         how: dict[str, Any] = {"is_flag": True}
         if kind is not None:

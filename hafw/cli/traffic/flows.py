@@ -1,7 +1,7 @@
-"""hafwctl flows and hafwctl explain: who forwards which flow.
+"""hafwctl flows and hafwctl explain: show which gateway forwards which flow.
 
 A gateway has every replicated flow of its groups in its own conntrack table, with the owner in the
-mark. So both commands read a kernel of this machine, and no daemon has to walk a million flows.
+mark. Both commands therefore read the local kernel, and no daemon has to walk a million flows.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ def flows(
     networks: tuple[IPv4Network | IPv6Network, ...], ports: tuple[int, ...], summary: bool,
     limit: int | None, node: str | None, config_file: Path | None, fmt: str,
 ) -> None:  # fmt: skip
-    """The replicated flows of the cluster, and which gateway forwards each.
+    """List the cluster's replicated flows, and the gateway that forwards each.
 
-    Asked on any gateway: it has them all, if it is synced. One flow in detail: `hafwctl explain`.
+    Run the command on any synced gateway. For the details of one flow, use `hafwctl explain`.
     """
     require_root()
     cluster = Cluster(find_scope(node, config_file))
@@ -114,7 +114,9 @@ def flows(
 def _flows(
     cluster: Cluster, groups: list[str], only: str | None, wanted: Wanted
 ) -> Iterator[tuple[str, str, bytes]]:
-    """Group, owner, and the kernel's message."""
+    """Yield the group, owner and netlink message of each matching flow; `only` selects an
+    owner.
+    """
     for group in groups:
         mark = cluster.config.groups[group].index << flow.GROUP_SHIFT
         owners = [cluster.owner(group, node_id << flow.OWNER_SHIFT) for node_id in range(64)]
@@ -126,6 +128,7 @@ def _flows(
 
 
 def _summary(cluster: Cluster, counts: Counter[tuple[str, str]]) -> list[Row]:
+    """Return a row for each group and owner, with its number and share of the flows."""
     rows = []
     for (group, owner), count in sorted(counts.items()):
         total = sum(each for (name, _), each in counts.items() if name == group)
@@ -138,17 +141,17 @@ def _summary(cluster: Cluster, counts: Counter[tuple[str, str]]) -> list[Row]:
 # ---- explain ------------------------------------------------------------------------------------
 
 
-@click.command(context_settings={"ignore_unknown_options": True})  # An arrow is no option.
+@click.command(context_settings={"ignore_unknown_options": True})  # "->" is not an option.
 @click.argument("words", metavar="TUPLE", nargs=-1, required=True)
 @scope_options
 @format_option
 def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Whose flow this is, why, since when, and who has replicas.
+    """Show which gateway owns a flow, why, since when, and which gateways have replicas.
 
-    TUPLE is like `tcp 192.0.2.7:40112 198.51.100.9:443`, with IPv6 as `[2001:db8::7]:443`: either
-    direction, before or after NAT. Protocol, ports and one end may be left out. A line of
-    conntrack, of `tcpdump -n` or of an nftables log will do, in quotes. Exit 1 if there is no such
-    flow.
+    TUPLE looks like `tcp 192.0.2.7:40112 198.51.100.9:443`, with IPv6 as `[2001:db8::7]:443`. It
+    can be in either direction, and before or after NAT. The protocol, the ports and one endpoint
+    are optional. A quoted line from conntrack, `tcpdump -n` or an nftables log also works. The
+    exit code is 1 if there is no such flow.
     """
     try:
         wanted = parse_flow(" ".join(words))
@@ -172,7 +175,7 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
 
 
 def _look_up(cluster: Cluster, keys: list[FlowKey]) -> list[dict[str, FlowEntry]]:
-    """Of each flow its entries, by the gateways of this machine that have one."""
+    """Look flows up by key on the local gateways, and return each flow's entries by gateway."""
     found: dict[FlowKey, dict[str, FlowEntry]] = {}
     for node in cluster.local:
         for entry in cluster.table(node).get(keys):
@@ -181,11 +184,13 @@ def _look_up(cluster: Cluster, keys: list[FlowKey]) -> list[dict[str, FlowEntry]
 
 
 def _search(cluster: Cluster, wanted: Wanted) -> list[dict[str, FlowEntry]]:
+    """Scan the local gateways for the first few matching flows, and return entries by gateway."""
     some = [islice(scan(cluster.table(node), wanted), EXPLAINED_MAX + 1) for node in cluster.local]
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
 def _explained(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
+    """Build the row of `hafwctl explain` for one flow: its owner, the reason, and its replicas."""
     node, entry = next(iter(entries.items()))
     groups = cluster.config.groups
     group = next((n for n, at in groups.items() if at.index == flow.mark_group(entry.mark)), None)
@@ -200,7 +205,7 @@ def _explained(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
     if groups[group].is_balanced:
         why, since_s = _why_balanced(entries, director, owner)
     others = [name for name in groups[group].order if name != owner]
-    # Another machine's table cannot be read from here.
+    # The tables of other machines are not read, so presume a replica on a synced one.
     presumed = [n for n in others if n not in cluster.local and cluster.is_synced(n, group)]
     return flow_row(group, owner, entry) | {
         "director": director,
@@ -213,6 +218,7 @@ def _explained(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
 
 
 def _why_ungrouped(mark: int) -> str:
+    """Explain from its ct mark why a flow belongs to no group."""
     if not mark & flow.MARK_MASK:
         return "it came by no group: a flow of this node itself, never replicated"
     if flow.mark_group(mark):
@@ -225,7 +231,10 @@ def _why_ungrouped(mark: int) -> str:
 def _why_balanced(
     entries: dict[str, FlowEntry], director: str | None, owner: str
 ) -> tuple[str, float | None]:
-    """And for how long, as the director says, or else the owner."""
+    """Return why a flow of a balanced group has its owner, and for how many seconds it has.
+
+    The director is asked first, and then the owner.
+    """
     why = f"not known here: ask on {director}"
     for node in dict.fromkeys((director, owner)):
         if node in entries:
@@ -240,6 +249,7 @@ def _why_balanced(
 
 
 def _in_words(row: Row) -> str:
+    """Format a row of `hafwctl explain` for a terminal."""
     replicas = [
         *row["replicas"],
         *(f"{name} (it reports being synced)" for name in row["replicas_presumed"]),

@@ -1,8 +1,8 @@
-"""The gateways' conntrack tables, from any one of them: find flows there, and end them.
+"""Find and end flows in the conntrack tables of all gateways, from any one of them.
 
-A flow is ended where its group is ACTIVE, by its tuple. hafw-syncd takes that for an order
-(`sync.groups.deleted`), tells the peers, and takes the flow back from an owner. A replica that is
-deleted would only be repaired.
+A flow is deleted by its tuple on the group's ACTIVE node. hafw-syncd treats that as deliberate
+(`sync.groups.deleted`), tells the peers, and takes the flow back from its owner. A deleted replica
+would only be restored.
 """
 
 from __future__ import annotations
@@ -37,13 +37,16 @@ from sync.snapshots.table_client import KEYS_PER_ASK, PeerTable
 
 AnyTable = Table | PeerTable
 ENDED_AT_ONCE = 10_000
-"""Then their replicas are waited for: hafw-syncd's socket holds the events of so many."""
+"""The batch size for deleting flows: hafw-syncd's socket can hold the events of this many."""
 REPLICAS_S_MAX = 15.0
 MOVES_MAX = 3
 
 
 class Cluster:
-    """The cluster as this machine knows it. `local`: its gateways, ACTIVE ones first."""
+    """Access to all gateways' conntrack tables, with a snapshot of who holds each group.
+
+    `local` lists the gateways on this machine, ACTIVE ones first.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self.scope, self.config = scope, scope.config()
@@ -66,20 +69,25 @@ class Cluster:
             raise StateError(f"{scope.nodes[0]} is a witness and has no flows: ask on {there}")
 
     def group_index(self, name: str | None) -> int | None:
-        """Raises RefusedError."""
+        """Return the index of a group, or None for no name. Raises RefusedError if it is
+        unknown.
+        """
         groups = self.config.groups
         if name is not None and name not in groups:
             raise RefusedError(f"no group is named {name}; there are {', '.join(groups)}")
         return None if name is None else groups[name].index
 
     def is_synced(self, node: str, group: str) -> bool:
+        """Return True if the node is reachable and reports that it is synced for the group."""
         report = self.reports.get(node)
         if report is None or report["synced"] is None or node in self.silent:
             return False
         return group in report["roles"] and group not in report["not_synced"]
 
     def source(self, group: str) -> str:
-        """The gateway of this machine that knows the group best. Warns if that is not well."""
+        """Return the local gateway with the best copy of a group's flows; warn if it is
+        unsynced.
+        """
         if self.holders.get(group) in self.local:
             return self.holders[group]
         node = max(self.local, key=lambda name: self.is_synced(name, group))
@@ -90,13 +98,16 @@ class Cluster:
         return node
 
     def owner(self, group: str, mark: int) -> str:
-        """Without balance the holder has all flows, also those that it has not adopted yet."""
+        """Return the gateway that forwards a flow with this ct mark.
+
+        In an unbalanced group that is the holder, even for flows that it has not adopted yet.
+        """
         if group in self.holders and not self.config.groups[group].is_balanced:
             return self.holders[group]
         return self.config.node_name(flow.mark_owner(mark))
 
     def table(self, node: str) -> AnyTable:
-        """Open until the command ends. Raises PeerError."""
+        """Return a gateway's conntrack table, open until the command ends. Raises PeerError."""
         if not self._tables:
             click.get_current_context().with_resource(off_the_lease_cpu(self.config.cpus))
         if node not in self._tables:
@@ -113,7 +124,7 @@ class Cluster:
 
     @cached_property
     def reached(self) -> list[str]:
-        """The gateways whose tables can be read, ACTIVE ones first. Warns of the others."""
+        """The gateways whose tables can be read, ACTIVE ones first. The others cause a warning."""
         for node in self.gateways:
             try:
                 if node in self.silent and node not in self.local:
@@ -125,24 +136,27 @@ class Cluster:
 
     @cached_property
     def _sources(self) -> dict[int, str]:
+        """The gateway whose entries are authoritative, by group index."""
         return {
             index: at if (at := self.holders.get(name, "")) in self.reached else self.source(name)
             for index, name in self.groups.items()
         }
 
     def speaks_for(self, node: str, mark: int) -> bool:
-        """Is this node's entry the one that counts? So each flow is found once."""
+        """Return True if this node's entry is the authoritative one, so that a flow is listed
+        once.
+        """
         return self._sources.get(flow.mark_group(mark), node) == node
 
     def find(self, node: str, wanted: Filter) -> Iterator[FlowEntry]:
-        """The flows that a node speaks for."""
+        """Yield the matching flows for which this node's table is authoritative."""
         ungrouped = node not in self._sources.values()
         for entry in find(self.table(node), wanted, ungrouped=ungrouped):
             if self.speaks_for(node, entry.mark):
                 yield entry
 
     def addresses(self) -> Iterator[bytes]:
-        """That the gateways have now, packed."""
+        """Yield the current IP addresses of all reachable gateways, packed."""
         for node in self.reached:
             said = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
             for kind, body in takewhile(lambda each: each[0] <= uapi.RTM_NEWADDR, said):
@@ -150,7 +164,9 @@ class Cluster:
                     yield address.octets
 
     def require_holders(self, only: int | None = None) -> None:
-        """Of all groups, or of the one with this index. Raises StateError."""
+        """Raise StateError unless the holder of each group, or of group index `only`, is
+        reachable.
+        """
         for index, name in self.groups.items():
             holder = self.holders.get(name)
             if only in (None, index) and holder not in self.reached:
@@ -163,8 +179,11 @@ def end_flows(
     choose: Callable[[Cluster, str], Iterable[FlowEntry]],
     only: int | None = None,
 ) -> int:
-    """Ends what is chosen of each gateway, and waits for the replicas to go; how many. Once more
-    if a group has moved meanwhile. Raises StateError."""
+    """Delete the flows that `choose` selects on each gateway, and return how many.
+
+    Waits for the replicas to disappear, and repeats if a group has moved meanwhile. Raises
+    StateError.
+    """
     ended = 0
     for _ in range(MOVES_MAX):
         cluster.require_holders(only)
@@ -185,11 +204,14 @@ def end_flows(
 
 
 def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[str]:
-    """Who has them still. Ends are replicated in order, so the last ones tell of all."""
+    """Wait for the replicas of deleted flows to go, and return the nodes that still have some.
+
+    Deletions are replicated in order, so checking the `last` ones is enough.
+    """
     until = time.monotonic() + REPLICAS_S_MAX
     while True:
         has = {node: {e.key for e in cluster.table(node).get(last)} for node in cluster.reached}
-        # What the holder has again, packets have begun anew.
+        # A flow that the holder has again was recreated by new packets.
         late = [node for node in has if has[node] - has[holder] and node not in cluster.silent]
         if not late or time.monotonic() > until:
             return late
@@ -197,12 +219,13 @@ def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[
 
 
 def scan(table: AnyTable, wanted: Wanted, only: DumpFilter | None = None) -> Iterator[bytes]:
-    """The kernel's message of each such flow."""
+    """Yield the netlink message of each flow in a conntrack table that matches the search."""
     found = having(table, only or DumpFilter(), [re.escape(part) for part in wanted.needles()])
     return found if wanted == Wanted() else (m for m in found if wanted.matches(entry_of(m)))
 
 
 def mark_of(message: bytes) -> int:
+    """Return the ct mark in a conntrack netlink message, or 0 if it has none."""
     for kind, start, end in attributes(message, nl.HEADER_BYTES, len(message)):
         if kind == nl.CTA_MARK:
             return int.from_bytes(message[start:end], "big")

@@ -1,7 +1,7 @@
-"""Whom a policy would not let in again, of those who are logged in by ssh.
+"""Find the current ssh clients whose next login a policy would refuse.
 
-An established session goes on under any policy, so nothing shows the slip until the next login.
-The first packet of each session is sent through a twin of the gateway.
+An established session survives any policy, so the mistake would go unnoticed until the next login.
+The first packet of each session is therefore sent through a copy of the gateway.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from hafw.paths import NodePaths
 
 
 def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
-    """Of one gateway. Raises HafwError."""
+    """Return the ssh logins on one gateway that `policy` would not allow again. Raises
+    HafwError.
+    """
     connection = ssh_connection()
     with inside(paths.node, paths):
         logins = read_logins(SSH_PORT, *sorted(set(sshd_ports(connection)) - {SSH_PORT}))
     if not logins:
         return []
-    # Slow to import.
+    # These modules are slow to import.
     from hafw.cli.traffic.gateways import Cluster
     from hafw.trace.changed import refused_flows
     from hafw.trace.twin import live_elements
@@ -31,7 +33,7 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     with inside(paths.node, paths):
         lists = live_elements()
     table = Cluster(scope).table(paths.node)
-    # The kernel's entry tells to which address and port a translated session was sent.
+    # The conntrack entry has the address and port that a translated session was first sent to.
     flows = {
         login: next(iter(table.get([FlowKey(0, answer)])), None)
         or FlowEntry(FlowKey(0, inverse(answer)), answer, 0)
@@ -44,6 +46,7 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
 
 
 def _answer(login: Login) -> Tuple:
+    """Return the reply tuple (server to client) of an ssh login."""
     family = AF_INET if login.client.version == 4 else AF_INET6
     ends = login.server.packed, login.client.packed, login.port, login.client_port
     return Tuple(family, IPPROTO_TCP, *ends)

@@ -1,4 +1,4 @@
-"""Flows as rows, and rows as output."""
+"""Format flows as table rows, and write the rows as text, TSV or JSON."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ COLUMNS = (
 
 
 def flow_row(group: str | None, owner: str, entry: FlowEntry) -> Row:
+    """Convert a conntrack entry to a table row with the keys in `COLUMNS`."""
     proto = entry.key.orig.proto
     state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
     if entry.tcp is not None:
@@ -33,6 +34,7 @@ def flow_row(group: str | None, owner: str, entry: FlowEntry) -> Row:
 
 
 def between(row: Row, prefix: str = "") -> str:
+    """Format a flow row as "SRC:PORT to DST:PORT". The prefix ``nat_`` selects the NAT columns."""
     ends = (
         (row[f"{prefix}src"], row[f"{prefix}sport"]),
         (row[f"{prefix}dst"], row[f"{prefix}dport"]),
@@ -44,7 +46,7 @@ def between(row: Row, prefix: str = "") -> str:
 
 
 def labelled(said: Iterable[tuple[str, object]]) -> list[str]:
-    """Lines of a name and its text; none where there is no text."""
+    """Format (label, value) pairs as aligned, wrapped lines, and skip empty values."""
     width = terminal_width()
     return [
         line
@@ -55,16 +57,18 @@ def labelled(said: Iterable[tuple[str, object]]) -> list[str]:
 
 
 def flows_in_words(count: int) -> str:
+    """Return "1 flow" or "N flows"."""
     return f"{count} flow{'s' * (count != 1)}"
 
 
 def tsv_line(row: Row) -> str:
+    """Format a row's values as one tab-separated line."""
     cells = ["yes" if c is True else "no" if c is False else c for c in row.values()]
     return "\t".join(["-" if cell is None else str(cell) for cell in cells]) + "\n"
 
 
 def stream(rows: Iterable[Row], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
-    """As `render`, without keeping them."""
+    """Write rows to stdout as TSV or JSON one at a time, without keeping them in memory."""
     write = sys.stdout.write
     if fmt == "tsv":
         write("\t".join(columns) + "\n")

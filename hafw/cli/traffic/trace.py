@@ -1,4 +1,4 @@
-"""hafwctl trace: would this packet pass, and why."""
+"""hafwctl trace: show whether the policy would pass a packet, and why."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _parse_mac(text: str) -> bytes:
     return bytes.fromhex(re.sub("[:-]", "", text))
 
 
-@click.command(context_settings={"ignore_unknown_options": True})  # An arrow is no option.
+@click.command(context_settings={"ignore_unknown_options": True})  # "->" is not an option.
 @click.argument("words", metavar="PACKET", nargs=-1, required=True)
 @click.option(
     "--policy",
@@ -91,11 +91,12 @@ def trace(
     flags: tuple[str, ...], icmp_type: int | None, icmp_code: int, mac: bytes | None, every: bool,
     node: str | None, config_file: Path | None, fmt: str, **header: Any,
 ) -> int:  # fmt: skip
-    """Would this packet pass, and why: rule by rule, with translation, way out and owner.
+    """Show whether a packet would pass, rule by rule, with its NAT, egress and owner.
 
-    PACKET is protocol, source and destination, like `tcp 192.0.2.7 198.51.100.9:443` or `ping
-    2001:db8::7 2001:db8:2::9`; or a line of conntrack, `tcpdump -n` or an nftables log, in quotes.
-    It goes through a copy of this gateway that has no wire. Exit 1 if it is dropped or rejected.
+    PACKET is a protocol, a source and a destination, such as `tcp 192.0.2.7 198.51.100.9:443` or
+    `ping 2001:db8::7 2001:db8:2::9`. It can also be a quoted line from conntrack, `tcpdump -n` or
+    an nftables log. The packet is sent through an isolated copy of this gateway. The exit code is
+    1 if it is dropped or rejected.
     """
     try:
         of = _tuple(words, icmp_type, icmp_code)
@@ -124,7 +125,7 @@ def trace(
 
 
 def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:
-    """Raises ValueError."""
+    """Parse the PACKET argument into a conntrack tuple. Raises ValueError."""
     if unknown := [word for word in words if re.match("--?[a-z]", word)]:
         raise ValueError(f"there is no option {unknown[0]}")
     typed = parse_flow(text := " ".join(words))
@@ -147,17 +148,18 @@ def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tup
 
 
 def _in_force(paths: NodePaths) -> Path:
+    """Return the path of the policy that is loaded on a node. Raises StateError if none is."""
     if (ruleset := read_ruleset(paths)) is None:
         raise StateError(f"{paths.node} has no policy in force: name a file with --policy")
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
 def _beside_the_policy(cluster: Cluster, node: str, of: Tuple) -> list[str]:
-    """What could make a real packet fare otherwise."""
+    """Return notes on why a real packet might be treated differently from the traced one."""
     notes = []
     if others := sorted(set(cluster.holders.values()) - {node}):
         notes.append(f"as if {node} were ACTIVE, without routes that only {others[0]} has")
-    with suppress(KernelError):  # No flow has an ICMP error's tuple.
+    with suppress(KernelError):  # The tuple of an ICMP error cannot be looked up.
         if cluster.table(node).get([FlowKey(0, of)]):
             notes.append("such a flow exists, and goes on as it began: see hafwctl explain")
     if tables := sorted({f"{c.family} {c.table}" for c in foreign_base_chains(TABLES) if c.drops}):
@@ -166,6 +168,9 @@ def _beside_the_policy(cluster: Cluster, node: str, of: Tuple) -> list[str]:
 
 
 def _way_in(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
+    """Return the device on which the traced packet arrives: by `name`, or by its source's
+    route.
+    """
     config, segments = twin.cluster, twin.cluster.nodes[twin.node].segments
     known = ", ".join([*segments, *config.devices])
     if name is None:
@@ -188,6 +193,7 @@ def _way_in(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
 
 
 def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> Row:
+    """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
     del row["state"], row["zone"]
@@ -204,7 +210,7 @@ def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> 
 
 
 def _whose(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
-    """As its ct mark says."""
+    """Derive a traced flow's group, owner, sync mode and hand-off from its ct mark."""
     mark = entry.mark if entry else 0
     at_once = cluster.groups.get(flow.mark_group(mark))
     group = at_once or cluster.groups.get(mark >> flow.CHOSEN_SHIFT)
@@ -226,6 +232,7 @@ def _whose(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
 
 
 def _in_words(row: Row, *, every: bool) -> str:
+    """Format the result of a trace for a terminal; with `every`, include hafw's own rules."""
     came = f"sent by {row['node']}" if row["in"] == SELF else f"to {row['node']} by {row['in']}"
     lines = [f"{row['protocol']} {between(row)}, {came}"]
     shown: list[tuple[str, str]] = []

@@ -1,4 +1,4 @@
-"""Flows as people type and read them, and which conntrack entries they mean by that."""
+"""Parse flows as operators type or paste them, and match them against conntrack entries."""
 
 from __future__ import annotations
 
@@ -23,21 +23,26 @@ _FILLERS = ("from", "to", "port", "id", "ip", "ip6", "-")
 
 
 class End(NamedTuple):
-    """A packed address, and a port or the id of an ICMP query. None: any, or there is none."""
+    """One endpoint of a flow: a packed address, and a port or the id of an ICMP query.
+
+    A port of None means any port, or that the protocol has none.
+    """
 
     address: bytes
     port: int | None = None
 
     @property
     def host(self) -> str:
+        """The address as text."""
         return socket.inet_ntop(AF_INET if len(self.address) == 4 else AF_INET6, self.address)
 
     def covers(self, other: End) -> bool:
+        """Return True if `other` has this address, and this port unless the port is None."""
         return self.address == other.address and self.port in (None, other.port)
 
 
 def ends_of(entry: FlowEntry) -> tuple[End, End, End, End]:
-    """Source and destination before translation, then both after it."""
+    """Return a flow's source and destination before NAT, and then both after NAT."""
     orig, reply = entry.key.orig, entry.reply
     if orig.proto in ICMP:
         return (
@@ -56,8 +61,11 @@ def ends_of(entry: FlowEntry) -> tuple[End, End, End, End]:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Flows of one of the `protocols` (none: of any) that have each of the `networks` and `ports`
-    at some end, and are `between` these one or two. Before or after translation, all of it."""
+    """A search for flows by protocol, networks, ports and endpoints, before or after NAT.
+
+    A flow matches if it has one of the `protocols` (any, if empty), has each of the `networks` and
+    `ports` at some endpoint, and runs `between` the one or two given endpoints.
+    """
 
     protocols: tuple[int, ...] = ()
     networks: tuple[IPv4Network | IPv6Network, ...] = ()
@@ -65,6 +73,7 @@ class Wanted:
     between: tuple[End, ...] = ()
 
     def matches(self, entry: FlowEntry) -> bool:
+        """Return True if a conntrack entry meets all conditions of this search."""
         if self.protocols and entry.key.orig.proto not in self.protocols:
             return False
         ends = ends_of(entry)
@@ -75,11 +84,17 @@ class Wanted:
         )
 
     def _joins(self, *sides: tuple[End, ...]) -> bool:
+        """Return True if each searched endpoint, in order, matches the corresponding side of a
+        flow.
+        """
         pairs = zip(self.between, sides, strict=False)
         return all(any(map(typed.covers, side)) for typed, side in pairs)
 
     def needles(self) -> list[bytes]:
-        """What the kernel's message of such a flow contains: others need not be parsed."""
+        """Return byte strings that the netlink message of every matching flow contains.
+
+        Messages without them need not be parsed.
+        """
         ports = [*self.ports, *(end.port for end in self.between if end.port is not None)]
         return [
             *(port.to_bytes(2, "big") for port in ports),
@@ -88,8 +103,11 @@ class Wanted:
         ]
 
     def lookups(self) -> list[FlowKey]:
-        """To look up, if both ends are whole. The kernel finds an entry by either of its tuples,
-        so these are a packet's on both sides of the gateway."""
+        """Return the TCP and UDP keys to look up directly; none unless both endpoints have ports.
+
+        Both directions are returned. The kernel finds an entry by either of its tuples, so this
+        works for a packet seen on either side of the gateway.
+        """
         return [
             FlowKey(
                 0, Tuple(AF_INET if len(src) == 4 else AF_INET6, proto, src, dst, sport, dport)
@@ -102,7 +120,7 @@ class Wanted:
 
 
 def parse_protocol(word: str) -> tuple[int, ...]:
-    """Raises ValueError."""
+    """Parse a protocol name or number; "icmp" gives both ICMP versions. Raises ValueError."""
     if word.isdecimal() and int(word) <= 255:
         return (int(word),)
     if word.lower() not in _NAMED:
@@ -111,7 +129,7 @@ def parse_protocol(word: str) -> tuple[int, ...]:
 
 
 def parse_port(word: str) -> int:
-    """A number, or a name of /etc/services. Raises ValueError."""
+    """Parse a port number or a name from /etc/services. Raises ValueError."""
     if word.isdecimal() and int(word) <= 65535:
         return int(word)
     try:
@@ -121,8 +139,10 @@ def parse_port(word: str) -> int:
 
 
 def parse_flow(text: str) -> Wanted:
-    """One or two ends, and maybe a protocol; or a line of conntrack, of an nftables log or of
-    ``tcpdump -n``. Raises ValueError."""
+    """Parse one or two endpoints and an optional protocol into a flow search.
+
+    A line from conntrack, an nftables log or ``tcpdump -n`` is also accepted. Raises ValueError.
+    """
     protocols: tuple[int, ...] = ()
     ends: list[End] = []
     for word in _words(text.lower()):
@@ -136,16 +156,17 @@ def parse_flow(text: str) -> Wanted:
         raise ValueError(f"name one or two addresses, not {len(ends)}")
     if len(ends[0].address) != len(ends[-1].address):
         raise ValueError("one address is IPv4 and the other IPv6")
-    if protocols and protocols[0] in ICMP:  # The id belongs to neither end.
+    if protocols and protocols[0] in ICMP:  # The ICMP id belongs to neither endpoint.
         ids = tuple(end.port for end in ends if end.port is not None)
         return Wanted(protocols, ports=ids, between=tuple(End(end.address) for end in ends))
     return Wanted(protocols, between=tuple(ends))
 
 
 def _words(text: str) -> list[str]:
+    """Extract the protocol, address and port words from a typed flow or a pasted line."""
     if dumped := re.search(r"(\S+) > (\S+?):(?: |$)(icmp)?", text):
         return [word for word in dumped.groups() if word]
-    # Of conntrack's two tuples the first. In a log, an id before the type is that of IP.
+    # Use the first of conntrack's two tuples. In a log, an id before the ICMP type is the IP id.
     if said := dict(reversed(re.findall(r"(\w+)=([^\s,]+)", text))):
         named = [word for word in text.split() if word in _NAMED][:1]
         keys = ("proto", "src", "sport", "spt", "dst", "dport", "dpt")
@@ -155,6 +176,7 @@ def _words(text: str) -> list[str]:
 
 
 def _end(word: str) -> End:
+    """Parse an address with an optional port after ":", "." or "#". Raises ValueError."""
     with suppress(ValueError):
         return End(ip_address(word.strip("[]")).packed)
     for separator in ":.#":
