@@ -1,4 +1,4 @@
-"""hafwctl node: a node as a member: drained, in maintenance, online; leaving and joining."""
+"""hafwctl node: drain a node, put it in maintenance or online, and have it leave or join."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WHY_CHARS_MAX = 100
 
 @click.group()
 def node() -> None:
-    """A node as a member of the cluster: drain it, rest it, bring it back."""
+    """Change a node's state as a member of the cluster."""
 
 
 _wait_for_voters = wait_option(
@@ -38,6 +38,7 @@ _wait_for_voters = wait_option(
 
 
 def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return a decorator that adds NODE, --why, --wait and the scope options to a command."""
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
         for option in (
             wait_option(wait_s, "Wait this long for it to be done; 0: only say what is wanted."),
@@ -63,11 +64,12 @@ def drain(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Hand all groups of NODE over, established flows and all, and keep it the last choice.
+    """Move all groups away from NODE, with their flows, and make it the last choice.
 
-    NODE goes on voting, replicates, and takes a group only if no other synced node is there.
-    Kept through restarts until `hafwctl node online`. Flows that were handed off to it leave it
-    too. Exit 1 if NODE still holds a group or carries a flow after --wait; it goes on trying.
+    NODE still votes and replicates, and takes a group only if no other synced node is available.
+    Flows that were handed off to it move away too. The state survives restarts, until `hafwctl
+    node online`. If NODE still holds a group or carries a flow after --wait, the exit code is 1
+    and the drain continues.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -85,11 +87,11 @@ def maintenance(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Drain NODE; then have it claim no group at all, even if nobody else is left.
+    """Drain NODE, and then keep it from claiming any group, even as the last node.
 
-    Refused, and NODE stays drained, if a group or a handed-off flow cannot leave it within --wait:
-    nothing is ever given up to nobody. NODE goes on voting. Kept through restarts until `hafwctl
-    node online`.
+    If a group or a handed-off flow cannot leave NODE within --wait, the command fails and NODE
+    stays drained, so that no traffic is abandoned. NODE still votes. The state survives restarts,
+    until `hafwctl node online`.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -113,10 +115,10 @@ def maintenance(
 def online(
     name: str | None, why: str, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
-    """NODE may carry groups again; waits until it could: heard, voting and synced.
+    """Allow NODE to carry groups again, and wait until it is reachable, voting and synced.
 
-    Daemons of this node that were only just started are waited for, too. A witness carries none:
-    it is waited for until it votes. No group comes back by itself, unless it has `preempt`.
+    The command also waits for local daemons that have only just started. For a witness it waits
+    until the witness votes. A group moves back automatically only if it has `preempt`.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -140,9 +142,10 @@ def online(
 @click.argument("name", metavar="NODE")
 @scope_options
 def undamp(name: str, node: str | None, config_file: Path | None) -> None:
-    """Prefer NODE again like any other: forget how often it came and went.
+    """Clear the flap damping of NODE, so that it is preferred like any other node.
 
-    `hafwctl status` shows who is damped, and why. All nodes forget it within two seconds.
+    `hafwctl status` shows which nodes are damped, and why. All nodes apply the change within two
+    seconds.
     """
     require_root()
     from cluster.raft.state import ClearLosses
@@ -159,10 +162,10 @@ def undamp(name: str, node: str | None, config_file: Path | None) -> None:
 @_wait_for_voters
 @scope_options
 def join(given: str, wait_s: float, node: str | None, config_file: Path | None) -> None:
-    """Be a member that votes, after `leave` or as a new node of cluster.yaml.
+    """Join the cluster as a voting member, after `leave` or as a new node in cluster.yaml.
 
-    Takes a TOKEN of hafwctl cluster token ("-": from stdin). The node is taken into the voters
-    once it is heard in the set in force for three seconds.
+    TOKEN comes from hafwctl cluster token; "-" reads it from standard input. The node becomes a
+    voter once it has been reachable in the current voter set for three seconds.
     """
     require_root()
     from cluster.raft.state import Join, hash_token
@@ -188,11 +191,11 @@ def join(given: str, wait_s: float, node: str | None, config_file: Path | None) 
 def leave(
     yes: bool, force: bool, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
-    """No longer be assigned anything, nor vote. To come back takes a token.
+    """Leave the cluster: take no groups and stop voting. Joining again requires a token.
 
-    Refused while this node is ACTIVE for a group (move it away first), for the last gateway that
-    is online, and if too few of the other voters are heard. Then the node is taken out of the
-    voters; two nodes without a witness keep theirs.
+    The command is refused while this node is ACTIVE for a group (move the group first), on the
+    last online gateway, and if too few of the other voters are reachable. The node is then removed
+    from the voters, except in a two-node cluster without a witness.
     """
     require_root()
     from cluster.raft.state import Leave
@@ -222,8 +225,10 @@ def leave(
 
 
 def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Member, State]:
-    """Raises RefusedError if there is no such node, or nothing can be changed now, nor within
-    that time."""
+    """Return the named member (by default this node) and the Raft state, for a change.
+
+    Raises RefusedError if there is no such member, or Raft has no leader within `within_s`.
+    """
     from cluster.raft.state import decode_state
     from cluster.raft.state_machine import find_member
     from hafw.node.local.raft import LEADER_S
@@ -244,8 +249,10 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Memb
 
 
 def _own_vote(scope: Scope, name: str, force: bool) -> Member | None:
-    """This node as a member, if it votes, as far as is known; None: it does not. Raises
-    RefusedError if too few would be left."""
+    """Return this node's member record if it is known to vote, or else None.
+
+    Raises RefusedError if too few voters would remain without it.
+    """
     import msgspec
 
     from hafw.cli.voters import check_change, member_of
@@ -262,7 +269,7 @@ def _own_vote(scope: Scope, name: str, force: bool) -> Member | None:
 
 
 def _require(state: State, member: Member, to: Literal["draining", "maintenance"]) -> None:
-    """Before anything is announced. Raises RefusedError, in the words in which Raft would."""
+    """Raise RefusedError if Raft would refuse this change of a member's state."""
     from cluster.raft.state import SetMemberState
     from cluster.raft.state_machine import apply
 
@@ -274,6 +281,7 @@ def _require(state: State, member: Member, to: Literal["draining", "maintenance"
 def _set(
     scope: Scope, member: Member, to: Literal["online", "draining", "maintenance"], why: str
 ) -> None:
+    """Commit a member's new state, with the operator's reason, through Raft."""
     from cluster.raft.state import SetMemberState
 
     if len(why) > WHY_CHARS_MAX:
@@ -283,7 +291,7 @@ def _set(
 
 
 def _say_differences(scope: Scope, member: Member, state: State, held: list[str]) -> None:
-    """Of whoever may get the groups."""
+    """Print how the nodes that may take over the `held` groups differ from this member."""
     from hafw.cli.show.differences import say_differences
     from hafw.cli.status import collect
 
@@ -293,6 +301,7 @@ def _say_differences(scope: Scope, member: Member, state: State, held: list[str]
 
 
 def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -> None:
+    """Print what the member will hand over, and ask for confirmation if it holds a group."""
     holders = _holders(scope)
     held = sorted(group for group, holder in holders.items() if holder == member.name)
     rest = (
@@ -306,6 +315,10 @@ def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -
 
 
 def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> None:
+    """Wait until other nodes hold all groups and the member carries no flow.
+
+    Raises RefusedError or StateError after `wait_s`.
+    """
     deadline = time.monotonic() + wait_s
     while True:
         holders = _holders(scope)
@@ -335,12 +348,12 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
 
 
 def _may_carry(scope: Scope, member: Member) -> bool:
-    """Flows of a group that it does not hold."""
+    """Return True if flows can be handed off to the member, as a candidate of a balanced group."""
     return any(at.is_balanced and member.name in at.order for at in scope.config().groups.values())
 
 
 def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> None:
-    """Until none is handed off to the node, and none will be. Raises RefusedError."""
+    """Wait until no flow is or will be handed off to the node. Raises RefusedError on timeout."""
     from hafw.cli.show.shares import flows_left
     from hafw.cli.status import collect
 
@@ -358,7 +371,7 @@ def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> 
 
 
 def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
-    """What keeps each other candidate from taking the group, as the holder's leased hears it."""
+    """Return why each other candidate cannot take the group, according to the holder's leased."""
     from cluster.raft.state_machine import find_group, find_member
     from hafw.node.keepers.mover import fit_problem
 
@@ -372,6 +385,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
 
 
 def _leased(scope: Scope) -> dict[str, LeasedStatus]:
+    """Return the status of each local leased that answers, by node."""
     from hafw.node.local.client import LocalClient, Unavailable
 
     answers = {name: LocalClient(NodePaths(name)).ask_leased() for name in scope.nodes}
@@ -379,7 +393,7 @@ def _leased(scope: Scope) -> dict[str, LeasedStatus]:
 
 
 def _holders(scope: Scope) -> dict[str, str | None]:
-    """By group: its holder's name, as the leaseds of this machine know; None: nobody does."""
+    """Return each group's holder according to the local leased daemons, or None if unknown."""
     config = scope.config()
     names = {group.index: name for name, group in config.groups.items()}
     found: dict[str, str | None] = {}
@@ -397,8 +411,7 @@ def _holders(scope: Scope) -> dict[str, str | None]:
 
 
 def _not_fit(scope: Scope, member: Member, state: State) -> str:
-    """Why the node could not take over its groups now; empty: it could. Asked of everybody who
-    can be asked here."""
+    """Return why the member could not take over its groups now, or "" if it could."""
     leased = _leased(scope)
     own = leased.pop(member.name, None)
     if member.name in scope.nodes and (own is None or not own.may_vote):
@@ -415,7 +428,7 @@ def _not_fit(scope: Scope, member: Member, state: State) -> str:
             if member.name in group.order and not peer.synced.get(group.index, False):
                 return f"{name} hears: {group.name}: {peer.reasons.get(group.index, 'not synced')}"
     names = {group.index: group.name for group in state.groups if member.name in group.order}
-    for one in own.groups if own else ():  # On a machine of its own nobody else can be asked.
+    for one in own.groups if own else ():  # On a real gateway there is no peer to ask.
         if one.group in names and not one.synced:
             return f"{names[one.group]}: {one.reason or 'not synced'}"
     return ""

@@ -1,4 +1,4 @@
-"""Asking the Raft of a node from the command line. Imported by the commands that need it."""
+"""Query and change the cluster's Raft state from the command line."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ POLL_S = 0.1
 
 
 def ask_raft(scope: Scope, *, within_s: float = 0.0) -> tuple[str, RaftStatus]:
-    """The first node of the scope whose raftd answers; one that is not read-only, if there is
-    one, or comes to be one within that time: of a node that was just started, or beside an
-    election. Raises StateError."""
+    """Return the name and Raft status of a node in the scope, preferably one that can commit.
+
+    Waits up to `within_s` for such a node, as after a start or during an election. Raises
+    StateError if no raftd answers.
+    """
     deadline = time.monotonic() + within_s
     told = False
     while True:
@@ -42,6 +44,9 @@ def ask_raft(scope: Scope, *, within_s: float = 0.0) -> tuple[str, RaftStatus]:
 
 
 def _ask_once(scope: Scope) -> tuple[str, RaftStatus]:
+    """Ask each raftd in the scope once, and return the first writable status, or else the
+    first.
+    """
     from hafw.node.local.client import Unavailable
     from hafw.node.local.raft import RaftClient
 
@@ -59,6 +64,7 @@ def _ask_once(scope: Scope) -> tuple[str, RaftStatus]:
 
 
 def own_node(scope: Scope) -> str:
+    """Return the only node of the scope. Raises StateError if there is not exactly one."""
     if len(scope.nodes) != 1:
         raise StateError(f"there are the nodes {', '.join(scope.nodes)}: name one with --node")
     return scope.nodes[0]
@@ -73,9 +79,10 @@ class ProposalRefusedError(RefusedError):
 
 
 def propose(name: str, command: Command) -> None:
-    """Have the cluster agree, through a change of Raft's leader too.
+    """Commit a command through the named node's raftd, even across a change of leader.
 
-    Raises StateError if raftd cannot be asked, RefusedError if the cluster refuses."""
+    Raises StateError if raftd does not answer, and RefusedError if the cluster refuses.
+    """
     from hafw.node.local.client import Unavailable
     from hafw.node.local.raft import RaftClient
 
@@ -90,5 +97,6 @@ def propose(name: str, command: Command) -> None:
 
 
 def warn(status: RaftStatus) -> None:
+    """Print the alarms of a Raft status to stderr."""
     for alarm in status.alarms:
         click.echo(f"hafwctl: {alarm}", err=True)

@@ -1,4 +1,4 @@
-"""Start hafwd, wait until the cluster is healthy, and try a planned move. Shell."""
+"""The last steps of setup: start hafwd, wait for a healthy cluster, and try a planned move."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from hafw.paths import NodePaths
 
 LOOK_S = 1.0
 TOLD_S = 2.0
-"""What is over sooner is nothing to read."""
+"""A problem is printed only once it has lasted this long."""
 SYNCED_S = 20.0
 POLICY_ERROR_S = 20.0
-"""A policy that fails in the same way for so long will not load by itself."""
+"""A policy that fails in the same way for this long will not load without help."""
 _POLICY_CODES = (status.POLICY_MISSING.code, status.POLICY_LOADING.code)
 _DEFAULTS = Path("/etc/default/hafw")
-"""hafwd.service reads the node's name there."""
+"""The file from which hafwd.service reads the node's name."""
 _BOOTED = Path("/run/systemd/system")
-"""There if systemd runs this machine (sd_booted(3))."""
+"""This directory exists if the machine was booted with systemd (sd_booted(3))."""
 
 
 def start_hafwd(node: str, say: Callable[[str], None]) -> None:
-    """By systemd, if it knows hafwd; else say how. One that runs is left alone."""
+    """Enable and start hafwd with systemd, or else print how to start it, unless it is running."""
     if running_pid(NodePaths(node), "hafwd") is not None:
         return
     if not _BOOTED.is_dir() or _systemctl("cat", "hafwd.service") is not None:
@@ -55,7 +55,7 @@ def start_hafwd(node: str, say: Callable[[str], None]) -> None:
 
 
 def _systemctl(*words: str) -> str | None:
-    """None: done. Else what it said."""
+    """Run systemctl, and return its error message, or None on success."""
     try:
         done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
     except OSError as error:
@@ -64,7 +64,7 @@ def _systemctl(*words: str) -> str | None:
 
 
 def _name_node(node: str) -> None:
-    """The unit takes the host's name, unless this file has another. All else in it stays."""
+    """Set HAFW_NODE in /etc/default/hafw, so that the unit does not use the host name."""
     text = _DEFAULTS.read_text() if _DEFAULTS.exists() else ""
     line = f"HAFW_NODE={node}"
     if line not in text.splitlines():
@@ -73,7 +73,10 @@ def _name_node(node: str) -> None:
 
 
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:
-    """Says what is missing, if it stays so for a while. Raises RefusedError."""
+    """Wait until the cluster has no failure, and print those that persist.
+
+    Raises RefusedError after `within_s`, or earlier if the policy does not load.
+    """
     begun = since = time.monotonic()
     problem, said = "", ""
     while True:
@@ -109,7 +112,7 @@ def _problem(node: str) -> tuple[str, bool]:
 
 
 def say_what_wants_a_look(node: str, say: Callable[[str], None]) -> None:
-    """Such as a route that one gateway has and the other has not. Raises HafwError."""
+    """Print the cluster's remaining warnings, such as a route that one gateway lacks."""
     document = collect(find_scope(node, config_folder() / CLUSTER))
     for row in causes(document["problems"]):
         todo = f" ({row['do']})" if row["do"] else ""
@@ -117,7 +120,7 @@ def say_what_wants_a_look(node: str, say: Callable[[str], None]) -> None:
 
 
 def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
-    """Of the first group, to the gateway that comes next. Raises HafwError."""
+    """Move the first group to the next gateway as a test, and print how long that took."""
     scope = find_scope(node, config_folder() / CLUSTER)
     rows = collect(scope)["groups"]
     holder = next((row["node"] for row in rows if row["role"] == "ACTIVE"), None)
@@ -137,7 +140,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
                 config_file=scope.config_file,
             )  # fmt: skip
             break
-        except RefusedError:  # On a slow machine something may still begin.
+        except RefusedError:  # On a slow machine a daemon may still be starting.
             if time.monotonic() - begun > SYNCED_S:
                 raise
             time.sleep(LOOK_S)
