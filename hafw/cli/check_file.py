@@ -77,7 +77,9 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
         if kind == "policy":
             if cluster_file is not None:
                 return _check_policy_for(file, document, cluster_file)
-            return _check_policy(file, document, *_cluster_beside(file.parent / "cluster.yaml"))
+            return _check_policy(
+                file, document, *_load_optional_cluster(file.parent / "cluster.yaml")
+            )
     except ConfigError as error:
         return CheckReport(error.file, kind, error.problems)
     message = "is neither a cluster nor a policy"
@@ -107,16 +109,16 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
         report.notes.append(note)
     named = policy_file(file, cluster)
     if named.exists():
-        report.also = _named_policy(named, file)
+        report.also = _check_named_policy(named, file)
     else:
         report.notes.append(f"the policy it names, {named}, does not exist here")
     return report
 
 
-def _named_policy(file: Path, cluster_file: Path) -> CheckReport:
+def _check_named_policy(file: Path, cluster_file: Path) -> CheckReport:
     """Check the policy that a cluster.yaml names, and report its problems instead of raising."""
     try:
-        return _check_policy(file, read_document(file), *_cluster_beside(cluster_file))
+        return _check_policy(file, read_document(file), *_load_optional_cluster(cluster_file))
     except ConfigError as error:
         return CheckReport(error.file, "policy", error.problems)
 
@@ -159,7 +161,8 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
     nodes = cluster.voters.members
     if len(nodes) == 1:
         return [
-            "one voter: nobody can take over; add a gateway, and when that has joined a witness"
+            "one voter: no other node can take over; add a gateway and, once it has joined, a "
+            "witness"
         ]
     if cluster.quorum == "two-node":
         return [
@@ -169,7 +172,7 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
     if len(nodes) == 2:
         return [
             "two voters: the loss of either leaves no majority; add a witness (quorum: two-node "
-            "lets one go on alone, and promises less)"
+            "lets one continue alone, with weaker guarantees)"
         ]
     return []
 
@@ -179,18 +182,20 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
     notes = []
     for name, group in cluster.groups.items():
         if len(group.order) == 1:
-            notes.append(f"group {name} has one candidate: nobody can take over")
+            notes.append(f"group {name} has one candidate: no other node can take over")
         if group.weights and not group.is_balanced:
             notes.append(f"group {name}: weights do nothing without balance: syn-owner")
         notes += balance_notes(cluster, name)
-        notes += _strange_vips(cluster, name, group)
+        notes += _off_network_vips(cluster, name, group)
     for name, node in cluster.nodes.items():
         if len(node.links) == 1:
-            notes.append(f"node {name} has one link: its loss silences the node to its peers")
+            notes.append(
+                f"node {name} has one link: if it fails, the node is cut off from its peers"
+            )
     return notes
 
 
-def _strange_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iterator[str]:
+def _off_network_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iterator[str]:
     """Yield notes on a group's VIPs that lie outside the networks of their segment.
 
     Such a VIP is valid, because it may be routed to the segment, but it is usually a typo.
@@ -203,18 +208,18 @@ def _strange_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iter
             for address in node.segments[segment].addresses
         }
         for family in (4, 6):
-            strange = [
+            outside = [
                 vip
                 for vip in vips
                 if vip.version == family and not any(vip in network for network in networks)
             ]
-            if strange:
+            if outside:
                 known = ", ".join(sorted(str(n) for n in networks if n.version == family))
-                is_in = "VIP {} is in" if len(strange) == 1 else "VIPs {} are in"
+                is_in = "VIP {} is in" if len(outside) == 1 else "VIPs {} are in"
                 yield (
-                    f"group {name}: {is_in.format(first_few(strange, 4))} no network of segment "
+                    f"group {name}: {is_in.format(first_few(outside, 4))} no network of segment "
                     f"{segment} ({known or f'it has no IPv{family} network'}): hosts there reach "
-                    f"{'it' if len(strange) == 1 else 'them'} by a route only"
+                    f"{'it' if len(outside) == 1 else 'them'} by a route only"
                 )
 
 
@@ -242,21 +247,21 @@ def _check_policy(
         places = {name: "segment" for node in cluster.nodes.values() for name in node.segments}
         places |= dict.fromkeys(cluster.devices, "device")
         report.notes += [
-            f"{kind} {name} is in no zone: only rules of `any` speak of it"
+            f"{kind} {name} is in no zone: only rules with `any` match it"
             for name, kind in places.items()
             if name not in zoned
         ]
         report.warnings += policy_warnings(policy, cluster)
         if not try_words(document, policy, cluster):
             report.notes.append(
-                "what is in nft's words was not tried: run this as root on a gateway"
+                "the parts in nft syntax were not tested: run this as root on a gateway"
             )
         report.notes += gaps(policy, cluster)
     report.notes += _policy_notes(policy)
     return report
 
 
-def _cluster_beside(file: Path) -> tuple[ClusterConfig | None, list[str]]:
+def _load_optional_cluster(file: Path) -> tuple[ClusterConfig | None, list[str]]:
     """Load a cluster.yaml, or return None and a note if it is missing or invalid."""
     if not file.exists():
         return None, [f"no {file}: segments and VIPs were not checked"]

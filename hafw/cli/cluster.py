@@ -56,8 +56,8 @@ def groups(node: str | None, config_file: Path | None, fmt: str) -> None:
 
 
 @cluster.command()
-@click.option("--group", help="Only this group.")
-@click.option("--last", type=click.IntRange(1), help="Only so many of the newest.")
+@click.option("--group", help="Show only this group.")
+@click.option("--last", type=click.IntRange(1), help="Show only this many of the newest entries.")
 @scope_options
 @format_option
 def history(
@@ -90,7 +90,7 @@ def history(
     default=60,
     show_default=True,
     metavar="MINUTES",
-    help="How long it can be used.",
+    help="How long the token is valid.",
 )
 @scope_options
 def token(minutes: int, node: str | None, config_file: Path | None) -> None:
@@ -105,4 +105,4 @@ def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     asked, _ = ask_raft(find_scope(node, config_file))
     propose(asked, AddToken(hash_token(made), round(now + 60 * minutes), round(now)))
     click.echo(made)
-    click.echo(f"good for one hafwctl node join within {minutes} minutes", err=True)
+    click.echo(f"valid for one hafwctl node join within {minutes} minutes", err=True)

@@ -72,6 +72,7 @@ class _Page:
     """The Markdown reference page of one configuration file, built from its model's JSON
     Schema.
     """
+
     def __init__(self, model: type[BaseModel], file: str, relations: tuple[str, ...]) -> None:
         self._schema = model.model_json_schema(by_alias=True)
         self._file = file
@@ -84,8 +85,7 @@ class _Page:
             f"# {self._file}",
             "",
             "Generated from the models (`python -m hafw.cli.config_reference`); do not edit. "
-            "Unknown "
-            "keys and keys given twice are errors.",
+            "Unknown keys and keys given twice are errors.",
             "",
             *self._section("", self._schema),
             "## Names",
@@ -126,26 +126,26 @@ class _Page:
         for key, raw in schema["properties"].items():
             default = "required" if key in required else self._default(raw)
             meaning = " ".join(raw.get("description", "").split())
-            yield f"| `{key}` | {self._words(raw)} | {default} | {meaning} |"
+            yield f"| `{key}` | {self._describe_type(raw)} | {default} | {meaning} |"
         yield ""
         for key, raw in schema["properties"].items():
             here = f"{path}.{key}" if path else key
-            for inner_path, inner in self._models(here, raw):
+            for inner_path, inner in self._nested_models(here, raw):
                 yield from self._section(inner_path, inner)
 
-    def _models(self, path: str, raw: Schema) -> Iterator[tuple[str, Schema]]:
+    def _nested_models(self, path: str, raw: Schema) -> Iterator[tuple[str, Schema]]:
         """Yield the key path and schema of each model that a key's value can contain."""
         schema = self._resolve(raw)
         if "properties" in schema:
             yield path, schema
         for option in schema.get("anyOf", []):
-            yield from self._models(path, option)
+            yield from self._nested_models(path, option)
         if "items" in schema:
-            yield from self._models(f"{path}[]", schema["items"])
-        for inner in self._mapped(schema):
-            yield from self._models(f"{path}.NAME", inner)
+            yield from self._nested_models(f"{path}[]", schema["items"])
+        for inner in self._value_schemas(schema):
+            yield from self._nested_models(f"{path}.NAME", inner)
 
-    def _mapped(self, schema: Schema) -> Iterator[Schema]:
+    def _value_schemas(self, schema: Schema) -> Iterator[Schema]:
         """Yield the schemas of a mapping's values."""
         yield from schema.get("patternProperties", {}).values()
         inner = schema.get("additionalProperties")
@@ -161,7 +161,7 @@ class _Page:
             return "as below"
         return f"`{json.dumps(default)}`".replace('"', "")
 
-    def _words(self, raw: Schema) -> str:
+    def _describe_type(self, raw: Schema) -> str:
         """Describe in words which values a key accepts, such as "list of: whole number"."""
         schema = self._resolve(raw)
         if "properties" in schema:
@@ -169,7 +169,7 @@ class _Page:
         options = [o for o in schema.get("anyOf", []) if o.get("type") != "null"]
         for option in options:
             if option.get("items") in options:
-                return "one or a list of: " + self._words(option["items"])
+                return "one or a list of: " + self._describe_type(option["items"])
         if words := format_words(schema):
             return words
         if schema.get("format") == "or-true":
@@ -190,13 +190,13 @@ class _Page:
             values = schema.get("enum") or [schema["const"]]
             return " or ".join(f"`{value}`" for value in values)
         if options:
-            return self._words(options[0])
+            return self._describe_type(options[0])
         kind = schema.get("type")
         if kind == "array":
-            return "list of: " + self._words(schema["items"]) + self._size(schema)
+            return "list of: " + self._describe_type(schema["items"]) + self._size(schema)
         if kind == "object":
-            inner = next(iter(self._mapped(schema)), None)
-            return "mapping of names to: " + self._words(inner) if inner else "mapping"
+            inner = next(iter(self._value_schemas(schema)), None)
+            return "mapping of names to: " + self._describe_type(inner) if inner else "mapping"
         if kind == "string" and schema.get("pattern") in PATTERN_NAMES:
             return PATTERN_NAMES[schema["pattern"]]
         scalars = {"integer": "whole number", "number": "number", "boolean": "true or false"}

@@ -33,7 +33,7 @@ def group() -> None:
 @group.command()
 @click.argument("name", metavar="GROUP")
 @click.argument("target", metavar="NODE")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--wait",
     "wait_s",
@@ -70,18 +70,18 @@ def move(
         return
     # Ask the holder if it is on this machine. Any other leased forwards the request to the holder.
     asked = holder if NodePaths(holder).run.is_dir() else scope.nodes[0]
-    _request(scope, asked, api.Move(name, target, wait_s, dry_run=True))
-    click.echo(_what_moves(document, name, holder, target, rows[0]), err=True)
+    _request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
+    click.echo(_describe_move(document, name, holder, target, rows[0]), err=True)
     say_differences(document, holder, [target])
     if not yes:
         click.confirm("Move it?", abort=True, err=True)
-    _request(scope, asked, api.Move(name, target, wait_s))
+    _request_move(scope, asked, api.Move(name, target, wait_s))
 
 
 @group.command("force-active")
 @click.argument("name", metavar="GROUP")
 @click.argument("target", metavar="NODE")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @scope_options
 def force_active(
     name: str, target: str, yes: bool, node: str | None, config_file: Path | None
@@ -98,8 +98,10 @@ def force_active(
 
     scope = find_scope(node, config_file)
     if not NodePaths(target).run.is_dir():
-        raise StateError(f"a group is forced to {target} on {target} itself: run this there")
-    _request(scope, target, api.Move(name, target, 0.0, force=True, dry_run=True))
+        raise StateError(
+            f"a group can be forced to {target} only on {target} itself: run this there"
+        )
+    _request_move(scope, target, api.Move(name, target, 0.0, force=True, dry_run=True))
     click.echo(
         f"group {name} goes to {target} whether or not it is synced: flows of which it has no "
         "replica are lost. Not overridden: a majority must vote for it, so that there are never "
@@ -108,13 +110,13 @@ def force_active(
     )
     if not yes:
         click.confirm("Force it?", abort=True, err=True)
-    _request(scope, target, api.Move(name, target, 0.0, force=True))
+    _request_move(scope, target, api.Move(name, target, 0.0, force=True))
 
 
 @group.command()
 @click.argument("name", metavar="GROUP")
 @click.argument("nodes", metavar="NODE...", nargs=-1)
-@click.option("--reset", is_flag=True, help="cluster.yaml's order again.")
+@click.option("--reset", is_flag=True, help="Restore the order in cluster.yaml.")
 @scope_options
 def order(
     name: str, nodes: tuple[str, ...], reset: bool, node: str | None, config_file: Path | None
@@ -128,7 +130,7 @@ def order(
 
     if reset == bool(nodes):
         raise click.UsageError("name all candidates, or --reset")
-    _agree(node, config_file, SetOrder(name, nodes))
+    _propose(node, config_file, SetOrder(name, nodes))
     what = "that of cluster.yaml" if reset else ", ".join(nodes)
     click.echo(f"the order of group {name} is {what}: hafwctl cluster groups", err=True)
 
@@ -143,7 +145,7 @@ def order(
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long the better node must have been fit without a break.",
+    help="How long the preferred node must have been healthy without interruption.",
 )
 @scope_options
 def preempt(
@@ -155,7 +157,7 @@ def preempt(
     """
     from cluster.raft.state import SetGroup
 
-    _agree(node, config_file, SetGroup(name, wanted == "on", after_s))
+    _propose(node, config_file, SetGroup(name, wanted == "on", after_s))
     delay = f", after {after_s:g} s" if wanted == "on" else ""
     click.echo(f"preempt of group {name} is {wanted}{delay}: hafwctl cluster groups", err=True)
 
@@ -163,7 +165,7 @@ def preempt(
 @group.command()
 @click.argument("name", metavar="GROUP")
 @click.argument("pairs", metavar="[NODE=WEIGHT]...", nargs=-1)
-@click.option("--reset", is_flag=True, help="cluster.yaml's weights again.")
+@click.option("--reset", is_flag=True, help="Restore the weights in cluster.yaml.")
 @scope_options
 @format_option
 def weights(
@@ -202,7 +204,9 @@ def weights(
         state = after
         click.echo(f"the weights of group {name} are agreed; its flows: hafwctl status", err=True)
     elif raft.read_only:
-        click.echo(f"hafwctl: there is no Raft leader: this is what {asked} knew last", err=True)
+        click.echo(
+            f"hafwctl: there is no Raft leader: this is the last state that {asked} knew", err=True
+        )
     wanted = weights_in_force(config, state, name)
     online = {owner: weight for owner, weight in wanted.items() if not not_online(state, owner)}
     rows = [
@@ -217,7 +221,7 @@ def weights(
     ]
     click.echo(render(rows, fmt), nl=False)
     if not any(online.values()):
-        click.echo("no node with a weight is online: the ACTIVE one forwards all", err=True)
+        click.echo("no node with a weight is online: the ACTIVE one forwards all flows", err=True)
 
 
 def _parse_weights(pairs: tuple[str, ...]) -> dict[str, int]:
@@ -248,15 +252,15 @@ def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywh
 
     if not config.groups[name].is_balanced:
         raise RefusedError(
-            f"group {name} is not balanced, its ACTIVE node forwards all: set "
+            f"group {name} is not balanced, its ACTIVE node forwards all flows: set "
             f"groups.{name}.balance to syn-owner in cluster.yaml"
         )
     deadline = time.monotonic() + REPORT_S
     while everywhere:
         document = collect(scope)
-        said = {row["of"]: row.get("balanced", ()) for row in newest_reports(document)}
-        running = {row["peer"] for row in document["peers"] if row["alive"]} | set(said)
-        behind = sorted(peer for peer in running if name not in said.get(peer, ()))
+        reported = {row["of"]: row.get("balanced", ()) for row in newest_reports(document)}
+        running = {row["peer"] for row in document["peers"] if row["alive"]} | set(reported)
+        behind = sorted(peer for peer in running if name not in reported.get(peer, ()))
         if not behind:
             return
         if time.monotonic() >= deadline:
@@ -267,7 +271,7 @@ def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywh
         time.sleep(POLL_S)
 
 
-def _agree(node: str | None, config_file: Path | None, command: Command) -> None:
+def _propose(node: str | None, config_file: Path | None, command: Command) -> None:
     """Commit a command through the Raft of a local node. Raises RefusedError or StateError."""
     require_root()
     from hafw.cli.raft_asking import ask_raft, propose
@@ -291,7 +295,7 @@ def _holder(name: str, rows: list[dict[str, Any]]) -> str:
     return str(candidates[0])
 
 
-def _what_moves(
+def _describe_move(
     document: Document, name: str, holder: str, target: str, row: dict[str, Any]
 ) -> str:
     """Describe a planned move in one line: the group, its VIPs and flows, and both nodes."""
@@ -307,7 +311,7 @@ def _what_moves(
     )
 
 
-def _request(scope: Scope, asked: str, request: api.Move) -> None:
+def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
     """Send a move request to the node `asked`, and print the result.
 
     The request goes to hafwd, or directly to leased if hafwd is down. Raises RefusedError if the
@@ -333,5 +337,5 @@ def _request(scope: Scope, asked: str, request: api.Move) -> None:
     elif result["reason"]:
         after = "nothing was changed"
         if result["released"]:
-            after = "the lease was given up, and somebody claims it by rank"
+            after = "the lease was released, and the best-ranked node will claim it"
         raise RefusedError(f"group {request.group} was not moved: {result['reason']}; {after}")

@@ -54,7 +54,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
     elif fmt == "pretty":
         click.echo(made.text, nl=False)
     if fmt == "pretty":
-        for line in _lines(made.left_out):
+        for line in _left_out_lines(made.left_out):
             click.echo(line, err=True)
     else:
         rows = [
@@ -71,7 +71,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
         click.echo(render(rows, fmt, columns=columns), nl=False)
 
 
-def _lines(left_out: list[LeftOut]) -> list[str]:
+def _left_out_lines(left_out: list[LeftOut]) -> list[str]:
     """Format the settings that were not imported, a line per reason, those with advice first."""
     from hafw.keepalived.names import visible
 
@@ -80,21 +80,21 @@ def _lines(left_out: list[LeftOut]) -> list[str]:
         alike.setdefault((row.why, row.instead), []).append(row)
     lines = []
     for (why, instead), rows in sorted(alike.items(), key=lambda item: not item[0][1]):
-        what = _few(dict.fromkeys(row.what for row in rows))
-        text = f"{_places(rows)}: left out: {what}: {why}"
+        what = _join_first(dict.fromkeys(row.what for row in rows))
+        text = f"{_locations(rows)}: left out: {what}: {why}"
         lines.append(visible(f"{text}; instead: {instead}" if instead else text))
     return lines
 
 
-def _places(rows: list[LeftOut]) -> str:
+def _locations(rows: list[LeftOut]) -> str:
     """Format the files and line numbers of some settings, as in ``gw1.conf:3,9 gw2.conf:3``."""
     lines: dict[str, dict[str, None]] = {}
     for row in rows:
         lines.setdefault(row.file, {}).setdefault(str(row.line))
-    return " ".join(f"{file}:{_few(found, ',')}" for file, found in lines.items())
+    return " ".join(f"{file}:{_join_first(found, ',')}" for file, found in lines.items())
 
 
-def _few(words: Iterable[str], between: str = ", ") -> str:
+def _join_first(words: Iterable[str], between: str = ", ") -> str:
     """Join the first `NAMED_MAX` words, and append how many more there are."""
     found = list(words)
     more = len(found) - NAMED_MAX

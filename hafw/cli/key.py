@@ -22,17 +22,19 @@ def key() -> None:
 
 @key.command()
 @click.option(
-    "--node", required=True, envvar="HAFW_NODE", help="The node whose keys to make (or HAFW_NODE)."
+    "--node", required=True, envvar="HAFW_NODE", help="The node to create keys for (or HAFW_NODE)."
 )
 @click.option(
     "--from",
     "source",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Copy the keys from this folder (another node's, brought over safely).",
+    help="Copy the keys from this directory, a securely transferred copy of another node's.",
 )
-@click.option("--witness", is_flag=True, help="A witness: lease and raft key.")
+@click.option(
+    "--witness", is_flag=True, help="The node is a witness: only the lease key and the raft key."
+)
 @click.option("--force", is_flag=True, help="Replace existing keys.")
-@click.option("--missing", is_flag=True, help="Only those that are not there yet.")
+@click.option("--missing", is_flag=True, help="Add only the keys that do not exist yet.")
 def init(node: str, source: Path | None, witness: bool, force: bool, missing: bool) -> None:
     """Create a node's keys, or copy those of another node.
 
@@ -186,8 +188,8 @@ _WITHOUT = click.option(
     "--without",
     multiple=True,
     metavar="PEER",
-    help="Leave a gateway that was not heard for 3 s behind: it will be refused until it has the "
-    "new key. Refused while it is heard.",
+    help="Continue without this gateway, which must have been unreachable for 3 s. Its messages "
+    "are refused until it has the new key.",
 )
 
 
@@ -198,10 +200,10 @@ def begin(node: str) -> None:
 
     This is refused while another gateway reports a rotation in progress.
     """
-    _say(node, _step(node, "begin"))
+    _print_keys(node, _rotate_step(node, "begin"))
     click.echo(
-        f"Next, on every other gateway: bring the folder of {node}'s keys there over a channel "
-        "you trust, and\n  hafwctl key rotate accept --node PEER --from COPY\nthen on every "
+        f"Next, on every other gateway: copy the directory of {node}'s keys there over a trusted "
+        "channel, and run\n  hafwctl key rotate accept --node PEER --from COPY\nthen on every "
         "gateway\n  hafwctl key rotate switch --node NODE",
         err=True,
     )
@@ -214,17 +216,17 @@ def begin(node: str) -> None:
     "source",
     required=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="A copy of the key folder of a gateway that has the new key.",
+    help="A copy of the key directory of a gateway that has the new key.",
 )
 def accept(node: str, source: Path) -> None:
     """Import the new key from another gateway's key directory, without encrypting with it yet.
 
     This also brings back a gateway that was down while the others finished a rotation.
     """
-    ring = _step(node, "accept", source=source)
-    _say(node, ring)
+    ring = _rotate_step(node, "accept", source=source)
+    _print_keys(node, ring)
     if ring.other is not None:
-        _next("once every gateway has it, on each", "switch")
+        _print_next_step("once every gateway has it, on each", "switch")
 
 
 @rotate.command()
@@ -232,8 +234,8 @@ def accept(node: str, source: Path) -> None:
 @_WITHOUT
 def switch(node: str, without: tuple[str, ...]) -> None:
     """Start encrypting with the new key. Every other gateway must already accept it."""
-    _say(node, _step(node, "switch", without=without))
-    _next("once every gateway has switched, on each", "finish")
+    _print_keys(node, _rotate_step(node, "switch", without=without))
+    _print_next_step("once every gateway has switched, on each", "finish")
 
 
 @rotate.command()
@@ -241,7 +243,7 @@ def switch(node: str, without: tuple[str, ...]) -> None:
 @_WITHOUT
 def finish(node: str, without: tuple[str, ...]) -> None:
     """Drop the old key. Every other gateway must already encrypt with the new one."""
-    _say(node, _step(node, "finish", without=without))
+    _print_keys(node, _rotate_step(node, "finish", without=without))
 
 
 @rotate.command()
@@ -249,13 +251,13 @@ def finish(node: str, without: tuple[str, ...]) -> None:
 @_WITHOUT
 def abort(node: str, without: tuple[str, ...]) -> None:
     """Undo one step of a rotation: from switched to accepted, or from accepted to rest."""
-    ring = _step(node, "abort", without=without)
-    _say(node, ring)
+    ring = _rotate_step(node, "abort", without=without)
+    _print_keys(node, ring)
     if ring.other is not None:
-        _next("once no gateway seals with the new key, on each", "abort")
+        _print_next_step("once no gateway seals with the new key, on each", "abort")
 
 
-def _step(
+def _rotate_step(
     node: str,
     step: Literal["begin", "accept", "switch", "finish", "abort"],
     source: Path | None = None,
@@ -272,7 +274,7 @@ def _step(
     return do(paths, step, source=source, without=without)
 
 
-def _say(node: str, ring: Keyring) -> None:
+def _print_keys(node: str, ring: Keyring) -> None:
     """Print which keys the node decrypts and encrypts with."""
     from hafw.keyring import show_keys
 
@@ -281,7 +283,7 @@ def _say(node: str, ring: Keyring) -> None:
     click.echo(f"{node} opens with key{plural} {opens}, seals with {ring.seals}")
 
 
-def _next(when: str, step: str) -> None:
+def _print_next_step(when: str, step: str) -> None:
     """Print the command for the next rotation step to stderr. Call this after printing the
     result.
     """

@@ -24,40 +24,46 @@ EXIT_UNKNOWN = 3
 
 _COMMANDS: dict[str, tuple[str, str]] = {
     # Each entry is the command's name: ("module:object", its line in --help).
-    "setup": ("hafw.cli.setup.command:setup", "Make a cluster of this machine and others."),
-    "status": ("hafw.cli.status:status", "Is the cluster well, what is wrong, what to type."),
-    "top": ("hafw.cli.live.commands:top", "The cluster live: rates, the busiest hosts and flows."),
-    "watch": ("hafw.cli.live.commands:watch", "Events as they happen: moves, links, problems."),
-    "metrics": ("hafw.cli.live.commands:metrics", "For Prometheus: figures, alerts, a dashboard."),
+    "setup": ("hafw.cli.setup.command:setup", "Create a cluster from this machine and others."),
+    "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
+    "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
+    "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
+    "metrics": (
+        "hafw.cli.live.commands:metrics",
+        "Print Prometheus metrics, alerts or a dashboard.",
+    ),
     "flows": (
         "hafw.cli.traffic.flows:flows",
-        "The cluster's flows, and which gateway forwards each.",
+        "List flows and the gateway that forwards each.",
     ),
     "explain": (
         "hafw.cli.traffic.flows:explain",
-        "One flow: whose, why, since when, who has replicas.",
+        "Show one flow's owner, the reason, and its replicas.",
     ),
     "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, count, watch and end flows."),
-    "trace": ("hafw.cli.traffic.trace:trace", "Would this packet pass, and why."),
+    "trace": ("hafw.cli.traffic.trace:trace", "Show whether a packet would pass, and why."),
     "doctor": (
         "hafw.cli.doctor.command:doctor",
-        "What is set wrongly on this machine, what to type.",
+        "Check this machine's settings and suggest fixes.",
     ),
-    "timers": ("hafw.cli.timers:timers", "How long a fault lasts at worst, and why."),
-    "group": ("hafw.cli.group:group", "Virtual gateways: move, force, order, preempt, weights."),
-    "cluster": ("hafw.cli.cluster:cluster", "Members, history of moves, join tokens."),
-    "node": ("hafw.cli.node:node", "A node as a member: drain, maintenance, online, leave, join."),
-    "policy": ("hafw.cli.policy:policy", "The policy: check, diff, apply, confirm, import."),
-    "set": ("hafw.cli.policy.sets:set_", "Address lists that change at run time."),
-    "check": ("hafw.cli.check:check", "Check a cluster.yaml (and its policy) without loading."),
+    "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
+    "group": ("hafw.cli.group:group", "Manage groups: move, force, order, preempt, weights."),
+    "cluster": ("hafw.cli.cluster:cluster", "Show members, voters and moves; create join tokens."),
+    "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, leave, join."),
+    "policy": (
+        "hafw.cli.policy:policy",
+        "Manage the policy: check, diff, apply, confirm, import.",
+    ),
+    "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
+    "check": ("hafw.cli.check:check", "Validate a cluster.yaml or a policy without loading it."),
     "import": (
         "hafw.cli.importing:import_",
-        "Turn keepalived.conf and conntrackd.conf into a cluster.yaml.",
+        "Convert keepalived.conf and conntrackd.conf to a cluster.yaml.",
     ),
-    "sync": ("hafw.cli.sync:sync", "Replication: how it is, compare it now, fetch it anew."),
-    "key": ("hafw.cli.key:key", "The keys of a node: make, copy, show, rotate."),
-    "lab": ("hafw.cli.lab:lab", "A whole cluster in network namespaces of this machine."),
-    "drill": ("hafw.cli.drill:drill", "Faults on purpose in the lab, measured."),
+    "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),
+    "key": ("hafw.cli.key:key", "Create, copy, show and rotate a node's keys."),
+    "lab": ("hafw.cli.lab:lab", "Run a test cluster in network namespaces."),
+    "drill": ("hafw.cli.drill:drill", "Inject faults in the lab and measure their effect."),
 }
 
 
@@ -105,7 +111,7 @@ def cli() -> None:
     """
 
 
-def _in_words(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     """Return a one-line message for an OS error, with the file name and a hint if root is
     needed.
     """
@@ -136,14 +142,14 @@ def main(argv: list[str] | None = None) -> NoReturn:
         sys.exit(EXIT_REFUSED)
     except OSError as error:  # Not a bug in the code, so a traceback would not help.
         if not isinstance(error, BrokenPipeError):  # The reader (head, less) has exited.
-            click.echo(f"hafwctl: error: {_in_words(error)}", err=True)
-        _forget_output()
+            click.echo(f"hafwctl: error: {_describe_os_error(error)}", err=True)
+        _discard_output()
         sys.exit(EXIT_REFUSED)
     # Without standalone mode click returns the code of ctx.exit(); a command returns None.
     sys.exit(result if isinstance(result, int) else 0)
 
 
-def _forget_output() -> None:
+def _discard_output() -> None:
     """Redirect stdout to /dev/null, so that the flush at exit cannot fail with a traceback."""
     with suppress(OSError, ValueError, AttributeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

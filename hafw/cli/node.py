@@ -33,20 +33,21 @@ def node() -> None:
 
 
 _wait_for_voters = wait_option(
-    20.0, "Wait this long for the voter set to follow; 0: only say what is wanted."
+    20.0, "Wait this long for the voter set to change. 0 only requests the change."
 )
 
 
 def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that adds NODE, --why, --wait and the scope options to a command."""
+
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
         for option in (
-            wait_option(wait_s, "Wait this long for it to be done; 0: only say what is wanted."),
+            wait_option(wait_s, "Wait this long for the change to complete. 0 only requests it."),
             click.option(
                 "--why",
                 default="",
                 metavar="TEXT",
-                help="Kept beside the state, and as the reason of the moves.",
+                help="A reason, recorded with the node's state and with the moves.",
             ),
             click.argument("name", metavar="NODE", required=False),
             scope_options,
@@ -58,7 +59,7 @@ def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., An
 
 
 @node.command()
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_arguments(60.0)
 def drain(
     name: str | None, yes: bool, why: str, wait_s: float,
@@ -74,14 +75,14 @@ def drain(
     require_root()
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
-    _require(state, member, "draining")
+    _require_transition(state, member, "draining")
     _confirm(scope, member, state, yes, "is being drained: it hands over")
-    _set(scope, member, "draining", why)
+    _set_state(scope, member, "draining", why)
     _wait_drained(scope, member, state, wait_s)
 
 
 @node.command()
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_arguments(60.0)
 def maintenance(
     name: str | None, yes: bool, why: str, wait_s: float,
@@ -96,17 +97,17 @@ def maintenance(
     require_root()
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
-    _require(state, member, "maintenance")
+    _require_transition(state, member, "maintenance")
     _confirm(scope, member, state, yes, "goes into maintenance: it hands over")
-    _set(scope, member, "draining", why)
+    _set_state(scope, member, "draining", why)
     _wait_drained(scope, member, state, wait_s)
     try:
-        _set(scope, member, "maintenance", why)
+        _set_state(scope, member, "maintenance", why)
     except (RefusedError, StateError) as error:
         words = error.reason if isinstance(error, ProposalRefusedError) else str(error)
         back = f"hafwctl node online {member.name}"
         kind = StateError if isinstance(error, StateError) else RefusedError
-        raise kind(f"{words}; {member.name} stays drained, until: {back}") from None
+        raise kind(f"{words}; {member.name} stays drained until you run: {back}") from None
     click.echo(f"{member.name} is in maintenance: it claims nothing", err=True)
 
 
@@ -124,11 +125,11 @@ def online(
     scope = find_scope(node, config_file)
     deadline = time.monotonic() + wait_s
     member, state = _member(scope, name, wait_s)
-    _set(scope, member, "online", why)
+    _set_state(scope, member, "online", why)
     if not wait_s:
         click.echo(f"{member.name} is online", err=True)
         return
-    while missing := _not_fit(scope, member, state):
+    while missing := _why_not_ready(scope, member, state):
         if time.monotonic() > deadline:
             raise RefusedError(
                 f"{member.name} is online, but after {wait_s:g} s not ready: {missing}"
@@ -154,7 +155,7 @@ def undamp(name: str, node: str | None, config_file: Path | None) -> None:
     member, _ = _member(scope, name)
     asked, _ = ask_raft(scope)
     propose(asked, ClearLosses(member.name))
-    click.echo(f"what damps {member.name} is forgotten", err=True)
+    click.echo(f"the flap damping of {member.name} is cleared", err=True)
 
 
 @node.command()
@@ -178,14 +179,16 @@ def join(given: str, wait_s: float, node: str | None, config_file: Path | None) 
     propose(name, Join(name, hash_token(text), round(time.time())))
     click.echo(f"{name} is a member of the cluster, online", err=True)
     if isinstance(LocalClient(NodePaths(name)).ask_leased(), Unavailable):
-        click.echo("its leased does not answer: it votes once that is heard", err=True)
+        click.echo("its leased does not answer: the node votes once leased is reachable", err=True)
     elif wait_s and scope.config().quorum != "two-node":
         wait_for_change(scope, member_of(scope, name), add=True, wait_s=wait_s)
 
 
 @node.command()
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--force", is_flag=True, help="Even if too few of the other voters are heard.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--force", is_flag=True, help="Leave even if too few of the other voters are reachable."
+)
 @_wait_for_voters
 @scope_options
 def leave(
@@ -209,8 +212,8 @@ def leave(
             f"{name} is ACTIVE: move its groups away first, with hafwctl group move; "
             "nothing was changed"
         )
-    voting = None if scope.config().quorum == "two-node" else _own_vote(scope, name, force)
-    click.echo(f"{name} leaves the cluster; it comes back by a token alone", err=True)
+    voting = None if scope.config().quorum == "two-node" else _own_voter(scope, name, force)
+    click.echo(f"{name} leaves the cluster; joining again requires a token", err=True)
     if not yes:
         click.confirm("Leave?", abort=True, err=True)
     propose(name, Leave(name, votes=scope.config().quorum == "two-node", forced=force))
@@ -242,13 +245,13 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Memb
         raise RefusedError(f"there is no member {wanted}; members are {known}")
     if status.read_only:
         raise RefusedError(
-            f"the state of {wanted} cannot be changed now: there is no Raft leader, which takes "
-            "a majority of the members; nothing was changed"
+            f"the state of {wanted} cannot be changed now: there is no Raft leader, which "
+            "requires a majority of the members; nothing was changed"
         )
     return member, state
 
 
-def _own_vote(scope: Scope, name: str, force: bool) -> Member | None:
+def _own_voter(scope: Scope, name: str, force: bool) -> Member | None:
     """Return this node's member record if it is known to vote, or else None.
 
     Raises RefusedError if too few voters would remain without it.
@@ -268,7 +271,9 @@ def _own_vote(scope: Scope, name: str, force: bool) -> Member | None:
     return member
 
 
-def _require(state: State, member: Member, to: Literal["draining", "maintenance"]) -> None:
+def _require_transition(
+    state: State, member: Member, to: Literal["draining", "maintenance"]
+) -> None:
     """Raise RefusedError if Raft would refuse this change of a member's state."""
     from cluster.raft.state import SetMemberState
     from cluster.raft.state_machine import apply
@@ -278,7 +283,7 @@ def _require(state: State, member: Member, to: Literal["draining", "maintenance"
         raise RefusedError(f"{refusal}; nothing was changed")
 
 
-def _set(
+def _set_state(
     scope: Scope, member: Member, to: Literal["online", "draining", "maintenance"], why: str
 ) -> None:
     """Commit a member's new state, with the operator's reason, through Raft."""
@@ -290,14 +295,14 @@ def _set(
     propose(asked, SetMemberState(member.name, to, why, round(time.time())))
 
 
-def _say_differences(scope: Scope, member: Member, state: State, held: list[str]) -> None:
+def _print_differences(scope: Scope, member: Member, state: State, held: list[str]) -> None:
     """Print how the nodes that may take over the `held` groups differ from this member."""
     from hafw.cli.show.differences import say_differences
     from hafw.cli.status import collect
 
-    heirs = {name for group in state.groups if group.name in held for name in group.ranked}
+    successors = {name for group in state.groups if group.name in held for name in group.ranked}
     with suppress(HafwError):  # A drain needs no status.
-        say_differences(collect(scope), member.name, sorted(heirs - {member.name}))
+        say_differences(collect(scope), member.name, sorted(successors - {member.name}))
 
 
 def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -> None:
@@ -309,9 +314,9 @@ def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -
     )
     click.echo(f"{member.name} {what} {', '.join(held) or rest}", err=True)
     if held:
-        _say_differences(scope, member, state, held)
+        _print_differences(scope, member, state, held)
     if not yes and held:
-        click.confirm("Go on?", abort=True, err=True)
+        click.confirm("Continue?", abort=True, err=True)
 
 
 def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> None:
@@ -341,10 +346,12 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
             if group.name in held
         )
         raise RefusedError(
-            f"{member.name} is to be drained and still holds {', '.join(held)} after {wait_s:g} s "
-            f"({reasons}); it goes on trying, until: hafwctl node online {member.name}"
+            f"{member.name} is to be drained and still holds {', '.join(held)} after {wait_s:g} "
+            f"s ({reasons}); the drain continues until you run: hafwctl node online {member.name}"
         )
-    raise StateError(f"who holds {', '.join(lost) or 'the groups'} is not known: hafwctl status")
+    raise StateError(
+        f"the holder of {', '.join(lost) or 'the groups'} is not known: see hafwctl status"
+    )
 
 
 def _may_carry(scope: Scope, member: Member) -> bool:
@@ -357,16 +364,16 @@ def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> 
     from hafw.cli.show.shares import flows_left
     from hafw.cli.status import collect
 
-    say_at = 0.0
+    print_at = 0.0
     while left := flows_left(collect(scope), name):
         if time.monotonic() >= deadline:
             raise RefusedError(
-                f"{name} is to be drained and holds no group, but after {wait_s:g} s {left}; it "
-                f"goes on trying, until: hafwctl node online {name}"
+                f"{name} is to be drained and holds no group, but after {wait_s:g} s {left}; the "
+                f"drain continues until you run: hafwctl node online {name}"
             )
-        if time.monotonic() >= say_at:
+        if time.monotonic() >= print_at:
             click.echo(f"waiting for {name}: {left}", err=True)
-            say_at = time.monotonic() + SAY_EACH_S
+            print_at = time.monotonic() + SAY_EACH_S
         time.sleep(FLOWS_POLL_S)
 
 
@@ -376,7 +383,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
     from hafw.node.keepers.mover import fit_problem
 
     found = find_group(state, group)
-    leased = _leased(scope).get(node)
+    leased = _leased_statuses(scope).get(node)
     if found is None or leased is None:
         return [f"leased of {node} cannot be asked here"]
     members = [find_member(state, name) for name in found.ranked if name != node]
@@ -384,7 +391,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
     return [problem for problem in problems if problem] or ["no move was tried yet"]
 
 
-def _leased(scope: Scope) -> dict[str, LeasedStatus]:
+def _leased_statuses(scope: Scope) -> dict[str, LeasedStatus]:
     """Return the status of each local leased that answers, by node."""
     from hafw.node.local.client import LocalClient, Unavailable
 
@@ -398,7 +405,7 @@ def _holders(scope: Scope) -> dict[str, str | None]:
     names = {group.index: name for name, group in config.groups.items()}
     found: dict[str, str | None] = {}
     newest: dict[str, int] = {}
-    for leased in _leased(scope).values():
+    for leased in _leased_statuses(scope).values():
         for group in leased.groups:
             name = names.get(group.group)
             if name is None:
@@ -410,9 +417,9 @@ def _holders(scope: Scope) -> dict[str, str | None]:
     return found
 
 
-def _not_fit(scope: Scope, member: Member, state: State) -> str:
+def _why_not_ready(scope: Scope, member: Member, state: State) -> str:
     """Return why the member could not take over its groups now, or "" if it could."""
-    leased = _leased(scope)
+    leased = _leased_statuses(scope)
     own = leased.pop(member.name, None)
     if member.name in scope.nodes and (own is None or not own.may_vote):
         return "its leased does not vote yet" if own else "its leased does not answer"
@@ -421,12 +428,14 @@ def _not_fit(scope: Scope, member: Member, state: State) -> str:
     for name, status in sorted(leased.items()):
         peer = next((peer for peer in status.peers if peer.node_id == member.id), None)
         if peer is None or not peer.alive:
-            return f"{name} does not hear it"
+            return f"{name} cannot reach it"
         if member.role == "witness" and not peer.votes:
-            return f"{name} hears that it does not vote"
+            return f"{name} reports that it does not vote"
         for group in state.groups:
             if member.name in group.order and not peer.synced.get(group.index, False):
-                return f"{name} hears: {group.name}: {peer.reasons.get(group.index, 'not synced')}"
+                return (
+                    f"{name} reports: {group.name}: {peer.reasons.get(group.index, 'not synced')}"
+                )
     names = {group.index: group.name for group in state.groups if member.name in group.order}
     for one in own.groups if own else ():  # On a real gateway there is no peer to ask.
         if one.group in names and not one.synced:

@@ -26,7 +26,7 @@ def ask_raft(scope: Scope, *, within_s: float = 0.0) -> tuple[str, RaftStatus]:
     StateError if no raftd answers.
     """
     deadline = time.monotonic() + within_s
-    told = False
+    announced = False
     while True:
         late = time.monotonic() >= deadline
         try:
@@ -34,9 +34,9 @@ def ask_raft(scope: Scope, *, within_s: float = 0.0) -> tuple[str, RaftStatus]:
         except StateError as error:
             if late:
                 raise
-            if not told:
+            if not announced:
                 click.echo(f"{error}; waiting for it", err=True)
-            told = True
+            announced = True
         else:
             if late or not status.read_only:
                 return name, status
@@ -88,12 +88,12 @@ def propose(name: str, command: Command) -> None:
 
     answer = RaftClient(NodePaths(name)).agree(command)
     if isinstance(answer, Unavailable):
-        doubt = "" if answer.state == "down" else "; whether it is done is not known"
+        doubt = "" if answer.state == "down" else "; the outcome is unknown"
         raise StateError(answer.reason + doubt)
     if not answer.ok and answer.known:
         raise ProposalRefusedError(answer.reason)
     if not answer.ok:
-        raise RefusedError(f"{answer.reason}; whether it is done is not known")
+        raise RefusedError(f"{answer.reason}; the outcome is unknown")
 
 
 def warn(status: RaftStatus) -> None:

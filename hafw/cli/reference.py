@@ -21,10 +21,10 @@ HEAD = """\
 
 Generated from the commands (`python -m hafw.cli.reference`); do not edit. In a checkout the
 command is `.venv/bin/hafwctl`. `--config` can be given as HAFW_CONFIG in the environment. Results
-go to standard output, words to standard error. Exit codes: 0 fine, 1 refused or unhealthy, 2 wrong
-usage.
+go to standard output, messages to standard error. Exit codes: 0 success, 1 refused or unhealthy,
+2 usage error.
 
-Many commands take these options, and then name them in their last line; all take `--help`:
+Many commands share these options, and list them in their last line. All take `--help`:
 """
 COMMON_TO = 10
 """An identical option that more commands than this share is explained only once."""
@@ -40,10 +40,10 @@ def commands(width: int = WIDTH) -> Iterator[tuple[str, click.Command, click.Con
         max_content_width=width,
         **cli.context_settings,
     )
-    yield from _below(cli, top)
+    yield from _subcommands(cli, top)
 
 
-def _below(
+def _subcommands(
     group: click.Group, ctx: click.Context
 ) -> Iterator[tuple[str, click.Command, click.Context]]:
     """Yield the runnable commands under a click group, recursively."""
@@ -55,11 +55,12 @@ def _below(
         if not group_alone:
             yield inner.command_path, command, inner
         if isinstance(command, click.Group):
-            yield from _below(command, inner)
+            yield from _subcommands(command, inner)
 
 
 class Texts(NamedTuple):
     """The help texts of all commands, as the reference page and the man page print them."""
+
     common: str
     """The help of the options that many commands share."""
     commands: list[tuple[str, str, str]]

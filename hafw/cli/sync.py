@@ -79,13 +79,13 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 
 @sync.command()
 @click.argument("target", metavar="NODE")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--config",
     "config_file",
     envvar="HAFW_CONFIG",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="cluster.yaml, if the node's daemon cannot be asked for it.",
+    help="The cluster.yaml to use instead of the one that hafwd was started with.",
 )
 def resync(target: str, yes: bool, config_file: Path | None) -> None:
     """Make NODE fetch all flows of the groups that other nodes hold, and wait for it.
@@ -100,7 +100,7 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
     scope = find_scope(target, config_file)
     if target not in _gateways(scope):
         raise _no_gateway(Scope([target], scope.config_file))
-    before = _done(scope, target)
+    before = _snapshot_count(scope, target)
     click.echo(
         f"{target} fetches all flows of the groups that others hold, and is unsynced until then",
         err=True,
@@ -112,7 +112,7 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
         click.echo(f"group {group} is not fetched: {why}", err=True)
     if not result["groups"]:
         raise RefusedError(f"{target} follows no group now; nothing was changed")
-    _wait(scope, target, result["groups"], before)
+    _wait_for_snapshots(scope, target, result["groups"], before)
 
 
 def _gateways(scope: Scope) -> list[str]:
@@ -132,7 +132,7 @@ def _gateways(scope: Scope) -> list[str]:
 
 def _no_gateway(scope: Scope) -> RefusedError:
     """Build the error for a scope that contains no gateway."""
-    return RefusedError(f"{', '.join(scope.nodes)} is no gateway: it holds no flows")
+    return RefusedError(f"{', '.join(scope.nodes)} is not a gateway: it holds no flows")
 
 
 def _verify(scope: Scope, node: str) -> Rows:
@@ -144,7 +144,7 @@ def _verify(scope: Scope, node: str) -> Rows:
     from hafw.node.status.sync_rows import unverified, verified
 
     try:
-        result = _ask(scope, node, api.SyncVerify(), VERIFY_S)
+        result = _ask_syncd(scope, node, api.SyncVerify(), VERIFY_S)
     except HafwError as error:
         return [unverified(node, str(error))]
     return verified(node, result["groups"])
@@ -155,10 +155,10 @@ def _resync(scope: Scope, node: str) -> dict[str, Any]:
     from hafw.node.local import api
     from hafw.node.local.client import HAFWD_S
 
-    return _ask(scope, node, api.SyncResync(), HAFWD_S)
+    return _ask_syncd(scope, node, api.SyncResync(), HAFWD_S)
 
 
-def _ask(
+def _ask_syncd(
     scope: Scope, node: str, request: SyncVerify | SyncResync, timeout_s: float
 ) -> dict[str, Any]:
     """Send a request to syncd through hafwd, or directly if hafwd is down. Raises HafwError."""
@@ -184,7 +184,7 @@ def _ask(
     return resynced(scope.config(), answer)
 
 
-def _counted(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
+def _snapshot_state(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
     """Return a node's count of completed snapshots, and by group the reason for being unsynced."""
     from hafw.cli.status import collect
 
@@ -195,20 +195,20 @@ def _counted(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
     return count, {row["group"]: row["reason"] for row in document["sync"]}
 
 
-def _done(scope: Scope, node: str) -> int:
+def _snapshot_count(scope: Scope, node: str) -> int:
     """Return how many full snapshots the node has fetched since syncd started."""
-    return _counted(scope, node)[0]
+    return _snapshot_state(scope, node)[0]
 
 
-def _wait(scope: Scope, node: str, groups: list[str], before: int) -> None:
+def _wait_for_snapshots(scope: Scope, node: str, groups: list[str], before: int) -> None:
     """Wait until the node has fetched a new snapshot of each group and is synced.
 
     `before` is the snapshot count before the request. Raises StateError after a timeout.
     """
     began = time.monotonic()
     while True:
-        count, reasons = _counted(scope, node)
-        waiting = {group: reasons.get(group, "syncd is silent") for group in groups}
+        count, reasons = _snapshot_state(scope, node)
+        waiting = {group: reasons.get(group, "syncd does not answer") for group in groups}
         waiting = {group: reason for group, reason in waiting.items() if reason}
         if not waiting and count >= before + len(groups):
             took_s = time.monotonic() - began

@@ -28,7 +28,7 @@ Document = dict[str, Any]
 @click.option(
     "--rtt-ms",
     type=click.FloatRange(0, 1000),
-    help="Reckon with this round trip instead of the measured ones (of a FILE: of 1 ms).",
+    help="Assume this round-trip time instead of the measured ones (or of 1 ms, with FILE).",
 )
 @format_option
 @click.pass_context
@@ -112,7 +112,7 @@ def timers_document(
         "round_trips": _round_trips(status),
         "voters_from": votes.source,
         "voters": [{"voter": name, "votes": name in votes.voting} for name in votes.members],
-        "worst_cases": [_fault(fault) for fault in worst_cases(config, measured, votes)],
+        "worst_cases": [_fault_row(fault) for fault in worst_cases(config, measured, votes)],
     }  # fmt: skip
 
 
@@ -130,7 +130,7 @@ def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
             {
                 "profile": name, "in_force": name == own, "heartbeat_ms": lease.heartbeat_ms,
                 "lease_ms": lease.lease_ms, "needs_ms": _rounded(need_ms),
-                "fits": need_ms <= lease.lease_ms, "power_cut_ms": _fault(power_cut)["worst_ms"],
+                "fits": need_ms <= lease.lease_ms, "power_cut_ms": _fault_row(power_cut)["worst_ms"],
             }
         )  # fmt: skip
     return rows
@@ -147,7 +147,7 @@ def _round_trips(status: Document) -> Rows:
     ]
 
 
-def _fault(fault: Fault) -> dict[str, Any]:
+def _fault_row(fault: Fault) -> dict[str, Any]:
     """Return the JSON row of one fault, with its outage times and the terms of their sum."""
     return {
         "fault": fault.fault,
@@ -164,8 +164,8 @@ def _pretty(document: Document) -> str:
     parts = [
         f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
         f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
-        f"{_ms(document['round_trip_ms'])} ({document['round_trip_source']}), loop delay "
-        f"{_ms(document['loop_ms'])}\n"
+        f"{_format_ms(document['round_trip_ms'])} ({document['round_trip_source']}), loop delay "
+        f"{_format_ms(document['loop_ms'])}\n"
         f"voters ({document['voters_from']}): {_voters(document['voters'])}\n",
         render(document["relations"], "pretty", title="relations"),
         render(document["profiles"], "pretty", title="profiles"),
@@ -177,10 +177,12 @@ def _pretty(document: Document) -> str:
         if row["until"]:
             lines.append(f"{'no end':>9}  {row['fault']}\n{'':11}until {row['until']}\n")
             continue
-        lines.append(f"{_ms(row['worst_ms']):>9}  {row['fault']}\n")
+        lines.append(f"{_format_ms(row['worst_ms']):>9}  {row['fault']}\n")
         for place, term in enumerate(row["sum"]):
-            lines.append(f"{'':11}{'+' if place else '='} {_ms(term['ms'])}  {term['why']}\n")
-        at_best = f"at best {_ms(row['least_ms'])}; " if row["sum"] else ""
+            lines.append(
+                f"{'':11}{'+' if place else '='} {_format_ms(term['ms'])}  {term['why']}\n"
+            )
+        at_best = f"at best {_format_ms(row['least_ms'])}; " if row["sum"] else ""
         lines.append(f"{'':11}({at_best}{row['note']})\n")
     parts.append("".join(lines))
     return "\n".join(parts)
@@ -191,7 +193,7 @@ def _voters(rows: Rows) -> str:
     return ", ".join(f"{row['voter']}{'' if row['votes'] else ' (does not vote)'}" for row in rows)
 
 
-def _ms(milliseconds: float) -> str:
+def _format_ms(milliseconds: float) -> str:
     """Format milliseconds as a duration with a suitable unit."""
     return format_duration_s(milliseconds / 1e3)
 

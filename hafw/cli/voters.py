@@ -25,17 +25,19 @@ WAIT_S = 20.0
 
 
 @click.command()
-@click.option("--add", metavar="NODE", help="Let NODE, a member, vote from now on.")
+@click.option("--add", metavar="NODE", help="Make the member NODE a voter.")
 @click.option(
     "--remove",
     metavar="NODE",
-    help="Let NODE vote no longer; it stays a member. Of a voter that is not in cluster.yaml: its "
-    "id, or node and its id, as shown.",
+    help="Remove NODE from the voters; it stays a member. Name a voter that is not in "
+    "cluster.yaml by its id, as in 3 or node3.",
 )
 @click.option(
-    "--force", is_flag=True, help="Even if too few of the new voters are heard, or one is left."
+    "--force",
+    is_flag=True,
+    help="Proceed even if too few of the new voters are reachable, or only one is left.",
 )
-@wait_option(WAIT_S, "Wait this long for a change to be in force; 0: only say what is wanted.")
+@wait_option(WAIT_S, "Wait this long for a change to be in force. 0 only requests it.")
 @scope_options
 @format_option
 def voters(
@@ -83,16 +85,16 @@ def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
 
 def member_of(scope: Scope, name: str) -> Member:
     """Return the Raft member with this name or id. Raises RefusedError if there is none."""
-    state = _agreed(scope)
+    state = _raft_state(scope)
     found = [m for m in state.members if m.name == name]
-    found += [m for m in state.members if m.id == _id_of(name)]
+    found += [m for m in state.members if m.id == _parse_node_id(name)]
     if not found:
         known = ", ".join(m.name for m in state.members) or "none: Raft has no state yet"
         raise RefusedError(f"there is no member {name}; members are {known}; nothing was changed")
     return found[0]
 
 
-def _agreed(scope: Scope) -> State:
+def _raft_state(scope: Scope) -> State:
     """Return the cluster state that Raft has agreed on."""
     from cluster.raft.state import decode_state
 
@@ -100,7 +102,7 @@ def _agreed(scope: Scope) -> State:
     return decode_state(status.state)
 
 
-def _id_of(name: str) -> int:
+def _parse_node_id(name: str) -> int:
     """Return the node id in a name such as ``3`` or ``node3``, or 0 if there is none."""
     digits = name.removeprefix("node")
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 3 else 0
@@ -119,7 +121,7 @@ def check_change(scope: Scope, member: Member, *, add: bool) -> None:
         raise RefusedError(f"{member.name} {'votes' if add else 'does not vote'} already")
     problem = change_problem(leased, member, add=add)
     if problem:
-        forced = "" if member.forced else " (--force if that is meant)"
+        forced = "" if member.forced else " (--force if that is intended)"
         raise RefusedError(f"{asked}: {problem}{forced}; nothing was changed")
 
 
@@ -143,18 +145,18 @@ def wait_for_change(scope: Scope, member: Member, *, add: bool, wait_s: float) -
         if time.monotonic() >= deadline:
             break
         time.sleep(POLL_S)
-    words = change_words(leased, _as_agreed(scope, member)) or "nobody has asked for it yet"
+    words = change_words(leased, _current_member(scope, member)) or "no node has requested it yet"
     raise RefusedError(
-        f"after {wait_s:g} s {asked} still acts without that change: {member.name} {words}; "
-        "it goes on trying: hafwctl cluster members"
+        f"after {wait_s:g} s {asked} still acts without that change: {member.name} {words}; the "
+        "change continues: see hafwctl cluster members"
     )
 
 
-def _as_agreed(scope: Scope, member: Member) -> Member:
+def _current_member(scope: Scope, member: Member) -> Member:
     """Return Raft's current record of a member, or the given one if Raft has none."""
     from cluster.raft.state_machine import outsiders
 
-    state = _agreed(scope)
+    state = _raft_state(scope)
     return next((m for m in (*state.members, *outsiders(state)) if m.id == member.id), member)
 
 
@@ -167,7 +169,7 @@ def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -
     _, leased = ask_leased(scope)
     if leased.two_node:
         raise RefusedError("two nodes without a witness keep their voters; nothing was changed")
-    outsider = None if add else _outsider(scope, name, leased)
+    outsider = None if add else _nonmember_voter(scope, name, leased)
     member = msgspec.structs.replace(outsider or member_of(scope, name), forced=force)
     check_change(scope, member, add=add)
     asked, _ = ask_raft(scope)
@@ -179,14 +181,14 @@ def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -
         wait_for_change(scope, member, add=add, wait_s=wait_s)
 
 
-def _outsider(scope: Scope, name: str, leased: LeasedStatus) -> Member | None:
+def _nonmember_voter(scope: Scope, name: str, leased: LeasedStatus) -> Member | None:
     """Return a placeholder member for a voter that is not a member of the cluster, or else
     None.
     """
     from cluster.raft.state import Dropped, State
     from cluster.raft.state_machine import outsiders
 
-    node, state = _id_of(name), _agreed(scope)
+    node, state = _parse_node_id(name), _raft_state(scope)
     known = any(m.name == name or m.id == node for m in state.members)
     if known or leased.voters is None or node not in leased.voters.members:
         return None

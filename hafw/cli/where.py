@@ -73,9 +73,9 @@ def scope_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "config_file",
         envvar="HAFW_CONFIG",
         type=click.Path(dir_okay=False, path_type=Path),
-        help="cluster.yaml, if the node's daemon cannot be asked for it.",
+        help="The cluster.yaml to use instead of the one that hafwd was started with.",
     )(command)
-    return click.option("--node", envvar="HAFW_NODE", help="Only this node (also HAFW_NODE).")(
+    return click.option("--node", envvar="HAFW_NODE", help="Use only this node (also HAFW_NODE).")(
         command
     )
 
@@ -100,8 +100,8 @@ def find_scope(node: str | None, config_file: Path | None) -> Scope:
     if not found:
         raise StateError(
             f"no node of hafw was started on this machine ({run_root} has none), and no lab "
-            "runs. A new cluster: hafwctl setup. Was hafwd started and refused its files? See: "
-            "journalctl -u hafwd. Else name a node with --node"
+            "runs. To create a cluster, run hafwctl setup. If hafwd failed to start, see "
+            "journalctl -u hafwd. Otherwise name a node with --node"
         )
     raise StateError(f"this machine has the nodes {', '.join(found)}: name one with --node")
 

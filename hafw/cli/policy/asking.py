@@ -33,7 +33,7 @@ class Duration(click.ParamType[int]):
         seconds = _seconds(str(value))
         if not _seconds(self._least) <= seconds <= _seconds(self._most):
             wanted = f"from {self._least} to {self._most}, such as 60s, 5m or 1h30m"
-            self.fail(f"{value} is no time {wanted}", param, ctx)
+            self.fail(f"{value} is not a duration {wanted}", param, ctx)
         return seconds
 
 
@@ -74,7 +74,9 @@ def ask(paths: NodePaths, request: Request, see: str) -> dict[str, Any]:
 
     reply = ask_hafwd(paths, request, ANSWER_S_MAX)
     if isinstance(reply, Unavailable):
-        known = "nothing was changed" if reply.state == "down" else f"see what came of it: {see}"
+        known = (
+            "nothing was changed" if reply.state == "down" else f"check the outcome with: {see}"
+        )
         raise StateError(f"{paths.node}: {reply.reason} ({known})")
     if not reply.ok:
         raise RefusedError(reply.error)

@@ -37,23 +37,23 @@ _trial = click.option(
     "--confirm",
     "confirm_s",
     type=Duration("2s", "1d"),
-    help="Go back unless `hafwctl policy confirm` is typed in this time, e.g. 60s.",
+    help="Roll back unless `hafwctl policy confirm` is run within this time, such as 60s.",
 )
 _flush = click.option(
     "--flush-changed",
     "flush",
     is_flag=True,
-    help="End the flows that the new policy would judge or translate otherwise.",
+    help="End the flows that the new policy would refuse or translate differently.",
 )
 
 
-def _together(command: Callable[..., Any]) -> Callable[..., Any]:
+def _cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``--without`` and the scope and format options to a cluster-wide policy command."""
     return click.option(
         "--without",
         multiple=True,
         metavar="NODE",
-        help="Do not ask this gateway; it follows when it can.",
+        help="Do not wait for this gateway; it catches up when it can.",
     )(scope_options(format_option(command)))
 
 
@@ -67,13 +67,13 @@ def policy() -> None:
 
 @policy.command()
 @_file
-@_together
+@_cluster_options
 def check(
     file: Path | None, node: str | None, config_file: Path | None, fmt: str, **how: Any
 ) -> None:
     """Test FILE in the kernel of every gateway, without changing anything."""
     scope = find_scope(node, config_file)
-    file = _meant(scope, file)
+    file = _policy_path(scope, file)
     result = _change(scope, verb="check", file=str(file), **how)
     for name in result["away"]:
         warn(f"{name} has not tried it")
@@ -89,9 +89,13 @@ def check(
 @_file
 @_trial
 @_flush
-@click.option("--local", is_flag=True, help="On this gateway alone, until the next generation.")
-@click.option("--force", is_flag=True, help="Even if FILE is based on an older generation.")
-@_together
+@click.option(
+    "--local",
+    is_flag=True,
+    help="Load the policy on this gateway only, until the next generation.",
+)
+@click.option("--force", is_flag=True, help="Apply even if FILE is based on an older generation.")
+@_cluster_options
 def apply(
     file: Path | None,
     flush: bool,
@@ -116,22 +120,22 @@ def apply(
     edit that would revert the changes of a newer generation is refused.
     """
     scope = find_scope(node, config_file)
-    file = _meant(scope, file)
+    file = _policy_path(scope, file)
     local |= (
         click.get_current_context().get_parameter_source("node") is ParameterSource.COMMANDLINE
     )
     if local and (flush or any(how.values())):
         raise click.UsageError(
-            "--confirm, --flush-changed and --without take no --local or --node"
+            "--confirm, --flush-changed and --without cannot be used with --local or --node"
         )
     _refuse_flush_on_trial(flush, how["confirm_s"])
     result = {} if local else _change(scope, verb="apply", file=str(file), force=force, **how)
     if "done" in result:
-        _tell(scope, result, fmt, flush=flush)
+        _report_change(scope, result, fmt, flush=flush)
     elif flush:
-        raise RefusedError(f"--flush-changed takes all gateways: {result['alone']}")
+        raise RefusedError(f"--flush-changed requires all gateways: {result['alone']}")
     else:
-        rows = _apply_here(scope, file)
+        rows = _apply_locally(scope, file)
         if fmt == "pretty":  # A local load is not a generation; the key counts this node's loads.
             rows = [{key: row[key] for key in row if key != "generation"} for row in rows]
         _show(rows, fmt)
@@ -142,21 +146,21 @@ def apply(
 
 @policy.command()
 @_flush
-@_together
+@_cluster_options
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
     """Keep the policy generation that is on trial.
 
     Run the command in a new ssh session, because an established session survives any policy.
     """
     scope = find_scope(node, config_file)
-    _tell(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)
+    _report_change(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)
 
 
 @policy.command()
 @_number
 @_trial
 @_flush
-@_together
+@_cluster_options
 def rollback(
     generation: int | None,
     flush: bool,
@@ -168,7 +172,9 @@ def rollback(
     """Return to the previous policy, or to that of GENERATION."""
     _refuse_flush_on_trial(flush, how["confirm_s"])
     scope = find_scope(node, config_file)
-    _tell(scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush)
+    _report_change(
+        scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush
+    )
 
 
 @policy.command()
@@ -191,7 +197,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
         if one.pack
     ]
     if not rows:
-        click.echo("No generation yet. The first: hafwctl policy apply", err=True)
+        click.echo("No generation yet. To create one: hafwctl policy apply", err=True)
     click.echo(render(rows, fmt), nl=False)
 
 
@@ -210,8 +216,8 @@ def diff(
         raise click.UsageError("at most two: OLD and NEW")
     scope = find_scope(node, config_file)
     paths = a_gateway(scope)
-    both = (None, *(sides or [str(_meant(scope, None))]))[-2:]
-    old, new = (_texts(paths, side) for side in both)
+    both = (None, *(sides or [str(_policy_path(scope, None))]))[-2:]
+    old, new = (_policy_texts(paths, side) for side in both)
     old = dict(zip([next(iter(new)), *list(old)[1:]], old.values(), strict=True))
     lines = [
         line
@@ -228,12 +234,12 @@ def diff(
 
 @policy.command()
 @_number
-@click.option("--text", is_flag=True, help="Print its policy.yaml.")
+@click.option("--text", is_flag=True, help="Print the generation's policy.yaml.")
 @click.option(
     "--to",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write all its files into this folder, over those that are there.",
+    help="Write all the generation's files into this directory, replacing existing ones.",
 )
 @scope_options
 @format_option
@@ -249,7 +255,7 @@ def show(
     require_root()
     scope = find_scope(node, config_file)
     if text or folder or generation is not None:
-        texts = _texts(a_gateway(scope), None if generation is None else str(generation))
+        texts = _policy_texts(a_gateway(scope), None if generation is None else str(generation))
         if folder:
             _write(scope, folder, texts, in_force=generation is None)
         else:
@@ -270,12 +276,12 @@ def _refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
     """Raise UsageError if --flush-changed is combined with --confirm."""
     if flush and confirm_s:
         raise click.UsageError(
-            "--flush-changed does not go with --confirm, for it could not be undone. Leave it out "
-            "now, and later: hafwctl policy confirm --flush-changed"
+            "--flush-changed cannot be used with --confirm, because it cannot be undone. Leave "
+            "it out now, and later run: hafwctl policy confirm --flush-changed"
         )
 
 
-def _meant(scope: Scope, file: Path | None) -> Path:
+def _policy_path(scope: Scope, file: Path | None) -> Path:
     """Return the absolute path of `file`, or by default of the policy that cluster.yaml names."""
     return (file or scope.config_file.parent / scope.config().policy).resolve()
 
@@ -287,7 +293,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     return ask(a_gateway(scope), request, "hafwctl policy history")
 
 
-def _apply_here(scope: Scope, file: Path) -> list[dict[str, Any]]:
+def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
     """Load a policy on the local gateways only, one at a time, and stop at the first error."""
     from hafw.node.local.client import Unavailable, ask_hafwd
 
@@ -310,7 +316,7 @@ def _show(rows: list[dict[str, Any]], fmt: str) -> None:
     click.echo(render(rows, fmt), nl=False)
 
 
-def _tell(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
+def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
     """Print the result of a cluster-wide policy change, and with `flush` end the affected
     flows.
     """
@@ -354,11 +360,11 @@ def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
         warn(f"it is not known whether ssh still gets in; try a new login ({error})")
         return
     if clients := list(dict.fromkeys(str(login.client) for login in logins)):
-        cure = "add a rule to self" if logins[0].port != SSH_PORT else "add to ssh_from"
+        remedy = "add a rule to self" if logins[0].port != SSH_PORT else "add to ssh_from"
         then = "" if file else ", and apply again before you log out"
         warn(
             f"this policy lets no new ssh login from {first_few(clients)} reach {paths.node}; "
-            f"open sessions go on. If that is not meant, {cure}{then}"
+            f"open sessions go on. If that is not intended, {remedy}{then}"
         )
 
 
@@ -371,7 +377,7 @@ def _state(head: Decision, one: Generation) -> str:
     return "in force" if one == head.generation_of(head.pack) else "replaced"
 
 
-def _texts(paths: NodePaths, which: str | None) -> dict[str, str]:
+def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
     """Return the texts of a policy's files by name.
 
     `which` is a generation number, the path of a policy file, or None for the policy in force.

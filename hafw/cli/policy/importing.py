@@ -20,7 +20,7 @@ SHOWN_MAX = 10
 """The most rules that are printed for one reason; `--json` has them all."""
 
 
-def _pairs(
+def _parse_pairs(
     _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
 ) -> dict[str, str]:
     """Parse the ``OLD=NEW`` values of a repeated option into a dictionary, as a click callback."""
@@ -39,7 +39,7 @@ def _pairs(
     default=DEFAULT_CONFIG,
     show_default=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    help="cluster.yaml.",
+    help="The cluster.yaml that the policy is for.",
 )
 @click.option(
     "--output",
@@ -53,16 +53,16 @@ def _pairs(
     "devices",
     multiple=True,
     metavar="OLD=NEW",
-    callback=_pairs,
-    help="What an old device is now: a segment, one of `devices`, or none (eth0=wan).",
+    callback=_parse_pairs,
+    help="Map an old device to a segment, one of `devices`, or none (eth0=wan).",
 )
 @click.option(
     "--address",
     "addresses",
     multiple=True,
     metavar="OLD=NEW",
-    callback=_pairs,
-    help="What an address of the old router is now: a VIP, or a segment for its VIP.",
+    callback=_parse_pairs,
+    help="Map an address of the old router to a VIP, or to a segment for its VIP.",
 )
 @click.option("--nft", "only_nft", is_flag=True, help="Keep all chains as they are, in nft.")
 @click.option("--force", is_flag=True, help="Replace files that exist.")
@@ -100,7 +100,7 @@ def import_(
     )
     _write({output.with_name(name): text for name, text in made.files.items()}, files, force=force)
     if fmt == "pretty":
-        click.echo("\n".join(_lines(made.notes)))
+        click.echo("\n".join(_report_lines(made.notes)))
     else:
         rows = [
             {"outcome": n.outcome, "file": n.origin.file, "line": n.origin.line}
@@ -111,7 +111,9 @@ def import_(
     click.echo(f"wrote {', '.join(str(output.with_name(n)) for n in made.files)}", err=True)
     _check(output, cluster)
     if any(note.outcome == "more open" for note in made.notes):
-        raise RefusedError(f"{output} may let more pass than the original: its head says where")
+        raise RefusedError(
+            f"{output} may allow more than the original: the comment at its top says where"
+        )
     click.echo(f"read it, then: hafwctl policy apply {output} --confirm 60s", err=True)
 
 
@@ -139,10 +141,10 @@ def _check(file: Path, cluster: ClusterConfig) -> None:
         if not try_words(*read_policy(file, cluster), cluster):
             click.echo("nft could not try it here: run `hafwctl check` on a gateway", err=True)
     except ConfigError as error:
-        raise RefusedError(f"this must be put right by hand:\n{error}") from None
+        raise RefusedError(f"this must be fixed by hand:\n{error}") from None
 
 
-def _lines(notes: list[Note]) -> Iterator[str]:
+def _report_lines(notes: list[Note]) -> Iterator[str]:
     """Yield the lines of the import report, grouped by outcome and reason, the most serious
     last.
     """

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Sequence
-from ipaddress import ip_network
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -13,16 +13,19 @@ from typing import Any
 import click
 import msgspec
 
-from hafw.cli.policy.asking import Duration, a_gateway, ask, warn
-from hafw.cli.policy.reachable import must_stay_reachable
+from hafw.cli.policy.asking import Duration, a_gateway, ask, gateways_of, warn
 from hafw.cli.show.render import format_option, render
 from hafw.cli.where import Scope, find_scope, scope_options
 from hafw.config.text_file import read_text, text_of
-from hafw.errors import RefusedError
+from hafw.errors import KernelError, RefusedError
 from hafw.human import first_few
+from hafw.kernel.logins import SSH_PORT, clients, read_logins
+from hafw.kernel.routes import Route, read_local_routes
+from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.node.local import api
+from hafw.node.status.gather import inside
 from hafw.paths import NodePaths
-from hafw.policy.checks.own_networks import cut_off
+from hafw.policy.checks.own_networks import OwnNetwork, cut_off, own_host, own_networks
 from hafw.policy.file.addresses import AddressList, list_of, union_of
 from hafw.policy.file.list_files import read_entries, read_list
 from hafw.policy.stored.elements import BLOCKED, now_ms, read_lists, spared
@@ -56,20 +59,22 @@ def set_() -> None:
     """
 
 
-def _entries(command: Callable[..., Any]) -> Callable[..., Any]:
+def _entry_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the arguments NAME and ENTRY, ``--from`` and the scope options to a command."""
     command = click.option(
         "--from",
         "file",
         type=click.Path(dir_okay=False, allow_dash=True),
-        help="A file with an entry a line; - is the input.",
+        help="Read entries from this file, one per line; - is standard input.",
     )(scope_options(command))
     command = click.argument("entries", nargs=-1, metavar="[ENTRY]...")(command)
     return click.argument("name")(command)
 
 
 _timeout = click.option(
-    "--timeout", type=Duration("1s", "365d"), help="For so long, e.g. 90s, 1h, 7d."
+    "--timeout",
+    type=Duration("1s", "365d"),
+    help="Remove the entries after this time, such as 90s, 1h or 7d.",
 )
 _except_local_option = click.option(
     "--except-local",
@@ -79,10 +84,14 @@ _except_local_option = click.option(
 
 
 @set_.command()
-@_entries
+@_entry_arguments
 @_timeout
 @_except_local_option
-@click.option("--yes", is_flag=True, help="Also if that blocks those, or much of the Internet.")
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="Proceed even if that blocks local addresses or much of the Internet.",
+)
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Add entries to a list. An entry that is already listed for longer keeps its timeout."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
@@ -90,11 +99,14 @@ def add(timeout: int | None, node: str | None, config_file: Path | None, **what:
 
 
 @set_.command()
-@_entries
+@_entry_arguments
 @_timeout
 @_except_local_option
 @click.option(
-    "--yes", is_flag=True, help="Also if that blocks those or much of the Internet, or is empty."
+    "--yes",
+    is_flag=True,
+    help="Proceed even if that blocks local addresses or much of the Internet, or empties the "
+    "list.",
 )
 def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Replace all entries of a list in one step.
@@ -107,7 +119,7 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
 
 
 @set_.command("del")
-@_entries
+@_entry_arguments
 def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
     """Remove entries, or parts of a listed network. To remove all, name 0.0.0.0/0 ::/0."""
     _change(find_scope(node, config_file), DELETED, **what)
@@ -125,8 +137,8 @@ def list_(
     paths = a_gateway(find_scope(node, config_file))
     now, stored = now_ms(), read_lists(Store(paths))
     lists = {set_name: listed(spans, now) for set_name, spans in stored.items()}
-    in_use = _in_use(paths)
-    known = _named([*in_use, *(set_name for set_name in lists if lists[set_name])])
+    in_use = _live_set_names(paths)
+    known = _sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
     rows: list[dict[str, Any]] = []
     if name is None:
         for each, sets in known.items():
@@ -136,7 +148,7 @@ def list_(
         asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
         for family, set_name in _sets_of(name, known).items():
             spans = within(lists.get(set_name, []), spans_of(asked.of(family), family, (1, 1)))
-            for entry, (_, _, (_, until)) in zip(_texts(spans, family), spans, strict=True):
+            for entry, (_, _, (_, until)) in zip(_format_spans(spans, family), spans, strict=True):
                 left_s = None if until == FOREVER else (until - now + 999) // 1000
                 rows.append({"entry": entry, "left_s": left_s})
     click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
@@ -162,13 +174,13 @@ def _change(
     paths, given = a_gateway(scope), _read(entries, file)
     if not given.count and replaces and not yes:
         raise RefusedError(
-            f"there are no entries, so {name} would be emptied: did a download fail? "
-            "If it is meant, add --yes (nothing was changed)"
+            f"there are no entries, so {name} would be emptied: did a download fail? If that is "
+            "intended, add --yes (nothing was changed)"
         )
     if not given.count and not replaces:
         warn(f"{file or 'the command line'} has no entries: did a download fail?")
     before = read_lists(Store(paths)) if until == DELETED else {}
-    sets, now = _sets_of(name, _named([*_in_use(paths), *before])), now_ms()
+    sets, now = _sets_of(name, _sets_by_list([*_live_set_names(paths), *before])), now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
@@ -179,7 +191,9 @@ def _change(
     for family in (family for family in sets if given.of(family) or replaces):
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
         if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
-            warn(f"the nodes' own addresses are not blocked: {first_few(_texts(own, family))}")
+            warn(
+                f"the nodes' own addresses are not blocked: {first_few(_format_spans(own, family))}"
+            )
     count = given.count
     if until == DELETED and not any(
         within(listed(before.get(set_name, []), now), spans) for set_name, spans in wanted.items()
@@ -187,16 +201,16 @@ def _change(
         count = 0
         warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
     if replaces:
-        wanted = _replacing(read_lists(Store(paths)), wanted, until, now)
+        wanted = _replacement_changes(read_lists(Store(paths)), wanted, until, now)
     gateways = _send(paths, name, wanted)
-    verb = "in all" if replaces else "added" if until else "taken out"
+    verb = "in all" if replaces else "added" if until else "removed"
     click.echo(
         f"{name}: {count} {'entry' if count == 1 else 'entries'} {verb} on {gateways}", err=True
     )
 
 
 def _except_local(scope: Scope, given: AddressList) -> AddressList:
-    """Return the entries without the networks that must stay reachable, 0.0.0.0 and ``::``."""
+    """Remove the networks that must stay reachable, and the unspecified addresses."""
     own = [one.network for one in must_stay_reachable(scope)]
     unspecified = map(ip_network, ("0.0.0.0", "::"))  # DHCP and duplicate address detection.
     kept = given.without(list_of([*own, *unspecified]))
@@ -220,17 +234,17 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
     if lost := cut_off(must_stay_reachable(scope), given, AddressList(ipv4, ipv6)):
         raise RefusedError(
             f"that would block {first_few(lost)}. To load the entries without the cluster's own "
-            "networks, add --except-local; if it is meant, add --yes (nothing was changed)"
+            "networks, add --except-local; if that is intended, add --yes (nothing was changed)"
         )
     for family in (4, 6):
         if any(last - first >= WIDE[family] - 1 for first, last in given.of(family)):
             raise RefusedError(
-                f"that blocks a large part of all IPv{family} addresses, perhaps yours; "
-                "if it is meant, add --yes (nothing was changed)"
+                f"that blocks a large part of all IPv{family} addresses, perhaps yours; if that "
+                "is intended, add --yes (nothing was changed)"
             )
 
 
-def _replacing(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
+def _replacement_changes(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
     """Return the changes that turn the stored lists into the wanted ones; warn of kept
     timeouts.
     """
@@ -245,12 +259,12 @@ def _replacing(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
 
 def _send(paths: NodePaths, name: str, wanted: Lists) -> str:
     """Have hafwd make the change, and return the names of the gateways that have made it."""
-    with NamedTemporaryFile(dir=paths.run) as handed:
-        handed.write(msgspec.msgpack.encode(wanted))
-        handed.flush()
-        result = ask(paths, api.SetChange(handed.name), f"hafwctl set list {name}")
+    with NamedTemporaryFile(dir=paths.run) as changes:
+        changes.write(msgspec.msgpack.encode(wanted))
+        changes.flush()
+        result = ask(paths, api.SetChange(changes.name), f"hafwctl set list {name}")
     for away in result["away"]:
-        warn(f"{away} does not answer: it follows when it does")
+        warn(f"{away} does not answer: it catches up when it is back")
     if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
         raise RefusedError("\n".join(errors))
     return ", ".join(result["errors"])
@@ -276,12 +290,12 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
     return addresses
 
 
-def _in_use(paths: NodePaths) -> list[str]:
+def _live_set_names(paths: NodePaths) -> list[str]:
     """Ask hafwd for the names of the live nftables sets in the loaded policy."""
     return list(ask(paths, api.LiveSets(), "hafwctl status")["sets"])
 
 
-def _named(set_names: Sequence[str]) -> dict[str, Sets]:
+def _sets_by_list(set_names: Sequence[str]) -> dict[str, Sets]:
     """Group nftables set names by live list and IP version, and add blocked4 and blocked6."""
     names = {name[len("live_") : -len("_4")] for name in set_names if name not in BLOCKED.values()}
     built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
@@ -293,13 +307,42 @@ def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
     known = {"blocked": BLOCKED} | known
     if name not in known:
         raise RefusedError(
-            f"there is no live list {name}, but {', '.join(known)}. A new one takes this in "
-            f"policy.yaml: addresses: {{{name}: {{live: true}}}}"
+            f"there is no live list {name}; the lists are {', '.join(known)}. To create one, add "
+            f"this to policy.yaml: addresses: {{{name}: {{live: true}}}}"
         )
     return known[name]
 
 
-def _texts(spans: list[Span], family: int) -> list[str]:
+def _format_spans(spans: list[Span], family: int) -> list[str]:
     """Format spans as addresses, networks or ranges."""
     ranges = tuple(map(range_of, spans))
     return (AddressList(ipv4=ranges) if family == 4 else AddressList(ipv6=ranges)).texts()
+
+
+def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:
+    """List the networks that `hafwctl set` must not block without confirmation.
+
+    These are the cluster's networks, and the routes and ssh clients of the local gateways.
+    """
+    found = own_networks(scope.config())
+    connection = ssh_connection()
+    for name in gateways_of(scope):
+        with inside(name, NodePaths(name)):
+            logins = read_logins(*{SSH_PORT, *sshd_ports(connection)})
+            try:
+                found += routed_networks(read_local_routes())
+            except KernelError as error:
+                warn(f"the next hops of {name} are not known: {error}")
+        found += [own_host(client, "ssh client") for client in clients(connection, logins)]
+    # `blocked` never drops packets from a link-local IPv6 address.
+    return [one for one in found if not (one.network.version == 6 and one.network.is_link_local)]
+
+
+def routed_networks(routes: Iterable[Route]) -> Iterator[OwnNetwork]:
+    """Yield the next hops, and the private networks that lie behind a router or a tunnel."""
+    for route in (route for route in routes if not route.kind):
+        if not route.on_link:
+            yield from (own_host(ip_address(via), "next hop") for via in route.via if via)
+        network = ip_network(route.to)
+        if network.prefixlen >= 7 and not network.is_global:  # fc00::/7 is the widest of them.
+            yield OwnNetwork(network, "routed network")

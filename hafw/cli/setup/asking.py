@@ -99,20 +99,20 @@ def make_plan(machine: Machine, wishes: Wishes, answers: Answers) -> Plan:
 
     Raises RefusedError, or UsageError if --yes needs more flags.
     """
-    node = _name(wishes.node, "This node's name", name_of_host(socket.gethostname()), answers)
-    name = _name(wishes.name, "Name of the cluster", cluster_name_of(node), answers)
-    first = _first(machine, node, _named(wishes), answers)
-    outside, inner = _outside(machine, first, answers)
+    node = _ask_name(wishes.node, "This node's name", name_of_host(socket.gethostname()), answers)
+    name = _ask_name(wishes.name, "Name of the cluster", cluster_name_of(node), answers)
+    first = _plan_first_node(machine, node, _roles_from_flags(wishes), answers)
+    outside, inner = _ask_outside(machine, first, answers)
     taken: set[Address] = {at.ip for found in first.places.values() for at in found.addresses}
     taken |= machine.routers
-    nodes = [first, *_gateways(first, wishes, answers, taken)]
-    if not wishes.no_witness and (witness := _witness(nodes, wishes, answers, taken)):
+    nodes = [first, *_plan_gateways(first, wishes, answers, taken)]
+    if not wishes.no_witness and (witness := _plan_witness(nodes, wishes, answers, taken)):
         nodes.append(witness)
-    vips = _vips(first, outside, wishes, answers, taken)
+    vips = _plan_vips(first, outside, wishes, answers, taken)
     ssh_from = (
-        _networks(" ".join(wishes.ssh_from))
+        _parse_networks(" ".join(wishes.ssh_from))
         if wishes.ssh_from
-        else _ssh_from(machine, first, inner, answers)
+        else _ask_ssh_from(machine, first, inner, answers)
     )
     if answers.missing:
         flags = " ".join(answers.missing)
@@ -141,8 +141,8 @@ def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers
     for group in config.groups.values():
         for name, found in group.vips.items():
             vips[name] = (*vips.get(name, ()), *found)
-    outside, inner = _outside(machine, first, answers)
-    ssh_from = _ssh_from(machine, first, inner, answers)
+    outside, inner = _ask_outside(machine, first, answers)
+    ssh_from = _ask_ssh_from(machine, first, inner, answers)
     return Plan(
         config.name,
         (first,),
@@ -154,7 +154,7 @@ def plan_of(config: ClusterConfig, node: str, machine: Machine, answers: Answers
     )
 
 
-def _outside(
+def _ask_outside(
     machine: Machine, first: NodePlan, answers: Answers
 ) -> tuple[str | None, tuple[str, ...]]:
     """Determine or ask which segment leads to the Internet, and return it and the inner ones.
@@ -176,21 +176,25 @@ def _outside(
     return outside if outside in first.segments else None, inner
 
 
-def _ssh_from(
+def _ask_ssh_from(
     machine: Machine, first: NodePlan, inner: Sequence[str], answers: Answers
 ) -> tuple[Network, ...]:
     """Ask from which networks ssh to the gateways is allowed."""
-    who = "who is logged in now" if machine.ssh else "nobody is logged in, so the inner networks"
+    who = (
+        "the clients that are logged in now"
+        if machine.ssh
+        else "nobody is logged in, so the inner networks"
+    )
     proposed = " ".join(map(str, propose_ssh(machine, first, inner)))
-    return answers.ask(f"ssh to the gateways from ({who})", proposed, _networks)
+    return answers.ask(f"ssh to the gateways from ({who})", proposed, _parse_networks)
 
 
-def _name(given: str | None, question: str, proposed: str, answers: Answers) -> str:
+def _ask_name(given: str | None, question: str, proposed: str, answers: Answers) -> str:
     """Return the validated name from a flag, or ask for one."""
     return clean_name(given) if given else answers.ask(question, proposed, clean_name)
 
 
-def _named(wishes: Wishes) -> Roles:
+def _roles_from_flags(wishes: Wishes) -> Roles:
     """Parse the --segment and --link flags into an assignment of devices."""
     roles = Roles()
     for text in wishes.segments:
@@ -204,7 +208,7 @@ def _named(wishes: Wishes) -> Roles:
     return roles
 
 
-def _first(machine: Machine, name: str, named: Roles, answers: Answers) -> NodePlan:
+def _plan_first_node(machine: Machine, name: str, named: Roles, answers: Answers) -> NodePlan:
     """Plan this machine's node, and have the operator confirm or correct each device's role."""
     roles = propose_roles(machine, named)
     if not answers.by_terminal or (named.segments and named.links):
@@ -217,7 +221,7 @@ def _first(machine: Machine, name: str, named: Roles, answers: Answers) -> NodeP
             click.echo(f"  {found.device:<15} {addresses:<40} {place}", err=True)
         try:
             first = first_node(machine, name, roles)
-            if click.confirm("Is each network what it says?", default=True, err=True):
+            if click.confirm("Are these roles correct?", default=True, err=True):
                 return first
         except RefusedError as error:
             click.echo(f"  {error}", err=True)
@@ -241,14 +245,14 @@ def _ask_roles(machine: Machine, proposed: dict[str, str]) -> Roles:
     return roles
 
 
-def _gateways(
+def _plan_gateways(
     first: NodePlan, wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> list[NodePlan]:
     """Plan the other gateways from the --gateway flags, or ask for one."""
     made = [first]
 
     def read(text: str) -> NodePlan:
-        return _node(made, text, answers, taken)
+        return _plan_node(made, text, answers, taken)
 
     for text in wishes.gateways:
         node = read(text)
@@ -259,12 +263,13 @@ def _gateways(
     return made[1:]
 
 
-def _witness(
+def _plan_witness(
     nodes: Sequence[NodePlan], wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> NodePlan | None:
     """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
+
     def read(text: str) -> NodePlan | None:
-        return None if text == "-" else _node(nodes, text, answers, taken, witness=True)
+        return None if text == "-" else _plan_node(nodes, text, answers, taken, witness=True)
 
     if wishes.witness:
         return read(wishes.witness)
@@ -272,7 +277,7 @@ def _witness(
     return answers.ask(question, "wit", read, "--witness")
 
 
-def _node(
+def _plan_node(
     nodes: Sequence[NodePlan], text: str, answers: Answers, taken: set[Address], *,
     witness: bool = False,
 ) -> NodePlan:  # fmt: skip
@@ -300,7 +305,7 @@ def _node(
     return node
 
 
-def _vips(
+def _plan_vips(
     first: NodePlan, outside: str | None, wishes: Wishes, answers: Answers, taken: set[Address]
 ) -> dict[str, tuple[Address, ...]]:
     """Return the VIPs by segment, from the --vip flags or by asking."""
@@ -308,7 +313,7 @@ def _vips(
         return place_vips(first, wishes.vips)
     vips: dict[str, tuple[Address, ...]] = {}
     for segment, proposed in propose_vips(first, outside, taken).items():
-        what = "free, for what goes out" if segment == outside else "the hosts' router"
+        what = "a free address for outgoing traffic" if segment == outside else "the hosts' router"
         vips |= answers.ask(
             f"VIP on {segment}: {what}",
             " ".join(map(str, proposed)),
@@ -318,7 +323,7 @@ def _vips(
     return vips
 
 
-def _networks(text: str) -> tuple[Network, ...]:
+def _parse_networks(text: str) -> tuple[Network, ...]:
     """Parse networks that are separated by commas or spaces. Raises RefusedError."""
     try:
         return tuple(parse_network(word) for word in text.replace(",", " ").split())

@@ -32,20 +32,20 @@ def say(text: str) -> None:
 
 
 _NO_START = click.option(
-    "--no-start", is_flag=True, help="Files and keys alone: hafwd is started later, by hand."
+    "--no-start", is_flag=True, help="Only write the files and keys; do not start hafwd."
 )
 
 
 @click.group(invoke_without_command=True)
-@click.option("--name", help="Of the cluster.")
+@click.option("--name", help="The cluster's name.")
 @click.option("--node", envvar="HAFW_NODE", help="This node's name.  [default: the host's name]")
 @click.option(
     "--segment",
     "segments",
     multiple=True,
     metavar="NAME=DEVICE",
-    help="A network of users, such as lan=eth1. Without a default route wan is the one that leads "
-    "to the internet.  [default: proposed]",
+    help="A network that carries user traffic, such as lan=eth1. Without a default route, the "
+    "segment named wan is taken to lead to the Internet.  [default: proposed]",
 )
 @click.option(
     "--link",
@@ -59,27 +59,31 @@ _NO_START = click.option(
     "gateways",
     multiple=True,
     metavar="NAME[=ADDRESS,...]",
-    help="Another gateway. Its devices, and addresses that are not said, are taken from it when "
-    "it joins.",
+    help="Another gateway. Its devices, and any addresses that are not given, are discovered "
+    "when it joins.",
 )
 @click.option("--witness", metavar="NAME[=ADDRESS,...]", help="The witness.")
-@click.option("--no-witness", is_flag=True, help="Two gateways alone: `quorum: two-node`.")
+@click.option(
+    "--no-witness", is_flag=True, help="Use two gateways without a witness: `quorum: two-node`."
+)
 @click.option("--vip", "vips", multiple=True, metavar="ADDRESS", help="A VIP, on any segment.")
 @click.option(
     "--vrid", type=click.IntRange(1, 255), default=51, show_default=True,
-    help="No other router on the segments may have it.",
+    help="The virtual router ID. No other router on the segments may use it.",
 )  # fmt: skip
 @click.option(
     "--ssh-from",
     multiple=True,
     metavar="NETWORK",
-    help="Who may log in on the gateways.  [default: who is logged in now, or if nobody is the "
-    "inner segments]",
+    help="A network from which ssh to the gateways is allowed.  [default: the clients that are "
+    "logged in now, or else the inner segments]",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--force", is_flag=True, help="Replace files that are there.")
+@click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
+@click.option("--force", is_flag=True, help="Replace existing files.")
 @_NO_START
-@click.option("--by-hand", is_flag=True, help="Show how to bring the files over without a token.")
+@click.option(
+    "--by-hand", is_flag=True, help="Show how to copy the files over ssh, without a token."
+)
 @click.option(
     "--valid",
     "minutes",
@@ -107,21 +111,21 @@ def setup(
     from hafw.cli.setup.here import read_machine
     from hafw.cli.setup.placing import CLUSTER, config_folder
 
-    wishes = Wishes(**flags)
-    if (config_folder() / CLUSTER).exists() and not wishes.any and not force:
-        files = _files_that_are_here(wishes.node, yes=yes)
+    given = Wishes(**flags)
+    if (config_folder() / CLUSTER).exists() and not given.any and not force:
+        files = _existing_files(given.node, yes=yes)
         _check_ssh(files.policy, read_machine(), refuse=False)
     else:
-        plan = make_plan(read_machine(), wishes, Answers(by_terminal=not yes))
+        plan = make_plan(read_machine(), given, Answers(by_terminal=not yes))
         files = _write(plan, yes=yes, force=force)
-    files = _bring_to_others(files, by_hand=by_hand, minutes=minutes)
+    files = _distribute(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)
     if files.policy:
-        _say_if_nothing_is_forwarded(files.cluster, files.policy)
+        _warn_if_nothing_is_forwarded(files.cluster, files.policy)
 
 
-def _say_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
+def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
     """Warn if the policy forwards nothing, and print the rules that would allow Internet
     access.
     """
@@ -168,9 +172,7 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     return files
 
 
-def _files_that_are_here(
-    name: str | None, *, for_others: bool = False, yes: bool = False
-) -> NodeFiles:
+def _existing_files(name: str | None, *, for_others: bool = False, yes: bool = False) -> NodeFiles:
     """Load this node's existing files to resume a setup, and propose a policy if there is none.
 
     With `for_others`, the policy and the keys must exist already. Raises HafwError.
@@ -188,8 +190,8 @@ def _files_that_are_here(
     where = placing.config_folder() / placing.CLUSTER
     if node not in config.nodes:
         raise RefusedError(
-            f"{where} is there, and has no node {node}: say with --node which of "
-            f"{', '.join(config.nodes)} this is, or --force to begin anew"
+            f"{where} exists and has no node {node}: use --node to say which of "
+            f"{', '.join(config.nodes)} this is, or --force to start over"
         )
     role = config.nodes[node].role
     if role == "witness":
@@ -224,7 +226,7 @@ def _check_ssh(policy: str, machine: Machine, *, refuse: bool) -> None:
     if refuse and machine.ssh and len(closed) == len(machine.ssh_ports):
         raise RefusedError(
             f"{text}, so hafwd would lock you out. Add such a rule on the first node and try "
-            "again, or go on with --force"
+            "again, or continue with --force"
         )
     say(f"warning: {text}")
 
@@ -244,7 +246,7 @@ def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
     return policy
 
 
-def _bring_to_others(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
+def _distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
     """Install the files here and serve them to the other nodes, or print how to copy them.
 
     Returns this node's files, which may have been adapted to the others. Raises HafwError.
@@ -257,16 +259,16 @@ def _bring_to_others(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFi
     others = [name for name in config.nodes if name != files.node]
     place(files)
     if by_hand:
-        say("Type these here, in another terminal, where ssh reaches the nodes:")
+        say("Run these here, in another terminal, where ssh reaches the nodes:")
         for name in others:
             address = next(iter(config.nodes[name].links.values())).address.ip
             click.echo(f"hafwctl setup pack {name} | ssh root@{address} hafwctl setup join -")
     elif running_pid(NodePaths(files.node), "hafwd") is not None:
         say("hafwd runs here. For a node that has no files yet: hafwctl setup --by-hand")
     elif config.nodes[files.node].role == "witness":
-        raise RefusedError(f"{files.node} is the witness: type this on a gateway")
+        raise RefusedError(f"{files.node} is the witness: run this on a gateway")
     else:
-        return _hand_out(files, others, minutes)
+        return _serve_files(files, others, minutes)
     return files
 
 
@@ -288,7 +290,7 @@ def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
     say_what_wants_a_look(node, say)
 
 
-def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
+def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
     """Show a token for each other node, serve the files to them, and return the final files."""
     from hafw.cli.setup.handing import Handing
 
@@ -299,12 +301,15 @@ def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
         sys.stdout.flush()
 
     say(
-        "On each other node type `hafwctl setup join`, and paste the line for that node when it "
+        "On each other node run `hafwctl setup join`, and paste the line for that node when it "
         "asks.\nThe line also works as a command, but then the token shows in ps and in the "
         "shell's history."
     )
     handing = Handing(files, others, good_for_s=60.0 * minutes, say=say, invite=invite)
-    again = "All files are here; hafwctl setup goes on, hafwctl setup --by-hand without a network"
+    again = (
+        "This node's files are written. To continue, run hafwctl setup again, or hafwctl setup "
+        "--by-hand if there is no network"
+    )
     try:
         asyncio.run(handing.run())
     except KeyboardInterrupt:
@@ -316,7 +321,7 @@ def _hand_out(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
 
 @setup.command()
 @click.argument("given", metavar="[TOKEN]", required=False)
-@click.option("--force", is_flag=True, help="Replace files that are there.")
+@click.option("--force", is_flag=True, help="Replace existing files.")
 @_NO_START
 def join(given: str | None, force: bool, no_start: bool) -> None:
     """Fetch this node's files from the first node, and start hafwd.
@@ -399,5 +404,5 @@ def pack(name: str) -> None:
 
     if sys.stdout.isatty():
         raise click.UsageError("these are keys: pipe them to ssh, or into a file on a memory disk")
-    sys.stdout.buffer.write(packed(name, _files_that_are_here(None, for_others=True)))
+    sys.stdout.buffer.write(packed(name, _existing_files(None, for_others=True)))
     sys.stdout.flush()

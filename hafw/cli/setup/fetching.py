@@ -72,7 +72,7 @@ def fetch(
                 raise
             stream.sendall(encode(Ready()))
             stream.settimeout(ANSWER_S)
-            answer = _hear(stream)
+            answer = _receive(stream)
             if not isinstance(answer, Keys):
                 raise PeerError("the first node gave no keys")
             keys = {name: bytes.fromhex(key) for name, key in answer.keys.items()}
@@ -81,7 +81,7 @@ def fetch(
             stream.sendall(encode(Done()))
         except (OSError, EOFError):
             raise StateError(
-                "the first node has gone: look there whether hafwctl setup still runs"
+                "the first node disconnected: check there whether hafwctl setup still runs"
             ) from None
     return files
 
@@ -111,15 +111,15 @@ def _connect(token: SetupToken) -> ssl.SSLSocket:
             return stream
         stream.close()
         raise RefusedError(
-            f"who answers at {address} is not the one that made this token, and was told nothing. "
-            "If hafwctl setup was started anew on the first node, take the command that it shows "
-            "now. Else somebody is in between"
+            f"the host at {address} did not create this token, so nothing was sent to it. If "
+            "hafwctl setup was restarted on the first node, use the command that it shows now. "
+            "Otherwise the connection is being intercepted"
         )
     if token.good_until < time.time():
         minutes = (time.time() - token.good_until) / 60
         raise RefusedError(
-            f"this token was good until {minutes:.0f} minutes ago, and nobody answers: type "
-            "hafwctl setup on the first node again"
+            f"this token expired {minutes:.0f} minutes ago, and the first node does not answer: "
+            "run hafwctl setup on the first node again"
         )
     raise StateError(
         f"the first node does not answer ({'; '.join(reasons)}). Does hafwctl setup still run "
@@ -134,7 +134,7 @@ def _wait_for_texts(stream: ssl.SSLSocket, say: Callable[[str], None]) -> Texts:
     """
     stream.settimeout(ANSWER_S)
     while True:
-        answer = _hear(stream)
+        answer = _receive(stream)
         match answer:
             case Texts():
                 return answer
@@ -142,24 +142,24 @@ def _wait_for_texts(stream: ssl.SSLSocket, say: Callable[[str], None]) -> Texts:
                 say(f"this is {node} of {cluster}; waiting for {', '.join(missing)}")
                 stream.settimeout(None)
             case _:
-                raise PeerError("the first node says something else than it should")
+                raise PeerError("the first node sent an unexpected message")
 
 
-def _hear(stream: ssl.SSLSocket) -> Message:
+def _receive(stream: ssl.SSLSocket) -> Message:
     """Read one message from the first node.
 
     Raises RefusedError with the first node's reason, or PeerError, OSError or EOFError.
     """
-    (length,) = LENGTH.unpack(_exactly(stream, LENGTH.size))
+    (length,) = LENGTH.unpack(_read_exactly(stream, LENGTH.size))
     if length > MESSAGE_BYTES_MAX:
-        raise PeerError("the first node says too much")
-    answer = decode(_exactly(stream, length))
+        raise PeerError("the first node sent a message that is too long")
+    answer = decode(_read_exactly(stream, length))
     if isinstance(answer, Refused):
         raise RefusedError(answer.reason)
     return answer
 
 
-def _exactly(stream: ssl.SSLSocket, size: int) -> bytes:
+def _read_exactly(stream: ssl.SSLSocket, size: int) -> bytes:
     """Read exactly `size` bytes. Raises EOFError if the connection closes first."""
     got = bytearray()
     while len(got) < size:
@@ -182,7 +182,7 @@ def pack(node: str, files: NodeFiles) -> bytes:
     if node not in nodes:
         raise RefusedError(f"no node is named {node}; there are {', '.join(nodes)}")
     if lacking := [name for name in KEY_NAMES[nodes[node].role] if name not in files.keys]:
-        raise RefusedError(f"{files.node} has no {lacking[0]} to give: type this on a gateway")
+        raise RefusedError(f"{files.node} has no {lacking[0]} to give: run this on a gateway")
     files = files_for(node, files)
     keys = {name: key.hex() for name, key in files.keys.items()}
     return (
@@ -201,14 +201,14 @@ def unpack(machine: Machine) -> NodeFiles:
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         bundle = msgspec.json.decode(content, type=Bundle)
     if bundle is None or bundle.hafw_setup != 1:
-        raise RefusedError("what came on the input is not from hafwctl setup pack, or not all")
-    fitted, said = fit_cluster(bundle.cluster, bundle.node, machine.devices)
+        raise RefusedError("the input is not from hafwctl setup pack, or is incomplete")
+    fitted, changes = fit_cluster(bundle.cluster, bundle.node, machine.devices)
     if fitted != bundle.cluster:
         raise RefusedError(
-            f"{'; '.join(said)}: change that in cluster.yaml on the first node, and pack again"
+            f"{'; '.join(changes)}: change that in cluster.yaml on the first node, and pack again"
         )
     try:
         keys = {name: bytes.fromhex(key) for name, key in bundle.keys.items()}
     except (ValueError, binascii.Error):
-        raise RefusedError("the keys that came on the input are damaged") from None
+        raise RefusedError("the keys in the input are damaged") from None
     return NodeFiles(bundle.node, bundle.cluster, bundle.policy, keys, bundle.named)

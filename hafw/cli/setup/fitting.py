@@ -36,7 +36,7 @@ def fit_cluster(text: str, node: str, devices: Sequence[Found]) -> tuple[str, li
 
     Raises RefusedError if the node is not on all of its networks.
     """
-    said = []
+    changes = []
     config = read_cluster(text).nodes[node]
     wanted = [
         (
@@ -51,16 +51,16 @@ def fit_cluster(text: str, node: str, devices: Sequence[Found]) -> tuple[str, li
         for name, link in config.links.items()
     ]
     for path, line, name, expected in wanted:
-        there = _where(node, name, expected, devices)
+        there = _locate(node, name, expected, devices)
         if there == expected:
             continue
         text = _replace(text, node, line(name, expected), line(name, there), path)
-        said.append(f"{node} is on {name} by {there.device} with {_listed(there.addresses)}")
+        changes.append(f"{node} is on {name} by {there.device} with {_listed(there.addresses)}")
     read_cluster(text)
-    return text, said
+    return text, changes
 
 
-def _where(node: str, name: str, expected: Found, devices: Sequence[Found]) -> Found:
+def _locate(node: str, name: str, expected: Found, devices: Sequence[Found]) -> Found:
     """Return the node's real device and addresses on an expected network. Raises RefusedError."""
     for found in devices:
         if set(expected.addresses) <= set(found.addresses):
@@ -75,8 +75,8 @@ def _where(node: str, name: str, expected: Found, devices: Sequence[Found]) -> F
         return on_it[0]
     has = "; ".join(f"{found.device} {_listed(found.addresses)}" for found in devices) or "nothing"
     raise RefusedError(
-        f"{node} should have {_listed(expected.addresses)} on a device ({name}), and this machine "
-        f"has {has}. Give it the address, or take the command of another node"
+        f"{node} should have {_listed(expected.addresses)} on a device ({name}), and this "
+        f"machine has {has}. Give it the address, or use the command for another node"
     )
 
 

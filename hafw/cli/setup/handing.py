@@ -83,7 +83,7 @@ class Handing:
         invite: Callable[[str, str], None],
     ) -> None:
         self.files = files
-        self._guests = [Guest(name, _new_secret()) for name in nodes]
+        self._nodes = [Guest(name, _new_secret()) for name in nodes]
         self._good_for_s = good_for_s
         self._good_until = int(time.time() + good_for_s)
         self._say = say
@@ -91,9 +91,9 @@ class Handing:
         self._used: dict[bytes, str] = {}
         self._handed_out = False
         self._connections = 0
-        self._unproven: Counter[str] = Counter()
+        self._unauthenticated: Counter[str] = Counter()
         """The number of unauthenticated connections, by address."""
-        self._strangers = 0
+        self._bad_tokens = 0
         self._failure: HafwError | None = None
         self._changed = asyncio.Event()
         self._fingerprint = b""
@@ -107,15 +107,15 @@ class Handing:
         context, self._fingerprint = serving_context()
         links = read_cluster(self.files.cluster).nodes[self.files.node].links.values()
         server = await self._listen([str(link.address.ip) for link in links], context)
-        for guest in self._guests:
-            self._invite(guest.name, self._token(guest))
+        for joiner in self._nodes:
+            self._invite(joiner.name, self._token(joiner))
         try:
             async with asyncio.timeout(self._good_for_s):
-                while self._failure is None and not all(guest.done for guest in self._guests):
+                while self._failure is None and not all(joiner.done for joiner in self._nodes):
                     await self._changed.wait()
         except TimeoutError:
-            late = ", ".join(guest.name for guest in self._guests if not guest.done)
-            raise RefusedError(f"{late} did not come in time") from None
+            late = ", ".join(joiner.name for joiner in self._nodes if not joiner.done)
+            raise RefusedError(f"{late} did not join in time") from None
         finally:
             server.close()
         with suppress(TimeoutError):
@@ -133,16 +133,16 @@ class Handing:
             where = f"{', '.join(addresses)}, port {PORT}"
             raise StateError(f"cannot listen on {where}: {error.strerror or error}") from None
 
-    def _token(self, guest: Guest) -> str:
+    def _token(self, joiner: Guest) -> str:
         """Return a node's setup token, with this node's addresses on the links that both share."""
         nodes = read_cluster(self.files.cluster).nodes
-        own, others = nodes[self.files.node].links, nodes[guest.name].links
+        own, others = nodes[self.files.node].links, nodes[joiner.name].links
         common = tuple(link.address.ip for name, link in own.items() if name in others)
         return encode_token(
-            SetupToken(common, PORT, self._fingerprint, guest.secret, self._good_until)
+            SetupToken(common, PORT, self._fingerprint, joiner.secret, self._good_until)
         )
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         """Wake all tasks that wait for a change of state."""
         self._changed.set()
         self._changed = asyncio.Event()
@@ -157,27 +157,27 @@ class Handing:
         """
         where = str((writer.get_extra_info("peername") or ("somebody",))[0])
         if (
-            self._unproven.total() >= STRANGERS_MAX
-            or self._unproven[where] >= STRANGERS_PER_ADDRESS_MAX
+            self._unauthenticated.total() >= STRANGERS_MAX
+            or self._unauthenticated[where] >= STRANGERS_PER_ADDRESS_MAX
         ):
             writer.transport.abort()
             return
         self._connections += 1
-        guest = None
+        joiner = None
         try:
-            self._unproven += Counter([where])
+            self._unauthenticated += Counter([where])
             try:
                 # Nothing may be awaited before this, or the reader would take the ClientHello.
                 await writer.start_tls(context, ssl_handshake_timeout=ANSWER_S)
-                hello = await self._hear(reader)
+                hello = await self._receive(reader)
             finally:
-                self._unproven -= Counter([where])
-            guest = self._welcome(hello, where)
-            await self._wait_for_all(guest, reader, writer)
-            await self._hand_over(guest, where, reader, writer)
+                self._unauthenticated -= Counter([where])
+            joiner = self._admit(hello, where)
+            await self._wait_for_all(joiner, reader, writer)
+            await self._send_files(joiner, where, reader, writer)
         except (OSError, EOFError, TimeoutError, PeerError):
-            if guest is not None:
-                self._say_gone(guest, where)
+            if joiner is not None:
+                self._report_disconnect(joiner, where)
         except HafwError as error:
             if not isinstance(error, RefusedError):
                 self._failure = error
@@ -185,17 +185,17 @@ class Handing:
                 writer.write(encode(Refused(str(error))))
                 await writer.drain()
         finally:
-            if guest is not None:
-                guest.here = False
-            self._tell()
+            if joiner is not None:
+                joiner.here = False
+            self._notify()
             writer.close()
             with suppress(OSError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S):
                     await writer.wait_closed()
             self._connections -= 1
-            self._tell()
+            self._notify()
 
-    async def _hear(self, reader: asyncio.StreamReader, more_s: float = 0.0) -> Message:
+    async def _receive(self, reader: asyncio.StreamReader, more_s: float = 0.0) -> Message:
         """Read one message from a joining node. Raises TimeoutError, EOFError or PeerError."""
         async with asyncio.timeout(ANSWER_S + more_s):
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
@@ -203,26 +203,28 @@ class Handing:
                 raise PeerError("too long")
             return decode(await reader.readexactly(length))
 
-    def _welcome(self, hello: Message, where: str) -> Guest:
+    def _admit(self, hello: Message, where: str) -> Guest:
         """Authenticate a Hello by its secret, adapt the files to its sender, and return that node.
 
         Raises RefusedError or PeerError.
         """
         if not isinstance(hello, Hello):
-            raise PeerError("out of turn")
+            raise PeerError("unexpected message")
         given = hello.secret.encode()
         for secret, user in self._used.items():
             if hmac.compare_digest(secret.hex().encode(), given):
-                self._say_stranger(f"{where} came with a token that was used, and got nothing")
+                self._report_bad_token(
+                    f"{where} presented a token that was already used, and got nothing"
+                )
                 raise RefusedError(f"this token was used already, from {user}. {_IF_NOT_YOU}")
-        known = [g for g in self._guests if hmac.compare_digest(g.secret.hex().encode(), given)]
+        known = [g for g in self._nodes if hmac.compare_digest(g.secret.hex().encode(), given)]
         if not known:
-            self._say_stranger(f"{where} came with a wrong token, and got nothing")
+            self._report_bad_token(f"{where} presented a wrong token, and got nothing")
             raise RefusedError("this token is not one that hafwctl setup shows there now")
-        guest = known[0]
-        if guest.here:
+        joiner = known[0]
+        if joiner.here:
             raise RefusedError(
-                f"{guest.name} is joining already, from another terminal or machine"
+                f"{joiner.name} is joining already, from another terminal or machine"
             )
         try:
             devices = [Found(d.name, tuple(map(ip_interface, d.addresses))) for d in hello.devices]
@@ -236,13 +238,13 @@ class Handing:
         ):
             raise PeerError("an address with a scope")
         devices = [found for found in devices if _DEVICE_NAME.fullmatch(found.device)]
-        self._fit(guest.name, devices, clients, hello.ssh_ports)
-        guest.here = True
-        self._say(f"{guest.name} is here ({where})")
-        self._tell()
-        return guest
+        self._adapt_files(joiner.name, devices, clients, hello.ssh_ports)
+        joiner.here = True
+        self._say(f"{joiner.name} is here ({where})")
+        self._notify()
+        return joiner
 
-    def _fit(
+    def _adapt_files(
         self, node: str, devices: Sequence[Found], clients: Sequence[Address], ports: Sequence[int]
     ) -> None:
         """Adapt cluster.yaml and policy.yaml to a node's devices and ssh logins.
@@ -250,26 +252,26 @@ class Handing:
         Raises RefusedError if that is impossible.
         """
         try:
-            cluster, said = fit_cluster(self.files.cluster, node, devices)
+            cluster, changes = fit_cluster(self.files.cluster, node, devices)
             is_gateway = read_cluster(cluster).nodes[node].role == "gateway"
             policy = let_in(self.files.policy, clients, ports) if is_gateway else self.files.policy
             if policy != self.files.policy:
-                said.append(f"policy.yaml is changed so that ssh to {node} keeps working")
+                changes.append(f"policy.yaml is changed so that ssh to {node} keeps working")
             if (cluster, policy) == (self.files.cluster, self.files.policy):
                 return
             if self._handed_out:
-                raise RefusedError("; ".join(said) + ": other nodes have another cluster.yaml")
+                raise RefusedError("; ".join(changes) + ": other nodes have another cluster.yaml")
             check_texts(cluster, policy, self.files.named)
         except RefusedError:
             raise
         except HafwError as error:
             raise RefusedError(f"{node} does not fit: {error}") from None
         self.files = replace(self.files, cluster=cluster, policy=policy)
-        for line in said:
+        for line in changes:
             self._say(one_line(line))
 
     async def _wait_for_all(
-        self, guest: Guest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, joiner: Guest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Wait until all nodes have connected, and tell this one which are missing.
 
@@ -278,8 +280,8 @@ class Handing:
         cluster = read_cluster(self.files.cluster).name
         gone = asyncio.create_task(reader.read(1))
         try:
-            while missing := [g.name for g in self._guests if not (g.here or g.done)]:
-                writer.write(encode(Waiting(guest.name, cluster, missing)))
+            while missing := [g.name for g in self._nodes if not (g.here or g.done)]:
+                writer.write(encode(Waiting(joiner.name, cluster, missing)))
                 changed = asyncio.create_task(self._changed.wait())
                 await asyncio.wait({gone, changed}, return_when=asyncio.FIRST_COMPLETED)
                 changed.cancel()
@@ -290,8 +292,8 @@ class Handing:
             with suppress(asyncio.CancelledError, OSError):
                 await gone
 
-    async def _hand_over(
-        self, guest: Guest, where: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    async def _send_files(
+        self, joiner: Guest, where: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Install the final files locally, then send a node its files and, if it accepts, its
         keys.
@@ -300,44 +302,44 @@ class Handing:
         """
         self._handed_out = True
         place(self.files)
-        files = files_for(guest.name, self.files)
+        files = files_for(joiner.name, self.files)
         keys = files.keys
         writer.write(
-            encode(Texts(guest.name, files.cluster, files.policy, prints_of(keys), files.named))
+            encode(Texts(joiner.name, files.cluster, files.policy, prints_of(keys), files.named))
         )
-        answer = await self._hear(reader, CHECK_S if files.named else 0.0)
+        answer = await self._receive(reader, CHECK_S if files.named else 0.0)
         if isinstance(answer, Refused):
-            self._say(f"{guest.name} did not take the files: {one_line(answer.reason)}")
+            self._say(f"{joiner.name} did not take the files: {one_line(answer.reason)}")
             return
         if not isinstance(answer, Ready):
-            raise PeerError("out of turn")
-        self._used[guest.secret] = where
+            raise PeerError("unexpected message")
+        self._used[joiner.secret] = where
         writer.write(encode(Keys({name: key.hex() for name, key in keys.items()})))
-        if not isinstance(await self._hear(reader), Done):
-            raise PeerError("out of turn")
-        guest.done = True
-        self._say(f"{guest.name} has its files")
+        if not isinstance(await self._receive(reader), Done):
+            raise PeerError("unexpected message")
+        joiner.done = True
+        self._say(f"{joiner.name} has its files")
 
     # ---- for the operator ----------------------------------------------------------------------
 
-    def _say_gone(self, guest: Guest, where: str) -> None:
+    def _report_disconnect(self, joiner: Guest, where: str) -> None:
         """Tell the operator that a node disconnected, with a new token if the old one is used
         up.
         """
-        if guest.secret not in self._used:
-            self._say(f"{guest.name} went away; its command is still good")
+        if joiner.secret not in self._used:
+            self._say(f"{joiner.name} disconnected; its token is still valid")
             return
         self._say(
-            f"{where} got the keys for {guest.name} and did not say that they are in place. "
-            f"{_IF_NOT_YOU} Else type there:"
+            f"{where} got the keys for {joiner.name} and did not confirm that they are installed. "
+            f"{_IF_NOT_YOU} Otherwise run this there:"
         )
-        guest.secret = _new_secret()
-        self._invite(guest.name, self._token(guest))
+        joiner.secret = _new_secret()
+        self._invite(joiner.name, self._token(joiner))
 
-    def _say_stranger(self, text: str) -> None:
+    def _report_bad_token(self, text: str) -> None:
         """Tell the operator of a client with a bad token, but only the first few times."""
-        self._strangers += 1
-        if self._strangers <= STRANGERS_TOLD_MAX:
+        self._bad_tokens += 1
+        if self._bad_tokens <= STRANGERS_TOLD_MAX:
             self._say(text)
 
 

@@ -16,7 +16,7 @@ from hafw.kernel.sshd import ssh_connection, sshd_ports
 _NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
 """Name prefixes of devices that hafw or other programs create."""
 _NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
-_WRITTEN_BY_HAND = 1 << 16
+_STATIC_HOST_MAX = 1 << 16
 """An IPv6 address with a larger host part is probably autoconfigured, and may change."""
 
 
@@ -46,18 +46,18 @@ def usable_devices(devices: Iterable[DeviceState]) -> tuple[Found, ...]:
             continue
         if device.name.startswith(_NO_SEGMENT):
             continue
-        if addresses := tuple(_lasting(device)):
+        if addresses := tuple(_stable_addresses(device)):
             found.append(Found(device.name, addresses))
     return tuple(found)
 
 
-def _lasting(device: DeviceState) -> Iterator[Interface]:
+def _stable_addresses(device: DeviceState) -> Iterator[Interface]:
     """Yield a device's addresses except link-local, host-only and autoconfigured IPv6 ones."""
     for state in device.addresses:
         at = ip_interface(state.text)
         if at.ip.is_link_local or at.network.prefixlen == at.max_prefixlen:
             continue
-        if at.version == 4 or int(at.ip) - int(at.network.network_address) < _WRITTEN_BY_HAND:
+        if at.version == 4 or int(at.ip) - int(at.network.network_address) < _STATIC_HOST_MAX:
             yield at
 
 

@@ -34,7 +34,7 @@ from hafw.policy.trial import try_words
 CLUSTER, POLICY = "cluster.yaml", "policy.yaml"
 NO_POLICY = ""
 """The policy text of a witness. No file is written for it."""
-_LATER = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+_BLOCKED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _DIFFERENCES_MAX = 40
 """The most lines of a diff that are shown for one file."""
 Named = Mapping[str, str] | None
@@ -82,7 +82,9 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
             if (name := Path(part.file).name) in (CLUSTER, POLICY):
                 raise ConfigError(name, part.problems)
             # An older release does not send the files that a policy names.
-            report.warnings.append(f"{POLICY} names {name}, which has not come: copy it by hand")
+            report.warnings.append(
+                f"{POLICY} names {name}, which was not received: copy it by hand"
+            )
     if named:
         config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
         try_words(*read_policy(Path(POLICY), config, sources), config)
@@ -90,7 +92,7 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
             f"{POLICY} names {name}, and setup writes nothing outside of {config_folder()}: "
             "copy it to each gateway by hand"
             for name in named
-            if not (is_pattern(name) or _place_of(name))
+            if not (is_pattern(name) or _install_path(name))
         ]
     return report
 
@@ -101,7 +103,7 @@ def named_here() -> dict[str, str]:
     return dict(named)
 
 
-def _place_of(name: str) -> Path | None:
+def _install_path(name: str) -> Path | None:
     """Return the path for a file that the policy names, if it is in the configuration directory.
 
     Other paths and patterns give None, because another node must not choose where root writes.
@@ -111,9 +113,9 @@ def _place_of(name: str) -> Path | None:
     return path if folder in path.parents and not is_pattern(name) else None
 
 
-def _lacking(named: Named) -> dict[Path, str]:
+def _outdated_files(named: Named) -> dict[Path, str]:
     """Return the files named by the policy that are missing or different here, by their paths."""
-    found = {path: text for name, text in (named or {}).items() if (path := _place_of(name))}
+    found = {path: text for name, text in (named or {}).items() if (path := _install_path(name))}
     for path in list(found):
         with suppress(ConfigError):
             if read_text(path, fallback="latin-1") == found[path]:
@@ -138,11 +140,11 @@ def differences(
             old = there.decode(errors="replace").splitlines()
             lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
             found += [f"{path} would change:", *list(lines)[2 : 2 + _DIFFERENCES_MAX]]
-    found += [f"{path} would change" for path in _lacking(named) if os.path.lexists(path)]
+    found += [f"{path} would change" for path in _outdated_files(named) if os.path.lexists(path)]
     for name, print_ in prints.items():
         path = NodePaths(node).etc / name
         if (there := _read(path)) is not None and fingerprint(there) != print_:
-            found.append(f"{path} would be another key")
+            found.append(f"{path} would be replaced by another key")
     return found
 
 
@@ -180,7 +182,9 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     folder, keys = config_folder(), NodePaths(files.node).etc
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
     if with_named:  # Their permissions on the first node are unknown, so keep them private.
-        wanted += [(path, text.encode(), 0o600) for path, text in _lacking(files.named).items()]
+        wanted += [
+            (path, text.encode(), 0o600) for path, text in _outdated_files(files.named).items()
+        ]
     if files.policy != NO_POLICY:
         wanted.append((folder / POLICY, files.policy.encode(), 0o644))
     cluster_mode = _cluster_mode(files.cluster)
@@ -190,31 +194,31 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     try:
         folder.mkdir(mode=0o755, parents=True, exist_ok=True)
         keys.mkdir(mode=0o700, exist_ok=True)
-        with _signals_wait():
+        with _block_signals():
             try:
                 for path, content, mode in new:
                     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-                    beside = path.with_name(f".{path.name}.{os.getpid()}")
-                    written.append((beside, path))
-                    _write(beside, content, mode)
+                    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+                    written.append((temporary, path))
+                    _write(temporary, content, mode)
                 if any(path.parent == keys for _, path in written):
-                    _forget_generations(NodePaths(files.node))
-                for beside, path in written:
-                    os.replace(beside, path)
+                    _delete_generations(NodePaths(files.node))
+                for temporary, path in written:
+                    os.replace(temporary, path)
                 if cluster_mode == 0o600:  # Also if the file was there with the same text.
                     (folder / CLUSTER).chmod(cluster_mode)
                 for parent in {path.parent for _, path in written}:
                     sync_folder(parent)
             finally:
-                for beside, _ in written:
+                for temporary, _ in written:
                     with suppress(OSError):
-                        beside.unlink()
+                        temporary.unlink()
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
     return [path for path, _, _ in new]
 
 
-def _forget_generations(paths: NodePaths) -> None:
+def _delete_generations(paths: NodePaths) -> None:
     """Delete the stored policy generations, so that they cannot spread to a new cluster."""
     for folder in (paths.generations, paths.staged):
         shutil.rmtree(folder, ignore_errors=True)
@@ -242,9 +246,9 @@ def _read(path: Path) -> bytes | None:
 
 
 @contextmanager
-def _signals_wait() -> Iterator[None]:
+def _block_signals() -> Iterator[None]:
     """Block SIGHUP, SIGINT and SIGTERM for the duration of the context."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _LATER)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
     try:
         yield
     finally:
@@ -255,11 +259,11 @@ def own_files(node: str, cluster: str, policy: str, role: str) -> NodeFiles:
     """Build this node's set of files, with its existing keys and new ones where any is missing."""
     return NodeFiles(node, cluster, policy, {
         name: os.urandom(KEY_BYTES) if key is None else key
-        for name, key in _keys_here(node, role).items()
+        for name, key in _read_keys(node, role).items()
     })  # fmt: skip
 
 
-def _keys_here(node: str, role: str) -> dict[str, bytes | None]:
+def _read_keys(node: str, role: str) -> dict[str, bytes | None]:
     """Read the keys that a node of this role needs, with None for each missing one."""
     return {name: _read(NodePaths(node).etc / name) for name in KEY_NAMES[role]}
 
@@ -268,7 +272,7 @@ def require_keys(node: str, role: str) -> None:
     """Raise StateError if the node lacks a key, since a new key would isolate it from its
     peers.
     """
-    if lacking := [name for name, key in _keys_here(node, role).items() if key is None]:
+    if lacking := [name for name, key in _read_keys(node, role).items() if key is None]:
         raise StateError(
             f"{NodePaths(node).etc} has no {' and no '.join(lacking)}: copy it from another node "
             "(hafwctl key init --help), or make new ones for all"

@@ -34,7 +34,7 @@ LINKS_MAX = 2
 """The most links that are proposed. The operator can name more."""
 _LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
 _OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
-_LOOKED_AT_MAX = 4096
+_SEARCH_MAX = 4096
 """The most addresses of a network that are tried in the search for a free one."""
 
 
@@ -216,7 +216,7 @@ def find_device(machine: Machine, device: str) -> Found:
     there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
     close = get_close_matches(device, [found.device for found in machine.devices], 1)
     meant = f"; did you mean {close[0]}?" if close else ""
-    raise RefusedError(f"no device {device} with an address is here{meant} There are: {there}")
+    raise RefusedError(f"there is no device {device} with an address{meant} There are: {there}")
 
 
 def _listed(items: Iterable[object]) -> str:
@@ -262,7 +262,7 @@ def propose_node(
     The addresses are added to `taken`. Raises RefusedError if there are too few free ones.
     """
 
-    def beside(places: dict[str, Found]) -> Iterator[tuple[str, Found]]:
+    def next_addresses(places: dict[str, Found]) -> Iterator[tuple[str, Found]]:
         """Yield each of these networks with free addresses that follow the first node's."""
         for place, found in places.items():
             made = []
@@ -276,8 +276,8 @@ def propose_node(
             if made:
                 yield place, Found(found.device, tuple(made))
 
-    segments = {} if witness else dict(beside(first.segments))
-    links = dict(beside(first.links))
+    segments = {} if witness else dict(next_addresses(first.segments))
+    links = dict(next_addresses(first.links))
     if not links:
         raise RefusedError(
             f"no link has an address left for {name} ({_networks(first.links)}): make its network "
@@ -296,7 +296,7 @@ def node_with(
     places = first.links if witness else first.places
     found: dict[str, list[Interface]] = {}
     for text in given:
-        place, at = _placed(text, places, name)
+        place, at = _locate_address(text, places, name)
         found.setdefault(place, []).append(at)
     missing = [place for place in first.segments if place not in found and not witness]
     if missing:
@@ -304,14 +304,16 @@ def node_with(
     if not any(place in found for place in first.links):
         raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
 
-    def those(of: dict[str, Found]) -> dict[str, Found]:
+    def assigned(of: dict[str, Found]) -> dict[str, Found]:
         """Return those of the first node's networks on which the new node has addresses."""
         return {p: Found(of[p].device, tuple(found[p])) for p in of if p in found}
 
-    return NodePlan(name, number, {} if witness else those(first.segments), those(first.links))
+    return NodePlan(
+        name, number, {} if witness else assigned(first.segments), assigned(first.links)
+    )
 
 
-def _placed(text: str, places: dict[str, Found], name: str) -> tuple[str, Interface]:
+def _locate_address(text: str, places: dict[str, Found], name: str) -> tuple[str, Interface]:
     """Return the segment or link that contains an address, and the address with its prefix."""
     address, _, prefix = text.strip().partition("/")
     ip = parse_address(address)
@@ -341,7 +343,7 @@ def free_address(network: Network, after: Address, taken: Collection[Address]) -
     """Return the network's next free host address after `after`, wrapping around, or None."""
     low, high = int(network.network_address) + 1, int(network.broadcast_address)
     high -= 1 if network.version == 4 else 0
-    count = min(high - low + 1, _LOOKED_AT_MAX)
+    count = min(high - low + 1, _SEARCH_MAX)
     for step in range(1, count + 1):
         address = network[(int(after) - low + step) % (high - low + 1) + 1]
         if address != after and address not in taken:
@@ -394,7 +396,7 @@ def propose_vips(
 def _last_address(network: Network, taken: Collection[Address]) -> Address | None:
     """Return a network's highest free host address; for IPv6, the highest up to ``::fe``."""
     high = 0xFE if network.version == 6 else network.num_addresses - 2
-    places = range(high, max(0, high - _LOOKED_AT_MAX), -1)
+    places = range(high, max(0, high - _SEARCH_MAX), -1)
     return next((network[place] for place in places if network[place] not in taken), None)
 
 

@@ -47,7 +47,7 @@ def start_hafwd(node: str, say: Callable[[str], None]) -> None:
         say(f"start hafwd here: {program} --node {node} --config {config_folder() / CLUSTER}")
         return
     if socket.gethostname() != node:
-        _name_node(node)
+        _set_unit_node_name(node)
     for words in (("enable", "hafwd.service"), ("start", "--no-block", "hafwd.service")):
         if (refusal := _systemctl(*words)) is not None:
             raise StateError(f"systemctl {' '.join(words)}: {refusal}")
@@ -63,7 +63,7 @@ def _systemctl(*words: str) -> str | None:
     return None if done.returncode == 0 else done.stderr.strip() or f"exit code {done.returncode}"
 
 
-def _name_node(node: str) -> None:
+def _set_unit_node_name(node: str) -> None:
     """Set HAFW_NODE in /etc/default/hafw, so that the unit does not use the host name."""
     text = _DEFAULTS.read_text() if _DEFAULTS.exists() else ""
     line = f"HAFW_NODE={node}"
@@ -78,7 +78,7 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
     Raises RefusedError after `within_s`, or earlier if the policy does not load.
     """
     begun = since = time.monotonic()
-    problem, said = "", ""
+    problem, printed = "", ""
     while True:
         found, of_policy = _problem(node)
         if not found:
@@ -87,10 +87,10 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
         if found != problem:
             problem, since = found, now
         if now - begun > within_s or (of_policy and now - since > POLICY_ERROR_S):
-            raise RefusedError(f"not healthy yet: {problem}. Look again with: hafwctl status")
-        if now - since > TOLD_S and problem != said:
+            raise RefusedError(f"not healthy yet: {problem}. Check again with: hafwctl status")
+        if now - since > TOLD_S and problem != printed:
             say(f"waiting: {problem}")
-            said = problem
+            printed = problem
         time.sleep(LOOK_S)
     say("all nodes are healthy")
 
@@ -145,7 +145,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
                 raise
             time.sleep(LOOK_S)
     click.echo(
-        f"the move took {time.monotonic() - begun:.1f} s, asking and waiting included", err=True
+        f"the move took {time.monotonic() - begun:.1f} s, including checks and waiting", err=True
     )
     with suppress(HafwError):
         wait_until_healthy(node, SYNCED_S, lambda text: click.echo(text, err=True))

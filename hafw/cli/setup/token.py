@@ -67,8 +67,8 @@ def decode_token(text: str) -> SetupToken:
     addresses = body[_HEAD.size :]
     if _checksum(body) != check or not addresses or len(addresses) % 4 or body[0] != _VERSION:
         raise RefusedError(
-            "this is no token, or not all of it: copy the whole line that hafwctl setup shows on "
-            "the first node"
+            "this is not a token, or it is incomplete: copy the whole line that hafwctl setup "
+            "shows on the first node"
         )
     _, good_until, port, fingerprint, secret = _HEAD.unpack_from(body)
     parts = [addresses[at : at + 4] for at in range(0, len(addresses), 4)]

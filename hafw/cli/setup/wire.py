@@ -31,12 +31,14 @@ MESSAGE_BYTES_MAX = 192 << 20
 
 class Device(msgspec.Struct, frozen=True):
     """A network device of the joining node, with its addresses."""
+
     name: str
     addresses: list[str]
 
 
 class Hello(msgspec.Struct, frozen=True, tag=True):
     """A joining node's first message: its secret, devices, ssh clients and sshd ports."""
+
     secret: str
     devices: list[Device]
     ssh: list[str] = []
@@ -45,6 +47,7 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
 
 class Waiting(msgspec.Struct, frozen=True, tag=True):
     """The first node's notice that it is still waiting for the `missing` nodes to connect."""
+
     node: str
     cluster: str
     missing: list[str]
@@ -62,21 +65,23 @@ class Texts(msgspec.Struct, frozen=True, tag=True):
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
     """A joining node's message that it accepts the configuration and wants the keys."""
-    pass
+
 
 
 class Keys(msgspec.Struct, frozen=True, tag=True):
     """The message with a joining node's keys, in hexadecimal, by file name."""
+
     keys: dict[str, str]
 
 
 class Done(msgspec.Struct, frozen=True, tag=True):
     """A joining node's message that it has installed all its files."""
-    pass
+
 
 
 class Refused(msgspec.Struct, frozen=True, tag=True):
     """The message with which either side aborts the join, and its reason."""
+
     reason: str
 
 
@@ -94,7 +99,9 @@ def decode(body: bytes) -> Message:
     try:
         return msgspec.json.decode(body, type=Message)  # type: ignore[no-any-return]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise PeerError("the other node speaks another language: has it the same hafw?") from None
+        raise PeerError(
+            "the other node sent an invalid message: does it run the same hafw version?"
+        ) from None
 
 
 class Bundle(msgspec.Struct, frozen=True):

@@ -27,7 +27,7 @@ def cluster_text(plan: Plan) -> str:
         "    vips:",
     ]
     for segment, vips in plan.vips.items():
-        line = f"      {segment}: [{_listed(vips)}]"
+        line = f"      {segment}: [{_yaml_list(vips)}]"
         lines.append(line if segment == plan.outside else f"{line:<35} # the hosts' router")
     if len(plan.nodes) == 2 and len(gateways) == 2:
         lines.append("quorum: two-node              # no witness: both forward if all is cut")
@@ -53,7 +53,7 @@ def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
 
 def segment_line(name: str, found: Found) -> str:
     """Return the cluster.yaml line for one segment of a node."""
-    return f"      {name}: {{device: {found.device}, addresses: [{_listed(found.addresses)}]}}"
+    return f"      {name}: {{device: {found.device}, addresses: [{_yaml_list(found.addresses)}]}}"
 
 
 def link_line(name: str, found: Found) -> str:
@@ -61,7 +61,7 @@ def link_line(name: str, found: Found) -> str:
     return f"      {name}: {{device: {found.device}, address: {found.addresses[0]}}}"
 
 
-def _listed(items: Iterable[object]) -> str:
+def _yaml_list(items: Iterable[object]) -> str:
     """Join items for an inline YAML list, with IPv6 quoted and without /32 or /128."""
     texts = [str(item).removesuffix("/32").removesuffix("/128") for item in items]
     return ", ".join(f'"{text}"' if ":" in text else text for text in texts)
@@ -97,12 +97,12 @@ def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str
 
     `ssh_from` opens only port 22, so any other port of sshd gets a service and a rule.
     """
-    ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _listed(ssh_from)
+    ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _yaml_list(ssh_from)
     if not (ports and sources):
         return ["rules:"]
     return [
         "services:",
-        f"  admin: {{tcp: [{_listed(ports)}]}}      # sshd listens there",
+        f"  admin: {{tcp: [{_yaml_list(ports)}]}}      # sshd listens there",
         "rules:",
         f"  - {{from: any, to: self, source: [{sources}], services: [admin], action: accept}}",
     ]
@@ -129,4 +129,4 @@ def _masquerade(inner: Iterable[str], outside: str | None) -> list[str]:
 
 def ssh_line(networks: Iterable[object]) -> str:
     """Return the `ssh_from` line of policy.yaml for these networks."""
-    return f"ssh_from: [{_listed(networks)}]"
+    return f"ssh_from: [{_yaml_list(networks)}]"

@@ -45,7 +45,7 @@ def flush_changed(scope: Scope, old: Path, new: Path, *, dry_run: bool = False) 
     else:
         count = end_flows(cluster, choose)
     done = "would be ended" if dry_run else "ended"
-    click.echo(f"{flows_in_words(count)} {done}: refused or translated otherwise now", err=True)
+    click.echo(f"{flows_in_words(count)} {done}: now refused or translated differently", err=True)
     if left := sum(unclear.values()):
         text = f"{flows_in_words(left)} left alone: the change does not affect them"
         click.echo(f"{text}; to end some: hafwctl conntrack delete", err=True)

@@ -46,17 +46,18 @@ _LETTERS = {
     "-D": "delete",
     "-F": "flush",
 }
-_YES = click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+_YES = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
-class _Verbs(click.Group):
+class _ConntrackGroup(click.Group):
     """A click group that also accepts the options of conntrack(8), such as -L, as subcommands."""
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         verbs = [_LETTERS[word] for word in args if word in _LETTERS]
         return super().parse_args(ctx, verbs + [word for word in args if word not in _LETTERS])
 
 
-@click.group(cls=_Verbs)
+@click.group(cls=_ConntrackGroup)
 def conntrack() -> None:
     """List, watch and end the conntrack entries of the whole cluster, from any gateway.
 
@@ -69,7 +70,7 @@ def _options(command: Callable[..., Any]) -> Callable[..., Any]:
     return filter_options(scope_options(format_option(command)))
 
 
-def _wanted(**given: Any) -> Filter:
+def _build_filter(**given: Any) -> Filter:
     """Build a conntrack filter from the options, without the group, which needs cluster.yaml."""
     wanted = Filter(**{key: given[key] for key in given.keys() - {"node", "config_file", "group"}})
     if not wanted.families:
@@ -77,15 +78,15 @@ def _wanted(**given: Any) -> Filter:
     return wanted
 
 
-def _begin(**given: Any) -> tuple[Cluster, Filter]:
+def _prepare(**given: Any) -> tuple[Cluster, Filter]:
     """Require root, and return the cluster's tables and the complete filter for a subcommand."""
-    wanted = _wanted(**given)
+    wanted = _build_filter(**given)
     require_root()
     cluster = Cluster(find_scope(given["node"], given["config_file"]))
     return cluster, replace(wanted, group=cluster.group_index(given["group"]))
 
 
-def _everywhere(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
+def _find_all(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
     """Yield each matching flow of all reachable gateways once, with the gateway that has it."""
     return ((node, entry) for node in cluster.reached for entry in cluster.find(node, wanted))
 
@@ -94,21 +95,21 @@ def _everywhere(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEnt
 @_options
 def list_(fmt: str, **given: Any) -> None:
     """List each flow once, including flows that are not replicated."""
-    cluster, wanted = _begin(**given)
-    _show(cluster, _everywhere(cluster, wanted), fmt)
+    cluster, wanted = _prepare(**given)
+    _show(cluster, _find_all(cluster, wanted), fmt)
 
 
 @conntrack.command()
 @_options
 def get(fmt: str, **given: Any) -> None:
     """Show one flow by its complete tuple in either direction. Exit 1 if there is none."""
-    if _wanted(**given).key() is None:
+    if _build_filter(**given).key() is None:
         raise click.UsageError(
             "name -p, -s, -d, and --sport and --dport or --icmp-id; or search: "
             "hafwctl conntrack list"
         )
-    cluster, wanted = _begin(**given)
-    if not (found := list(_everywhere(cluster, wanted))):
+    cluster, wanted = _prepare(**given)
+    if not (found := list(_find_all(cluster, wanted))):
         raise RefusedError(f"no such flow on {' or '.join(cluster.reached)}")
     _show(cluster, found, fmt)
 
@@ -117,7 +118,7 @@ def get(fmt: str, **given: Any) -> None:
 @_options
 def count(fmt: str, **given: Any) -> None:
     """Count the flows that `list` would show."""
-    flows = sum(1 for _ in _everywhere(*_begin(**given)))
+    flows = sum(1 for _ in _find_all(*_prepare(**given)))
     click.echo(f"{flows}\n" if fmt == "pretty" else render([{"flows": flows}], fmt), nl=False)
 
 
@@ -130,9 +131,9 @@ def delete(yes: bool, fmt: str, **given: Any) -> None:
     The command shows how many flows match and asks for confirmation. TCP connections will hang.
     Other flows may start again if the policy allows them.
     """
-    if _wanted(**given) == Filter() and given["group"] is None:
+    if _build_filter(**given) == Filter() and given["group"] is None:
         raise click.UsageError("name a filter, such as -s ADDRESS; all: hafwctl conntrack flush")
-    if not _end(*_begin(**given), yes, fmt):
+    if not _confirm_and_end(*_prepare(**given), yes, fmt):
         raise RefusedError("no flow matches")
 
 
@@ -145,30 +146,30 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
     The gateways' own connections, such as your ssh session, are kept. Unlike a plain `conntrack
     -F`, this flush is not undone by hafw.
     """
-    cluster, wanted = _begin(**given)
-    _end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
+    cluster, wanted = _prepare(**given)
+    _confirm_and_end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
 
 
-def _end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
+def _confirm_and_end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
     """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
     ended = 0
-    if yes or _agreed(cluster, wanted):
+    if yes or _confirm(cluster, wanted):
         # A group may have moved while the prompt was waiting.
         cluster = cluster if yes else Cluster(cluster.scope)
         ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
-    said = f"{flows_in_words(ended)} ended\n"
-    click.echo(said if fmt == "pretty" else render([{"ended": ended}], fmt), nl=False)
+    summary = f"{flows_in_words(ended)} ended\n"
+    click.echo(summary if fmt == "pretty" else render([{"ended": ended}], fmt), nl=False)
     return ended
 
 
-def _agreed(cluster: Cluster, wanted: Filter) -> bool:
+def _confirm(cluster: Cluster, wanted: Filter) -> bool:
     """Show the first matching flows and ask whether to end them. Return False if none matches."""
-    found = _everywhere(cluster, wanted)
+    found = _find_all(cluster, wanted)
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
         return False
     more = sum(1 for _ in found)
-    lines = [_line(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
+    lines = [_format_entry(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
     click.echo("\n".join(lines), err=True)
     question = f"End {flows_in_words(len(first) + more)} on all gateways?"
     return click.confirm(question, abort=True, err=True)
@@ -182,7 +183,7 @@ def _agreed(cluster: Cluster, wanted: Filter) -> bool:
     type=some_of("NEW", "UPDATE", "UPDATES", "DESTROY", "ALL"),
     default="ALL",
     metavar="KINDS",
-    help="NEW, UPDATES, DESTROY, with commas between.",
+    help="The events to show, separated by commas: NEW, UPDATES, DESTROY.",
 )
 @_options
 def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
@@ -190,41 +191,41 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
 
     JSON output has one object per line.
     """
-    cluster, wanted = _begin(**given)
+    cluster, wanted = _prepare(**given)
     node, shown = cluster.local[0], {kind.removesuffix("S") for kind in kinds}
     for group in cluster.config.groups:
         cluster.source(group)  # This warns if the node is not synced.
     with inside(node, NodePaths(node)):
-        heard = EventSocket()
+        listener = EventSocket()
     if fmt == "tsv":
         click.echo("\t".join(("time", "event", *COLUMNS, *MORE_COLUMNS)))
-    with heard, suppress(KeyboardInterrupt):
+    with listener, suppress(KeyboardInterrupt):
         click.echo(f"listening on {node}", err=True)
-        looked_at = time.monotonic()
-        for event in _heard(heard):
+        refreshed_at = time.monotonic()
+        for event in _read_events(listener):
             kind = _kind(event)
             if shown.isdisjoint((kind, "ALL")) or not wanted.matches(event.entry):
                 continue
-            if time.monotonic() - looked_at > HOLDERS_S:
-                cluster, looked_at = Cluster(cluster.scope), time.monotonic()
+            if time.monotonic() - refreshed_at > HOLDERS_S:
+                cluster, refreshed_at = Cluster(cluster.scope), time.monotonic()
             if fmt == "pretty":
-                sys.stdout.write(f"{f'[{kind}]':>9} {_line(cluster, node, event.entry)}\n")
+                sys.stdout.write(f"{f'[{kind}]':>9} {_format_entry(cluster, node, event.entry)}\n")
                 continue
             row = {"time": round(time.time(), 3), "event": kind} | _row(cluster, node, event.entry)
             sys.stdout.write(json.dumps(row) + "\n" if fmt == "json" else tsv_line(row))
 
 
-def _heard(heard: EventSocket) -> Iterator[CtEvent]:
+def _read_events(listener: EventSocket) -> Iterator[CtEvent]:
     """Yield conntrack events, except the DESTROY and NEW pair when hafw-syncd recreates an
     entry.
     """
     deleted: dict[FlowKey, tuple[CtEvent, float]] = {}
     while True:
         sys.stdout.flush()
-        select.select([heard], [], [], ANEW_S if deleted else None)
+        select.select([listener], [], [], ANEW_S if deleted else None)
         now = time.monotonic()
         try:
-            found = heard.drain(1000)
+            found = listener.drain(1000)
         except Overrun:
             click.echo("hafwctl: warning: events came too fast, and some were lost", err=True)
             continue
@@ -259,13 +260,13 @@ def _show(cluster: Cluster, found: Iterable[tuple[str, FlowEntry]], fmt: str) ->
         return
     shown = 0
     for each in found:
-        sys.stdout.write(_line(cluster, *each) + "\n")
+        sys.stdout.write(_format_entry(cluster, *each) + "\n")
         shown += 1
     sys.stdout.flush()
     click.echo(flows_in_words(shown), err=True)
 
 
-def _whose(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
+def _group_and_owner(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
     """Return a flow's group and owner from its ct mark. A flow without a group belongs to
     `node`.
     """
@@ -276,21 +277,21 @@ def _whose(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
 def _row(cluster: Cluster, node: str, entry: FlowEntry) -> Row:
     """Build a flow's TSV or JSON row, including its timeout, mark, assured flag and helper."""
     more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
-    row = flow_row(*_whose(cluster, node, entry.mark), entry)
+    row = flow_row(*_group_and_owner(cluster, node, entry.mark), entry)
     return row | dict(zip(MORE_COLUMNS, more, strict=True))
 
 
-def _line(cluster: Cluster, node: str, entry: FlowEntry) -> str:
+def _format_entry(cluster: Cluster, node: str, entry: FlowEntry) -> str:
     """Format a flow like `conntrack -L`, for existing scripts, followed by its group and owner."""
     proto = entry.key.orig.proto
-    group, owner = _whose(cluster, node, entry.mark)
+    group, owner = _group_and_owner(cluster, node, entry.mark)
     words = (
         f"{PROTOCOLS.get(proto, 'unknown'):8} {proto}",
         entry.timeout_s is not None and str(entry.timeout_s),
         state_of(entry),
-        _tuple(entry.key.orig),
+        _format_tuple(entry.key.orig),
         not entry.status & flow.IPS_SEEN_REPLY and "[UNREPLIED]",
-        _tuple(entry.reply),
+        _format_tuple(entry.reply),
         entry.status & flow.IPS_ASSURED and "[ASSURED]",
         f"mark={entry.mark}",
         entry.key.zone and f"zone={entry.key.zone}",
@@ -300,7 +301,7 @@ def _line(cluster: Cluster, node: str, entry: FlowEntry) -> str:
     return " ".join(word for word in words if isinstance(word, str))
 
 
-def _tuple(of: Tuple) -> str:
+def _format_tuple(of: Tuple) -> str:
     """Format a tuple like conntrack(8): ``src=... dst=... sport=... dport=...``."""
     ends = f"src={End(of.src).host} dst={End(of.dst).host}"
     if of.proto in ICMP:

@@ -23,7 +23,7 @@ def _parse_ports(text: str) -> range:
     ends = text.replace(":", "-").split("-", 1) if text[:1].isdigit() else [text]
     if ports := range(parse_port(ends[0]), parse_port(ends[-1]) + 1):
         return ports
-    raise ValueError(f"{text} has no port: the lower one comes first")
+    raise ValueError(f"{text} is an empty range: the lower port comes first")
 
 
 def _parse_mark(text: str) -> tuple[int, int]:
@@ -36,7 +36,7 @@ def _parse_mark(text: str) -> tuple[int, int]:
     except ValueError:
         value, masks = -1, []
     if not all(0 <= number <= 0xFFFFFFFF for number in (value, *masks)):
-        raise ValueError(f"{text} is no mark: write 5, or 0x100/0xff00")
+        raise ValueError(f"{text} is not a mark: write 5, or 0x100/0xff00")
     mask = masks[0] if masks else 0xFFFFFFFF if value & flow.MARK_MASK else flow.USER_MARK_MASK
     return value & mask, mask
 
@@ -53,13 +53,15 @@ def some_of(*known: str) -> Callable[[str], tuple[str, ...]]:
     return parse
 
 
-def _once(_context: click.Context, _option: click.Parameter, values: tuple[Any, ...]) -> Any:
+def _single_value(
+    _context: click.Context, _option: click.Parameter, values: tuple[Any, ...]
+) -> Any:
     """Return an option's only value, and refuse an option that is repeated.
 
     click would use the last value, and the wrong flows might be ended.
     """
     if len(values) > 1:
-        raise click.BadParameter("it can be given once")
+        raise click.BadParameter("it can be given only once")
     return values[0] if values else None
 
 
@@ -67,25 +69,40 @@ _STATES = click.Choice(sorted({*flow.TCP_STATES, *flow.SCTP_STATES}), case_sensi
 _OPTIONS: tuple[tuple[str, Any, str, str], ...] = (
     ("-p --proto --protonum", parse_protocol, "NAME", "tcp, udp, icmp, or a number."),
     ("-s --src --orig-src", parse_network, "NET", "Source of the first packet: ADDRESS[/BITS]."),
-    ("-d --dst --orig-dst", parse_network, "NET", "Its destination, before NAT."),
-    ("-r --reply-src", parse_network, "NET", "Source of answers: the destination after NAT."),
-    ("-q --reply-dst", parse_network, "NET", "Their destination: the source after NAT."),
-    ("--sport --orig-port-src", _parse_ports, "PORT", "Of -s: a number, a name, or FROM-TO."),
-    ("--dport --orig-port-dst", _parse_ports, "PORT", "Of -d."),
-    ("--reply-port-src", _parse_ports, "PORT", "Of -r."),
-    ("--reply-port-dst", _parse_ports, "PORT", "Of -q."),
-    ("--icmp-type --icmpv6-type", click.IntRange(0, 255), "N", "Of the query."),
-    ("--icmp-code --icmpv6-code", click.IntRange(0, 255), "N", "Likewise."),
-    ("--icmp-id --icmpv6-id", click.IntRange(0, 65535), "N", "Likewise."),
-    ("-f --family", click.Choice(("ipv4", "ipv6")), "ipv4|ipv6", "Without it, both."),
-    ("-m --mark", _parse_mark, "MARK[/MASK]", "Up to 65535: of the lower 16 bits."),
-    ("--state", _STATES, "STATE", "Of TCP or SCTP, such as ESTABLISHED."),
+    ("-d --dst --orig-dst", parse_network, "NET", "Destination of the first packet, before NAT."),
+    ("-r --reply-src", parse_network, "NET", "Source of replies: the destination after NAT."),
+    ("-q --reply-dst", parse_network, "NET", "Destination of replies: the source after NAT."),
+    (
+        "--sport --orig-port-src",
+        _parse_ports,
+        "PORT",
+        "Source port: a number, a name, or FROM-TO.",
+    ),
+    ("--dport --orig-port-dst", _parse_ports, "PORT", "Destination port."),
+    ("--reply-port-src", _parse_ports, "PORT", "Source port of replies."),
+    ("--reply-port-dst", _parse_ports, "PORT", "Destination port of replies."),
+    ("--icmp-type --icmpv6-type", click.IntRange(0, 255), "N", "ICMP type of the request."),
+    ("--icmp-code --icmpv6-code", click.IntRange(0, 255), "N", "ICMP code of the request."),
+    ("--icmp-id --icmpv6-id", click.IntRange(0, 65535), "N", "ICMP id of the request."),
+    (
+        "-f --family",
+        click.Choice(("ipv4", "ipv6")),
+        "ipv4|ipv6",
+        "Address family.  [default: both]",
+    ),
+    (
+        "-m --mark",
+        _parse_mark,
+        "MARK[/MASK]",
+        "The ct mark. A value up to 65535 matches the lower 16 bits.",
+    ),
+    ("--state", _STATES, "STATE", "TCP or SCTP state, such as ESTABLISHED."),
     ("-u --status", some_of(*STATUS), "FLAGS", f"{', '.join(STATUS)}."),
-    ("-w --zone", click.IntRange(0, 65535), "N", "Of conntrack."),
+    ("-w --zone", click.IntRange(0, 65535), "N", "Conntrack zone."),
     ("--group", str, "GROUP", "Replicated flows of this group."),
     ("-n --src-nat", None, "", "The source is translated."),
-    ("-g --dst-nat", None, "", "The destination is."),
-    ("-j --any-nat", None, "", "Either is."),
+    ("-g --dst-nat", None, "", "The destination is translated."),
+    ("-j --any-nat", None, "", "The source or the destination is translated."),
 )
 
 
@@ -94,6 +111,6 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for names, kind, metavar, text in reversed(_OPTIONS):
         how: dict[str, Any] = {"is_flag": True}
         if kind is not None:
-            how = {"type": kind, "metavar": metavar, "multiple": True, "callback": _once}
+            how = {"type": kind, "metavar": metavar, "multiple": True, "callback": _single_value}
         command = click.option(*names.split(), help=text, **how)(command)
     return command

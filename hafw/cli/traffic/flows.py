@@ -48,8 +48,8 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
 
 
 @click.command()
-@click.option("--group", metavar="GROUP", help="Only of this group.")
-@click.option("--owner", metavar="NODE", help="Only those that this gateway forwards.")
+@click.option("--group", metavar="GROUP", help="Only flows of this group.")
+@click.option("--owner", metavar="NODE", help="Only flows that this gateway forwards.")
 @click.option(
     "--protocol",
     "--proto",
@@ -63,15 +63,22 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
     type=parse_network,
     multiple=True,
     metavar="ADDRESS[/BITS]",
-    help="At either end, before or after NAT. Twice: both.",
+    help="An address at either end, before or after NAT. If repeated, all must match.",
 )
-@click.option("--port", "ports", type=parse_port, multiple=True, metavar="PORT", help="Likewise.")
-@click.option("--summary", is_flag=True, help="Only count them, by group and owner.")
+@click.option(
+    "--port",
+    "ports",
+    type=parse_port,
+    multiple=True,
+    metavar="PORT",
+    help="A port at either end, before or after NAT. If repeated, all must match.",
+)
+@click.option("--summary", is_flag=True, help="Only count the flows, by group and owner.")
 @click.option(
     "--limit",
     type=click.IntRange(1, 10**9),
     metavar="N",
-    help=f"List at most so many.  [default: {SHOWN}; all in tsv and json]",
+    help=f"List at most this many flows.  [default: {SHOWN}; all in tsv and json]",
 )
 @scope_options
 @format_option
@@ -161,15 +168,18 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
     require_root()
     cluster = Cluster(find_scope(node, config_file))
     found = _look_up(cluster, wanted.lookups()) or _search(cluster, wanted)
-    rows = [_explained(cluster, entries) for entries in found[:EXPLAINED_MAX]]
+    rows = [_explain_row(cluster, entries) for entries in found[:EXPLAINED_MAX]]
     if not rows:
-        text = f"no such flow on {' or '.join(cluster.local)}: it is over, or was not let through"
+        text = f"no such flow on {' or '.join(cluster.local)}: it has ended, or was not allowed"
         if elsewhere := sorted(set(cluster.holders.values()) - set(cluster.local)):
             text += f", or is not replicated to here: ask on {' or '.join(elsewhere)}"
         if any(len(end.address) == 16 and end.port is None for end in wanted.between):
             text += "; an IPv6 address with a port is written [ADDRESS]:PORT"
         raise RefusedError(text)
-    click.echo("\n".join(map(_in_words, rows)) if fmt == "pretty" else render(rows, fmt), nl=False)
+    click.echo(
+        "\n".join(map(_format_explanation, rows)) if fmt == "pretty" else render(rows, fmt),
+        nl=False,
+    )
     if len(found) > EXPLAINED_MAX:
         click.echo("more flows match: name the ports, or see hafwctl flows --address", err=True)
 
@@ -189,7 +199,7 @@ def _search(cluster: Cluster, wanted: Wanted) -> list[dict[str, FlowEntry]]:
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
-def _explained(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
+def _explain_row(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
     """Build the row of `hafwctl explain` for one flow: its owner, the reason, and its replicas."""
     node, entry = next(iter(entries.items()))
     groups = cluster.config.groups
@@ -220,7 +230,7 @@ def _explained(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
 def _why_ungrouped(mark: int) -> str:
     """Explain from its ct mark why a flow belongs to no group."""
     if not mark & flow.MARK_MASK:
-        return "it came by no group: a flow of this node itself, never replicated"
+        return "it belongs to no group: a flow of this node itself, never replicated"
     if flow.mark_group(mark):
         return f"cluster.yaml has no group with its index, {flow.mark_group(mark)}"
     if mark & flow.MARK_MASK == flow.NEVER_MARK:
@@ -248,13 +258,13 @@ def _why_balanced(
     return why, None
 
 
-def _in_words(row: Row) -> str:
+def _format_explanation(row: Row) -> str:
     """Format a row of `hafwctl explain` for a terminal."""
     replicas = [
         *row["replicas"],
         *(f"{name} (it reports being synced)" for name in row["replicas_presumed"]),
     ]
-    said = {
+    fields = {
         "after NAT": between(row, "nat_") != between(row) and between(row, "nat_"),
         "group": row["group"] and f"{row['group']}, ACTIVE on {row['director'] or 'no node'}",
         "owner": row["owner"],
@@ -264,4 +274,4 @@ def _in_words(row: Row) -> str:
         "not seen on": ", ".join(row["replicas_missing"]),
     }
     lines = [f"{row['protocol']} {between(row)}, {row['state']}"]
-    return "\n".join(lines + labelled(said.items())) + "\n"
+    return "\n".join(lines + labelled(fields.items())) + "\n"

@@ -54,8 +54,8 @@ class Cluster:
         self._tables: dict[str, AnyTable] = {}
         document = collect(scope)
         self.reports = {row["of"]: row for row in newest_reports(document)}
-        heard = {row["peer"] for row in document["peers"] if row["alive"]}
-        self.silent = {row["peer"] for row in document["peers"]} - heard
+        reachable = {row["peer"] for row in document["peers"] if row["alive"]}
+        self.silent = {row["peer"] for row in document["peers"]} - reachable
         self.holders: dict[str, str] = {
             row["group"]: row["holder"]
             for row in sorted(document["groups"], key=lambda row: row["epoch_number"] or 0)
@@ -93,7 +93,7 @@ class Cluster:
         node = max(self.local, key=lambda name: self.is_synced(name, group))
         if not self.is_synced(node, group):
             ask = f"; ask on {self.holders[group]}" if group in self.holders else ""
-            text = f"{node} is not synced for group {group}: flows may be missing or over{ask}"
+            text = f"{node} is not synced for group {group}: flows may be missing or stale{ask}"
             click.echo(f"hafwctl: {text}", err=True)
         return node
 
@@ -128,7 +128,7 @@ class Cluster:
         for node in self.gateways:
             try:
                 if node in self.silent and node not in self.local:
-                    raise PeerError(f"{node} is not heard")
+                    raise PeerError(f"{node} is unreachable")
                 self.table(node)
             except PeerError as error:
                 click.echo(f"hafwctl: warning: {error}; its table is left out", err=True)
@@ -158,8 +158,8 @@ class Cluster:
     def addresses(self) -> Iterator[bytes]:
         """Yield the current IP addresses of all reachable gateways, packed."""
         for node in self.reached:
-            said = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
-            for kind, body in takewhile(lambda each: each[0] <= uapi.RTM_NEWADDR, said):
+            messages = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
+            for kind, body in takewhile(lambda each: each[0] <= uapi.RTM_NEWADDR, messages):
                 if kind == uapi.RTM_NEWADDR and (address := rtnetlink.parse_address(body)):
                     yield address.octets
 
@@ -170,7 +170,7 @@ class Cluster:
         for index, name in self.groups.items():
             holder = self.holders.get(name)
             if only in (None, index) and holder not in self.reached:
-                what = f"type this on {holder}" if holder else "there is none; see hafwctl status"
+                what = f"run this on {holder}" if holder else "there is none; see hafwctl status"
                 raise StateError(f"only the ACTIVE node of group {name} can end its flows: {what}")
 
 

@@ -35,9 +35,9 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     table = Cluster(scope).table(paths.node)
     # The conntrack entry has the address and port that a translated session was first sent to.
     flows = {
-        login: next(iter(table.get([FlowKey(0, answer)])), None)
-        or FlowEntry(FlowKey(0, inverse(answer)), answer, 0)
-        for login, answer in zip(logins, map(_answer, logins), strict=True)
+        login: next(iter(table.get([FlowKey(0, reply)])), None)
+        or FlowEntry(FlowKey(0, inverse(reply)), reply, 0)
+        for login, reply in zip(logins, map(_reply_tuple, logins), strict=True)
     }
     refused = refused_flows(
         scope.config(), paths.node, flows.values(), policy, list(table.network()), lists
@@ -45,7 +45,7 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     return [login for login, entry in flows.items() if entry in refused]
 
 
-def _answer(login: Login) -> Tuple:
+def _reply_tuple(login: Login) -> Tuple:
     """Return the reply tuple (server to client) of an ssh login."""
     family = AF_INET if login.client.version == 4 else AF_INET6
     ends = login.server.packed, login.client.packed, login.port, login.client_port

@@ -43,7 +43,7 @@ _EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
 
 def _parse_mac(text: str) -> bytes:
     if not re.fullmatch(r"[0-9a-f]{2}([:-][0-9a-f]{2}){5}", text.lower()):
-        raise ValueError(f"{text} is no MAC, such as {SOME_MAC.hex(':')}")
+        raise ValueError(f"{text} is not a MAC address, such as {SOME_MAC.hex(':')}")
     return bytes.fromhex(re.sub("[:-]", "", text))
 
 
@@ -53,37 +53,47 @@ def _parse_mac(text: str) -> bytes:
     "--policy",
     "file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A policy that is not applied.  [default: the one in force]",
+    help="Trace with this policy file, without applying it.  [default: the one in force]",
 )
 @click.option(
     "--in",
     "way",
     metavar="NAME",
-    help="The segment or device that it comes by.  [default: where its source is routed]",
+    help="The segment or device on which the packet arrives.  [default: where its source is "
+    "routed]",
 )
-@click.option("--group", metavar="GROUP", help="Whose virtual MAC it is sent to.")
+@click.option(
+    "--group", metavar="GROUP", help="The group to whose virtual MAC the packet is sent."
+)
 @click.option(
     "--flags",
     type=some_of(*_FLAGS, "NONE"),
     default="SYN",
     metavar="FLAGS",
-    help="Of TCP, such as syn,ack.  [default: syn]",
+    help="The TCP flags, such as syn,ack.  [default: syn]",
 )
 @click.option(
-    "--icmp-type", type=click.IntRange(0, 255), metavar="N", help="[default: echo request]"
+    "--icmp-type",
+    type=click.IntRange(0, 255),
+    metavar="N",
+    help="The ICMP type.  [default: echo request]",
 )
-@click.option("--icmp-code", type=click.IntRange(0, 255), default=0, metavar="N", help="Its code.")
-@click.option("--ttl", type=click.IntRange(1, 255), default=64, metavar="N", help="Or hop limit.")
-@click.option("--dscp", type=click.IntRange(0, 63), default=0, metavar="N", help="Its class.")
+@click.option(
+    "--icmp-code", type=click.IntRange(0, 255), default=0, metavar="N", help="The ICMP code."
+)
+@click.option(
+    "--ttl", type=click.IntRange(1, 255), default=64, metavar="N", help="The TTL or hop limit."
+)
+@click.option("--dscp", type=click.IntRange(0, 63), default=0, metavar="N", help="The DSCP value.")
 @click.option(
     "--length",
     type=click.IntRange(0, 65535),
     default=0,
     metavar="BYTES",
-    help="With its IP header.",
+    help="The packet's length, including the IP header.",
 )
-@click.option("--mac", type=_parse_mac, metavar="MAC", help="Of its sender.")
-@click.option("--all", "every", is_flag=True, help="Show hafw's own rules too, as nft has them.")
+@click.option("--mac", type=_parse_mac, metavar="MAC", help="The source MAC address.")
+@click.option("--all", "every", is_flag=True, help="Show hafw's own rules too, in nft syntax.")
 @scope_options
 @format_option
 def trace(
@@ -99,7 +109,7 @@ def trace(
     1 if it is dropped or rejected.
     """
     try:
-        of = _tuple(words, icmp_type, icmp_code)
+        of = _parse_packet(words, icmp_type, icmp_code)
     except ValueError as error:
         raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
     packet = build(of, flags=sum(1 << at for at, f in enumerate(_FLAGS) if f in flags), **header)
@@ -108,23 +118,23 @@ def trace(
     cluster.group_index(group)
     holder = cluster.holders.get(group or "")
     node = holder if holder in cluster.local else cluster.local[0]
-    policy = file or _in_force(NodePaths(node))
+    policy = file or _loaded_policy(NodePaths(node))
     with inside(node, NodePaths(node)):
-        lists, notes = live_elements(), _beside_the_policy(cluster, node, of)
+        lists, notes = live_elements(), _caveats(cluster, node, of)
     with twin_of(cluster.config, node, cluster.table(node).network()) as twin:
-        way = _way_in(twin, of, way, group)
+        way = _ingress_device(twin, of, way, group)
         journey = follow(twin, policy, lists, way, packet, mac or SOME_MAC)
     if twin.left_out:
         notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, of, way, journey) | {"notes": notes}
     if fmt == "pretty":
-        click.echo(_in_words(row, every=every))
+        click.echo(_format_trace(row, every=every))
     else:
         click.echo(json.dumps(row, indent=2) if fmt == "json" else render(row["steps"], fmt)[:-1])
     return int(journey.verdict in ("dropped", "rejected"))
 
 
-def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:
+def _parse_packet(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:
     """Parse the PACKET argument into a conntrack tuple. Raises ValueError."""
     if unknown := [word for word in words if re.match("--?[a-z]", word)]:
         raise ValueError(f"there is no option {unknown[0]}")
@@ -147,27 +157,27 @@ def _tuple(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tup
     return Tuple(family, proto, src, dst, SOME_PORT if sport is None else sport, dport)
 
 
-def _in_force(paths: NodePaths) -> Path:
+def _loaded_policy(paths: NodePaths) -> Path:
     """Return the path of the policy that is loaded on a node. Raises StateError if none is."""
     if (ruleset := read_ruleset(paths)) is None:
         raise StateError(f"{paths.node} has no policy in force: name a file with --policy")
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
-def _beside_the_policy(cluster: Cluster, node: str, of: Tuple) -> list[str]:
+def _caveats(cluster: Cluster, node: str, of: Tuple) -> list[str]:
     """Return notes on why a real packet might be treated differently from the traced one."""
     notes = []
     if others := sorted(set(cluster.holders.values()) - {node}):
         notes.append(f"as if {node} were ACTIVE, without routes that only {others[0]} has")
     with suppress(KernelError):  # The tuple of an ICMP error cannot be looked up.
         if cluster.table(node).get([FlowKey(0, of)]):
-            notes.append("such a flow exists, and goes on as it began: see hafwctl explain")
+            notes.append("such a flow exists, and keeps its original verdict: see hafwctl explain")
     if tables := sorted({f"{c.family} {c.table}" for c in foreign_base_chains(TABLES) if c.drops}):
         notes.append(f"tables that are not the policy's may drop it too: {first_few(tables)}")
     return notes
 
 
-def _way_in(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
+def _ingress_device(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
     """Return the device on which the traced packet arrives: by `name`, or by its source's
     route.
     """
@@ -203,25 +213,25 @@ def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> 
     ]
     return {
         "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
-        "out": journey.way_out, **row, **_whose(cluster, node, entry),
+        "out": journey.way_out, **row, **_ownership(cluster, node, entry),
         "mark": entry and journey.mark, "helper": entry and entry.helper,
         "steps": steps,
     }  # fmt: skip
 
 
-def _whose(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
+def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
     """Derive a traced flow's group, owner, sync mode and hand-off from its ct mark."""
     mark = entry.mark if entry else 0
     at_once = cluster.groups.get(flow.mark_group(mark))
     group = at_once or cluster.groups.get(mark >> flow.CHOSEN_SHIFT)
     handoff = None
     if group is not None and (config := cluster.config.groups[group]).is_balanced:
-        wish = flow.mark_wish(mark) if at_once else flow.WISH_NONE
-        if pinned := flow.wished_owner(wish):
+        hint = flow.mark_wish(mark) if at_once else flow.WISH_NONE
+        if pinned := flow.wished_owner(hint):
             handoff = f"to {cluster.config.node_name(pinned)} at once"
-        elif wish != flow.WISH_DIRECTOR:
+        elif hint != flow.WISH_DIRECTOR:
             handoff = (
-                f"by weight after {flow.wished_packets(wish, config.handoff_packets)} packets"
+                f"by weight after {flow.wished_packets(hint, config.handoff_packets)} packets"
             )
     return {
         "group": group,
@@ -231,7 +241,7 @@ def _whose(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
     }
 
 
-def _in_words(row: Row, *, every: bool) -> str:
+def _format_trace(row: Row, *, every: bool) -> str:
     """Format the result of a trace for a terminal; with `every`, include hafw's own rules."""
     came = f"sent by {row['node']}" if row["in"] == SELF else f"to {row['node']} by {row['in']}"
     lines = [f"{row['protocol']} {between(row)}, {came}"]
@@ -247,10 +257,10 @@ def _in_words(row: Row, *, every: bool) -> str:
     width = max((len(place) for place, _ in shown), default=0)
     lines += [f"  {place:{width}}  {text}" for (place, text), _ in groupby(shown)]
     lines += paragraph(f"{row['verdict']}: {row['why']}", terminal_width(), first="", rest="  ")
-    said = [
+    fields = [
         ("after NAT", between(row, "nat_") != between(row) and between(row, "nat_")),
         ("way out", row["out"] != SELF and row["out"]),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
         *(("note", note) for note in row["notes"]),
     ]
-    return "\n".join(lines + labelled(said))
+    return "\n".join(lines + labelled(fields))

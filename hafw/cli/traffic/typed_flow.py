@@ -80,10 +80,13 @@ class Wanted:
         return (
             all(any(end.port == port for end in ends) for port in self.ports)
             and all(any(ip_address(end.address) in net for end in ends) for net in self.networks)
-            and (self._joins(ends[::2], ends[1::2]) or self._joins(ends[1::2], ends[::2]))
+            and (
+                self._matches_sides(ends[::2], ends[1::2])
+                or self._matches_sides(ends[1::2], ends[::2])
+            )
         )
 
-    def _joins(self, *sides: tuple[End, ...]) -> bool:
+    def _matches_sides(self, *sides: tuple[End, ...]) -> bool:
         """Return True if each searched endpoint, in order, matches the corresponding side of a
         flow.
         """
@@ -124,7 +127,7 @@ def parse_protocol(word: str) -> tuple[int, ...]:
     if word.isdecimal() and int(word) <= 255:
         return (int(word),)
     if word.lower() not in _NAMED:
-        raise ValueError(f"{word} is no protocol: {', '.join(PROTOCOLS.values())} or 0 to 255")
+        raise ValueError(f"{word} is not a protocol: {', '.join(PROTOCOLS.values())} or 0 to 255")
     return _NAMED[word.lower()]
 
 
@@ -135,7 +138,7 @@ def parse_port(word: str) -> int:
     try:
         return socket.getservbyname(word)
     except (OSError, ValueError):
-        raise ValueError(f"{word or 'nothing'} is no port: 0 to 65535, or a service") from None
+        raise ValueError(f"{word or 'nothing'} is not a port: 0 to 65535, or a service") from None
 
 
 def parse_flow(text: str) -> Wanted:
@@ -151,7 +154,7 @@ def parse_flow(text: str) -> Wanted:
         elif word.isdecimal() and ends[-1].port is None:
             ends[-1] = End(ends[-1].address, parse_port(word))
         elif word not in _FILLERS:
-            ends.append(_end(word))
+            ends.append(_parse_endpoint(word))
     if not 1 <= len(ends) <= 2:
         raise ValueError(f"name one or two addresses, not {len(ends)}")
     if len(ends[0].address) != len(ends[-1].address):
@@ -167,15 +170,15 @@ def _words(text: str) -> list[str]:
     if dumped := re.search(r"(\S+) > (\S+?):(?: |$)(icmp)?", text):
         return [word for word in dumped.groups() if word]
     # Use the first of conntrack's two tuples. In a log, an id before the ICMP type is the IP id.
-    if said := dict(reversed(re.findall(r"(\w+)=([^\s,]+)", text))):
+    if fields := dict(reversed(re.findall(r"(\w+)=([^\s,]+)", text))):
         named = [word for word in text.split() if word in _NAMED][:1]
         keys = ("proto", "src", "sport", "spt", "dst", "dport", "dpt")
         ids = re.findall(r"code=\d+ id=(\d+)", text)[:1]
-        return [*named, *(said[key] for key in keys if key in said), *ids]
+        return [*named, *(fields[key] for key in keys if key in fields), *ids]
     return re.sub(r"<?-*>|<-+|[→,]|/(?=[a-z])", " ", text).split()
 
 
-def _end(word: str) -> End:
+def _parse_endpoint(word: str) -> End:
     """Parse an address with an optional port after ":", "." or "#". Raises ValueError."""
     with suppress(ValueError):
         return End(ip_address(word.strip("[]")).packed)
