@@ -130,7 +130,8 @@ def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
             {
                 "profile": name, "in_force": name == own, "heartbeat_ms": lease.heartbeat_ms,
                 "lease_ms": lease.lease_ms, "needs_ms": _rounded(need_ms),
-                "fits": need_ms <= lease.lease_ms, "power_cut_ms": _fault_row(power_cut)["worst_ms"],
+                "fits": need_ms <= lease.lease_ms,
+                "power_cut_ms": _fault_row(power_cut)["worst_ms"],
             }
         )  # fmt: skip
     return rows

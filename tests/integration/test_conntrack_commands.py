@@ -163,7 +163,7 @@ def test_without_the_active_node_nothing_is_ended_and_replicas_are_listed(lab, c
     Running(lab).run("gw1", "nft", f"table inet deaf {{ chain deaf {{ {rule} }}; }}")
     try:
         done = hafwctl("conntrack", "flush", "--yes", *ON_GW2)
-        assert (done.returncode, "type this on gw1" in done.stderr) == (1, True)
+        assert (done.returncode, "run this on gw1" in done.stderr) == (1, True)
         assert told("conntrack", "-C", "--dport", "7005", *ON_GW2).startswith("1\nhafwctl: warn")
         assert passes(pair)
     finally:

@@ -280,7 +280,7 @@ def test_sync_status_verify_and_resync(cluster):
     again = hafwctl("sync", "resync", backup, "--yes")
     assert again.returncode == 0, again.stderr
     assert f"{backup} has all of main again" in again.stderr
-    for target, why in ((active, "this node holds it"), ("wit", "wit is no gateway")):
+    for target, why in ((active, "this node holds it"), ("wit", "wit is not a gateway")):
         refused = hafwctl("sync", "resync", target, "--yes")
         assert refused.returncode == 1
         assert why in refused.stderr

@@ -64,7 +64,7 @@ def test_every_rule_is_reported_and_a_lost_drop_fails():
         (2, "not needed"), (3, "more open"), (4, "left out"), (5, "yaml"), (6, "not needed"),
         (7, "nft"),
     ]  # fmt: skip
-    assert "may let more pass" in error
+    assert "may allow more" in error
     assert "# MORE OPEN: left out: -m string" in written()
 
 
@@ -98,14 +98,14 @@ def test_an_address_that_may_have_been_the_router_s_is_asked_for():
     text = whole("-A INPUT -d 2001:db8:1::77 -m state --state NEW -j DROP\n")
     said, error = run(text)
     assert "--address 2001:db8:1::77=lan" in said
-    assert "may let more pass" in error
+    assert "may allow more" in error
     assert run(text, "--force --address 2001:db8:1::77=lan")[1] == ""
     assert "2001:db8:1::fe" in written()
 
 
 def test_ipsets_become_lists():
     text = f"{whole(KNOWN)}-A FORWARD -m set ! --match-set Bad_Nets src -j ACCEPT\n"
-    assert "may let more pass" in run(text)[1]
+    assert "may allow more" in run(text)[1]
     assert "bad-nets: {live: true}" in written()
     networks = [f"10.{n}.0.0/24" for n in range(50)]
     Path("sets").write_text("\nadd Bad_Nets ".join(["create Bad_Nets hash:net", *networks]))

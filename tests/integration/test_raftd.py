@@ -432,7 +432,7 @@ def test_the_commands_show_members_and_moves_and_take_a_token_once(world):
     (row,) = json.loads(out)
     assert (code, row["from"], row["to"], row["why"]) == (0, "gw1", "gw2", "gw1 is silent")
     assert hafwctl(world["gw2"], "node", "leave", "--yes") == (
-        0, "", "gw2 leaves the cluster; it comes back by a token alone\ngw2 has left\n"
+        0, "", "gw2 leaves the cluster; joining again requires a token\ngw2 has left\n"
     )  # fmt: skip
     code, out, _ = hafwctl(world["gw2"], "cluster", "members", "--json")
     rows = {row["member"]: row for row in json.loads(out)}

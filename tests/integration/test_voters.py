@@ -63,7 +63,7 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
 
         said = told("node", "leave", "--node", backup, "--yes").splitlines()
         assert said == [
-            f"{backup} leaves the cluster; it comes back by a token alone",
+            f"{backup} leaves the cluster; joining again requires a token",
             f"{backup} has left",
             f"{backup} no longer votes: voter set {number + 1} is in force",
             spare_words([1, 2]),

@@ -237,7 +237,7 @@ def diff(
 @click.option("--text", is_flag=True, help="Print the generation's policy.yaml.")
 @click.option(
     "--to",
-    "folder",
+    "directory",
     type=click.Path(file_okay=False, path_type=Path),
     help="Write all the generation's files into this directory, replacing existing ones.",
 )
@@ -246,7 +246,7 @@ def diff(
 def show(
     generation: int | None,
     text: bool,
-    folder: Path | None,
+    directory: Path | None,
     node: str | None,
     config_file: Path | None,
     fmt: str,
@@ -254,10 +254,10 @@ def show(
     """Show whether the policy is in force on each gateway, or print the text of GENERATION."""
     require_root()
     scope = find_scope(node, config_file)
-    if text or folder or generation is not None:
+    if text or directory or generation is not None:
         texts = _policy_texts(a_gateway(scope), None if generation is None else str(generation))
-        if folder:
-            _write(scope, folder, texts, in_force=generation is None)
+        if directory:
+            _write(scope, directory, texts, in_force=generation is None)
         else:
             click.echo(next(iter(texts.values())), nl=False)
         return

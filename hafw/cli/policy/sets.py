@@ -148,7 +148,7 @@ def list_(
         asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
         for family, set_name in _sets_of(name, known).items():
             spans = within(lists.get(set_name, []), spans_of(asked.of(family), family, (1, 1)))
-            for entry, (_, _, (_, until)) in zip(_format_spans(spans, family), spans, strict=True):
+            for entry, (_, _, (_, until)) in zip(_span_texts(spans, family), spans, strict=True):
                 left_s = None if until == FOREVER else (until - now + 999) // 1000
                 rows.append({"entry": entry, "left_s": left_s})
     click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
@@ -192,7 +192,7 @@ def _change(
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
         if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
             warn(
-                f"the nodes' own addresses are not blocked: {first_few(_format_spans(own, family))}"
+                f"the nodes' own addresses are not blocked: {first_few(_span_texts(own, family))}"
             )
     count = given.count
     if until == DELETED and not any(
@@ -313,7 +313,7 @@ def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
     return known[name]
 
 
-def _format_spans(spans: list[Span], family: int) -> list[str]:
+def _span_texts(spans: list[Span], family: int) -> list[str]:
     """Format spans as addresses, networks or ranges."""
     ranges = tuple(map(range_of, spans))
     return (AddressList(ipv4=ranges) if family == 4 else AddressList(ipv6=ranges)).texts()

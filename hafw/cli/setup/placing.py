@@ -72,11 +72,11 @@ def check_texts(cluster: str, policy: str, named: Named = None) -> CheckReport:
     Raises ConfigError, with the names that the files will have once they are installed.
     """
     with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
-        folder = Path(name)
-        (folder / CLUSTER).write_text(cluster)
+        directory = Path(name)
+        (directory / CLUSTER).write_text(cluster)
         if policy != NO_POLICY and not named:
-            (folder / POLICY).write_text(policy)
-        report = check_file(folder / CLUSTER)
+            (directory / POLICY).write_text(policy)
+        report = check_file(directory / CLUSTER)
     for part in (report, report.also):
         if part is not None and part.problems:
             if (name := Path(part.file).name) in (CLUSTER, POLICY):
@@ -108,9 +108,9 @@ def _install_path(name: str) -> Path | None:
 
     Other paths and patterns give None, because another node must not choose where root writes.
     """
-    folder = config_folder()
-    path = Path(os.path.normpath(folder / name))
-    return path if folder in path.parents and not is_pattern(name) else None
+    directory = config_folder()
+    path = Path(os.path.normpath(directory / name))
+    return path if directory in path.parents and not is_pattern(name) else None
 
 
 def _outdated_files(named: Named) -> dict[Path, str]:
@@ -179,20 +179,20 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
 
     Raises StateError.
     """
-    folder, keys = config_folder(), NodePaths(files.node).etc
+    directory, keys = config_folder(), NodePaths(files.node).etc
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
     if with_named:  # Their permissions on the first node are unknown, so keep them private.
         wanted += [
             (path, text.encode(), 0o600) for path, text in _outdated_files(files.named).items()
         ]
     if files.policy != NO_POLICY:
-        wanted.append((folder / POLICY, files.policy.encode(), 0o644))
+        wanted.append((directory / POLICY, files.policy.encode(), 0o644))
     cluster_mode = _cluster_mode(files.cluster)
-    wanted.append((folder / CLUSTER, files.cluster.encode(), cluster_mode))
+    wanted.append((directory / CLUSTER, files.cluster.encode(), cluster_mode))
     new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
     written: list[tuple[Path, Path]] = []
     try:
-        folder.mkdir(mode=0o755, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         keys.mkdir(mode=0o700, exist_ok=True)
         with _block_signals():
             try:
@@ -206,7 +206,7 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
                 for temporary, path in written:
                     os.replace(temporary, path)
                 if cluster_mode == 0o600:  # Also if the file was there with the same text.
-                    (folder / CLUSTER).chmod(cluster_mode)
+                    (directory / CLUSTER).chmod(cluster_mode)
                 for parent in {path.parent for _, path in written}:
                     sync_folder(parent)
             finally:
@@ -220,8 +220,8 @@ def place(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
 
 def _delete_generations(paths: NodePaths) -> None:
     """Delete the stored policy generations, so that they cannot spread to a new cluster."""
-    for folder in (paths.generations, paths.staged):
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in (paths.generations, paths.staged):
+        shutil.rmtree(directory, ignore_errors=True)
     (paths.run / "policy.json").unlink(missing_ok=True)
 
 

@@ -36,7 +36,7 @@ class Device(msgspec.Struct, frozen=True):
     addresses: list[str]
 
 
-class Hello(msgspec.Struct, frozen=True, tag=True):
+class Hello(msgspec.Struct, frozen=True, tag="Hello"):
     """A joining node's first message: its secret, devices, ssh clients and sshd ports."""
 
     secret: str
@@ -45,7 +45,7 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
     ssh_ports: list[Annotated[int, msgspec.Meta(ge=1, le=65535)]] = []
 
 
-class Waiting(msgspec.Struct, frozen=True, tag=True):
+class Waiting(msgspec.Struct, frozen=True, tag="Waiting"):
     """The first node's notice that it is still waiting for the `missing` nodes to connect."""
 
     node: str
@@ -53,7 +53,7 @@ class Waiting(msgspec.Struct, frozen=True, tag=True):
     missing: list[str]
 
 
-class Texts(msgspec.Struct, frozen=True, tag=True):
+class Texts(msgspec.Struct, frozen=True, tag="Texts"):
     """The message with a joining node's configuration files and the fingerprints of its keys."""
 
     node: str
@@ -63,23 +63,21 @@ class Texts(msgspec.Struct, frozen=True, tag=True):
     named: dict[str, str] = {}
 
 
-class Ready(msgspec.Struct, frozen=True, tag=True):
+class Ready(msgspec.Struct, frozen=True, tag="Ready"):
     """A joining node's message that it accepts the configuration and wants the keys."""
 
 
-
-class Keys(msgspec.Struct, frozen=True, tag=True):
+class Keys(msgspec.Struct, frozen=True, tag="Keys"):
     """The message with a joining node's keys, in hexadecimal, by file name."""
 
     keys: dict[str, str]
 
 
-class Done(msgspec.Struct, frozen=True, tag=True):
+class Done(msgspec.Struct, frozen=True, tag="Done"):
     """A joining node's message that it has installed all its files."""
 
 
-
-class Refused(msgspec.Struct, frozen=True, tag=True):
+class Refused(msgspec.Struct, frozen=True, tag="Refused"):
     """The message with which either side aborts the join, and its reason."""
 
     reason: str

@@ -278,8 +278,8 @@ def test_key_init_makes_copies_and_refuses():
         ("key show --node gw1", "no keys of gw1 are on this machine"),
         ("key rotate begin --node gw1", "no keys of gw1 are on this machine"),
         ("key show --node gw2", "no sync key: these are the keys of a witness"),
-        ("sync status --node wit", "wit is no gateway: it holds no flows"),
-        ("sync verify --node wit", "wit is no gateway: it holds no flows"),
+        ("sync status --node wit", "wit is not a gateway: it holds no flows"),
+        ("sync verify --node wit", "wit is not a gateway: it holds no flows"),
     ],
 )
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may ask for flows, or change keys")

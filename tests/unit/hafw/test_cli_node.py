@@ -41,8 +41,8 @@ def test_maintenance_that_is_refused_halfway_says_that_the_node_stays_drained(mo
     done = CliRunner().invoke(cli, ["node", "maintenance", "gw1", "--yes", *where])
     assert isinstance(done.exception, RefusedError)
     assert str(done.exception) == (
-        "no gateway but gw1 is online: nobody could take its groups; gw1 stays drained, until: "
-        "hafwctl node online gw1"
+        "no gateway but gw1 is online: nobody could take its groups; gw1 stays drained until you "
+        "run: hafwctl node online gw1"
     )
     assert {m.name: m.state for m in states[-1].members}["gw1"] == "draining"
 
@@ -53,5 +53,7 @@ def test_a_node_that_is_alone_on_its_machine_is_asked_whether_it_is_synced(monke
     for synced, said in ((True, ""), (False, "main: no snapshot yet")):
         groups = [structs.replace(g, synced=synced, reason="no snapshot yet") for g in own.groups]
         status = structs.replace(own, groups=groups)
-        monkeypatch.setattr(module, "_leased", lambda _scope, status=status: {"gw2": status})
-        assert module._not_fit(SimpleNamespace(nodes=["gw2"]), member, ASSIGNMENT) == said
+        monkeypatch.setattr(
+            module, "_leased_statuses", lambda _scope, status=status: {"gw2": status}
+        )
+        assert module._why_not_ready(SimpleNamespace(nodes=["gw2"]), member, ASSIGNMENT) == said

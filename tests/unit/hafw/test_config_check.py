@@ -98,7 +98,7 @@ def test_notes_on_a_cluster_that_survives_nothing(lab):
     notes = check_file(file).notes
     warning = (
         "two voters: the loss of either leaves no majority; add a witness (quorum: two-node lets "
-        "one go on alone, and promises less)"
+        "one continue alone, with weaker guarantees)"
     )
     assert check_file(file).warnings == [warning]
     result = CliRunner().invoke(cli, ["check", str(file)])
@@ -124,7 +124,7 @@ def test_one_voter_is_noted(lab):
     text = text[: text.index("  gw2:")] + text[text.index("groups:") :]
     file.write_text(text.replace("order: [gw1, gw2]", "order: [gw1]"))
     (warning,) = check_file(file).warnings
-    assert warning.startswith("one voter: nobody can take over")
+    assert warning.startswith("one voter: no other node can take over")
 
 
 def test_a_vip_outside_its_segment_is_noted(lab):

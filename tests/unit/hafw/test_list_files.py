@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.cli.policy.reachable import routed_networks
+from hafw.cli.policy.sets import routed_networks
 from hafw.config.load import load_cluster
 from hafw.kernel.routes import Route
 from hafw.policy.checks.own_networks import cut_off, own_networks

@@ -209,7 +209,7 @@ def test_a_segment_in_no_zone_is_told(tmp_path):
     (tmp_path / "cluster.yaml").write_text((LAB_FOLDER / "cluster.yaml").read_text())
     (tmp_path / "policy.yaml").write_text("zones: {lan: [lan]}\nrules: [{action: accept}]\n")
     notes = check_file(tmp_path / "policy.yaml").notes
-    assert "segment wan is in no zone: only rules of `any` speak of it" in notes
+    assert "segment wan is in no zone: only rules with `any` match it" in notes
 
 
 def test_whole_families_and_lists_may_be_wider_than_a_rule():

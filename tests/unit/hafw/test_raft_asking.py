@@ -72,7 +72,7 @@ def test_in_doubt_only_what_may_be_said_twice_is_proposed_again(raftd):
     raftd.replies = [DOUBT, DONE]
     module.propose("gw1", ONLINE)
     raftd.replies, raftd.asked = [DOUBT, DONE], 0
-    with pytest.raises(RefusedError, match=r"meanwhile; whether it is done is not known$"):
+    with pytest.raises(RefusedError, match=r"meanwhile; the outcome is unknown$"):
         module.propose("gw1", JOIN)
     assert raftd.asked == 1
 
@@ -88,14 +88,14 @@ def test_in_doubt_it_does_not_undo_what_somebody_said_since(raftd):
     raftd.replies = [DOUBT, DONE]
     raftd.state = structs.replace(raftd.state, members=(*raftd.state.members, GW2))
     raftd.carries_out = [ONLINE, SetMemberState("gw1", "draining", "new disk", 7)]
-    with pytest.raises(RefusedError, match="whether it is done is not known"):
+    with pytest.raises(RefusedError, match="the outcome is unknown"):
         module.propose("gw1", ONLINE)
     assert raftd.asked == 1
 
 
 def test_a_doubt_outlives_a_raftd_that_ends(raftd):
     raftd.replies = [DOUBT, Unavailable("down", "hafw-raftd is not running")]
-    with pytest.raises(StateError, match="not running; whether it is done is not known"):
+    with pytest.raises(StateError, match="not running; the outcome is unknown"):
         module.propose("gw1", ONLINE)
 
 
@@ -116,13 +116,13 @@ def test_it_ends_after_a_bound_and_says_nothing_was_changed_once(raftd):
 
 def test_a_doubt_stays_one_whatever_comes_after_it(raftd):
     raftd.replies = [DOUBT, CHANGED]
-    with pytest.raises(RefusedError, match=r"whether it is done is not known"):
+    with pytest.raises(RefusedError, match=r"the outcome is unknown"):
         module.propose("gw1", ONLINE)
 
 
 def test_a_raftd_that_is_silent_is_not_asked_twice(raftd):
     raftd.replies = [Unavailable("silent", "hafw-raftd did not answer in 3 s")]
-    with pytest.raises(StateError, match=r"in 3 s; whether it is done is not known"):
+    with pytest.raises(StateError, match=r"in 3 s; the outcome is unknown"):
         module.propose("gw1", ONLINE)
     assert raftd.asked == 1
 

@@ -166,7 +166,7 @@ def test_a_token_is_good_once_and_after_a_refusal():
         wait_for("it is told", lambda: "wit did not take the files: not what I want" in one.said)
         with pytest.raises(RefusedError, match=r"used already, from 127\..* somebody else has"):
             join(one.tokens["gw2"], GW2)
-        assert any("came with a token that was used" in line for line in one.said)
+        assert any("presented a token that was already used" in line for line in one.said)
         join(one.tokens["wit"], WIT)
     assert one.error is None
 
@@ -185,7 +185,7 @@ def test_who_got_the_keys_and_vanished_needs_a_new_token():
         with pytest.raises(StateError, match="no room"):
             fetch(token, GW2, before=lambda _: None, say=lambda _: None, place=vanish)
         wait_for("a new one is shown", lambda: one.tokens["gw2"] != token)
-        assert any("did not say that they are in place" in line for line in one.said)
+        assert any("did not confirm that they are installed" in line for line in one.said)
         with pytest.raises(RefusedError, match="used already"):
             join(token, GW2)
         join(one.tokens["gw2"], GW2)
@@ -213,7 +213,7 @@ def test_strangers_learn_nothing():
 def test_another_certificate_is_told_nothing():
     with first("gw2") as one:
         token = one.tokens["gw2"]
-        with pytest.raises(RefusedError, match="is not the one that made this token"):
+        with pytest.raises(RefusedError, match="did not create this token"):
             join(replace(token, fingerprint=bytes(16)), GW2)
         join(token, GW2)
     assert [line for line in one.said if "token" in line] == []
@@ -222,7 +222,7 @@ def test_another_certificate_is_told_nothing():
 def test_when_the_time_is_over_it_says_who_did_not_come():
     with first("gw2", "wit", good_for_s=0.2) as one:
         pass
-    assert str(one.error) == "gw2, wit did not come in time"
+    assert str(one.error) == "gw2, wit did not join in time"
     with pytest.raises(StateError, match="Does hafwctl setup still run there"):
         join(replace(one.tokens["gw2"], good_until=int(time.time()) + 60), GW2)
     with pytest.raises(RefusedError, match="good until 5 minutes ago"):
@@ -239,7 +239,7 @@ def test_a_token_is_read_as_it_was_written_and_a_damaged_one_is_refused():
     assert decode_token(f" {text[:30]}\n{text[30:]} ") == token
     assert text[0] != "-"
     for damaged in (text[:-1], text[1:], text.swapcase(), "", "x", "\u20ac" * 70):
-        with pytest.raises(RefusedError, match="no token, or not all of it"):
+        with pytest.raises(RefusedError, match="not a token, or it is incomplete"):
             decode_token(damaged)
     with pytest.raises(RefusedError, match="hafwctl node join takes it"):
         decode_token("A" * 22)
@@ -258,7 +258,7 @@ def test_nothing_is_overwritten_without_being_told_to():
     other = CLUSTER.replace("vrid: 51", "vrid: 52")
     with pytest.raises(RefusedError, match=r"(?s)-    vrid: 51\n\+    vrid: 52.*--force"):
         refuse_to_overwrite("gw1", other, POLICY, prints)
-    with pytest.raises(RefusedError, match=r"raft\.key would be another key"):
+    with pytest.raises(RefusedError, match=r"raft\.key would be replaced by another key"):
         refuse_to_overwrite("gw1", CLUSTER, POLICY, {**prints, "raft.key": 7})
 
 
@@ -318,7 +318,7 @@ nft: own.nft
         (own / name).write_text(text, "utf-16")
     monkeypatch.setattr(command, "require_root", lambda: None)
     monkeypatch.setattr(here, "read_machine", lambda: GW2)
-    with first("gw2", files=command._files_that_are_here("gw1")) as one:
+    with first("gw2", files=command._existing_files("gw1")) as one:
         assert named.items() <= join(one.tokens["gw2"], GW2).named.items()
     packed = CliRunner().invoke(command.pack, ["gw2"]).stdout_bytes
     monkeypatch.setenv("HAFW_ETC_ROOT", str(other))

@@ -380,4 +380,4 @@ def test_who_is_logged_in_on_the_other_gateway_is_let_in_too():
 def test_a_policy_that_names_files_does_not_keep_a_node_from_joining():
     cluster = default_config_file().read_text()
     (warning,) = check_texts(cluster, "zones: {lan: [lan]}\nnft: own.nft").warnings
-    assert warning.startswith("policy.yaml names own.nft, which has not come")
+    assert warning.startswith("policy.yaml names own.nft, which was not received")

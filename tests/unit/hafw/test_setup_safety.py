@@ -136,7 +136,7 @@ def test_the_witness_gets_no_policy_no_code_and_no_commands(tmp_path, monkeypatc
     monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path / "witness"))
     assert run_join(monkeypatch, WIT, "-", given=packed).exit_code == 0
     assert [file.name for file in (tmp_path / "witness").glob("*.*")] == ["cluster.yaml"]
-    assert command._files_that_are_here("wit").policy == ""
+    assert command._existing_files("wit").policy == ""
 
 
 def test_a_witness_without_the_commands_does_not_differ():
@@ -216,7 +216,9 @@ def test_idle_connections_are_counted_before_tls_and_leave_room_for_a_node():
         )
         for stream in more:
             stream.close()
-        wait_for("they are gone", lambda: one.handing._unproven.total() < handing.STRANGERS_MAX)
+        wait_for(
+            "they are gone", lambda: one.handing._unauthenticated.total() < handing.STRANGERS_MAX
+        )
         join(one.tokens["gw2"], GW2)
 
 

@@ -13,12 +13,12 @@ from sync.snapshots.table_client import KEYS_PER_ASK
     ("words", "said"),
     [
         ("conntrack -D -y", "name a filter"),
-        ("conntrack -D -s 192.0.2.1 -s 192.0.2.2", "can be given once"),
+        ("conntrack -D -s 192.0.2.1 -s 192.0.2.2", "can be given only once"),
         ("conntrack -D -s 192.0.2.1 -f ipv6", "of one family"),
         ("conntrack -F --src=", "IPv4 or IPv6"),
-        ("conntrack -F --mark 1/", "is no mark"),
-        ("conntrack -F --mark 0x100000000", "is no mark"),
-        ("conntrack -F --dport 90-80", "the lower one"),
+        ("conntrack -F --mark 1/", "is not a mark"),
+        ("conntrack -F --mark 0x100000000", "is not a mark"),
+        ("conntrack -F --dport 90-80", "the lower port"),
         ("conntrack -L -u ASSURED,ODD", "is not among"),
         ("conntrack -L -F", "extra argument"),
         ("conntrack get -p tcp -s 192.0.2.1 -d 192.0.2.2", "--sport and --dport"),
@@ -26,7 +26,7 @@ from sync.snapshots.table_client import KEYS_PER_ASK
         ("trace tcp 2001:db8::1 2001:db8::2:80", "[ADDRESS]:PORT"),
         ("trace esp 192.0.2.1 192.0.2.2:80", "has no ports"),
         ("trace ping 192.0.2.1 192.0.2.2 --iif lan", "no option --iif"),
-        ("trace ping 192.0.2.1 192.0.2.2 --mac 1:2", "is no MAC"),
+        ("trace ping 192.0.2.1 192.0.2.2 --mac 1:2", "is not a MAC"),
     ],
 )
 def test_it_says_what_is_wrong(words, said):
