@@ -225,7 +225,7 @@ def test_when_the_time_is_over_it_says_who_did_not_come():
     assert str(one.error) == "gw2, wit did not join in time"
     with pytest.raises(StateError, match="Does hafwctl setup still run there"):
         join(replace(one.tokens["gw2"], good_until=int(time.time()) + 60), GW2)
-    with pytest.raises(RefusedError, match="good until 5 minutes ago"):
+    with pytest.raises(RefusedError, match="expired 5 minutes ago"):
         join(replace(one.tokens["gw2"], good_until=int(time.time()) - 300), GW2)
 
 

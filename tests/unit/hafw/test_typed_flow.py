@@ -64,9 +64,9 @@ def test_what_is_typed_finds_its_flows(typed, flows):
     [
         ("tcp", "one or two addresses"),
         ("10.0.0.1 fd00::1", "IPv4 and the other IPv6"),
-        ("10.0.0.1:65536", "no port"),
-        ("10.0.0.1:", "no port"),
-        ("443 10.0.0.1", "no protocol"),
+        ("10.0.0.1:65536", "not a port"),
+        ("10.0.0.1:", "not a port"),
+        ("443 10.0.0.1", "not a protocol"),
         ("example.org:80", "neither a protocol nor an address"),
     ],
 )
