@@ -20,8 +20,8 @@ from hafw.errors import (
 )
 from hafw.lab.lab import Lab
 from hafw.node.status.asking import collect_status
-from hafw.node.status.document import Document as Status
 from hafw.node.status.document import merge
+from hafw.node.status.model import Document as Status
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
 from hafw.policy.file.model import Policy

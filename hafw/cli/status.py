@@ -1,4 +1,4 @@
-"""hafwctl status: who is ACTIVE, by the kernel's word and by the daemons'; and what is wrong."""
+"""`hafwctl status`: collect the status of the nodes, and show roles and problems."""
 
 from __future__ import annotations
 
@@ -47,13 +47,12 @@ Cells = dict[str, object]
     "-v",
     "--verbose",
     is_flag=True,
-    help="Everything that is known, as tables: both words on each group, peers, replication, "
-    "counters, notes.",
+    help="Show all tables: leases and gates, peers, replication, counters and notes.",
 )
 @click.option(
     "--watch",
     is_flag=True,
-    help="Again each second, until Ctrl-C. Where there is no terminal: a line each time.",
+    help="Repeat every second until Ctrl-C. Without a terminal, print one line each time.",
 )
 @click.pass_context
 def status(
@@ -64,42 +63,46 @@ def status(
     verbose: bool,
     watch: bool,
 ) -> None:
-    """The whole cluster at a glance: is it well, what is wrong, and what to type.
+    """Show the cluster's health, its problems and their remedies.
 
-    Asked on any node: the others are shown as they report of themselves. With --node that node's
-    own problems alone count. What a daemon that is down would have said is shown as unknown,
-    never from memory. Exit code 0 if all is well, 1 if anything is not, 3 if it cannot be known:
-    not root, no node here, nothing that answers.
+    Run it on any node: the other nodes are shown from their reports. With --node, only that node's
+    own problems count. Values from a daemon that is down are shown as unknown. The exit code is 0
+    if the cluster is healthy, 1 if it is not, and 3 if the status cannot be determined (you are
+    not root, there is no node here, or nothing answers).
     """
 
     # HAFW_NODE says who this machine is, --node that one node is meant.
     alone = ctx.get_parameter_source("node") is ParameterSource.COMMANDLINE
 
-    def look() -> Document:
+    def poll() -> Document:
+        """Collect the status of the nodes that the options select."""
         require_root()
         return collect(find_scope(node, config_file), alone=alone)
 
     if watch:
-        ctx.exit(_watch(look, lambda document: _shown(document, fmt, verbose), lines=fmt))
+        ctx.exit(_watch(poll, lambda document: _render_status(document, fmt, verbose), lines=fmt))
     try:
-        document = look()
+        document = poll()
     except HafwError as error:
-        _say_unknown(error)
+        _print_error(error)
         ctx.exit(EXIT_UNKNOWN)
-    click.echo(_shown(document, fmt, verbose), nl=False)
+    click.echo(_render_status(document, fmt, verbose), nl=False)
     ctx.exit(_exit_code(document))
 
 
 def _exit_code(document: Document) -> int:
+    """Return 0 if the cluster is healthy, else 1."""
     return 0 if document["healthy"] else EXIT_REFUSED
 
 
-def _say_unknown(error: HafwError) -> None:
+def _print_error(error: HafwError) -> None:
+    """Print to stderr why the status could not be determined."""
     for line in str(error).splitlines():
         click.echo(f"hafwctl: error: {line}", err=True)
 
 
-def _shown(document: Document, fmt: str, verbose: bool) -> str:
+def _render_status(document: Document, fmt: str, verbose: bool) -> str:
+    """Render the status document in the chosen output format."""
     if fmt == "pretty":
         return _pretty(document, verbose)
     if fmt == "json":
@@ -108,20 +111,20 @@ def _shown(document: Document, fmt: str, verbose: bool) -> str:
     return render_tables(tables, fmt)
 
 
-def _watch(look: Callable[[], Document], show: Callable[[Document], str], *, lines: str) -> int:
-    """Until Ctrl-C; returns the exit code of the last look."""
+def _watch(poll: Callable[[], Document], show: Callable[[Document], str], *, lines: str) -> int:
+    """Print the status every second until Ctrl-C, and return the last status's exit code."""
     screen = lines == "pretty" and sys.stdout.isatty()
     code = 0
     try:
         while True:
             begun = time.monotonic()
             try:
-                document = look()
+                document = poll()
             except HafwError as error:
                 code, text = EXIT_UNKNOWN, f"not known: {error}\n"
             else:
                 code = _exit_code(document)
-                text = show(document) if screen or lines != "pretty" else _line(document)
+                text = show(document) if screen or lines != "pretty" else _log_line(document)
             if screen:
                 click.clear()
             click.echo(text, nl=False)
@@ -131,17 +134,19 @@ def _watch(look: Callable[[], Document], show: Callable[[Document], str], *, lin
         return code
 
 
-def _line(document: Document) -> str:
-    """The verdict and the first problem, for a log."""
+def _log_line(document: Document) -> str:
+    """Return one log line with the time, the verdict and the first problem."""
     now = datetime.now().astimezone().isoformat(timespec="seconds")
     problems = [f"{row['scope']}: {row['problem']}" for row in causes(document["problems"])[:1]]
     return " - ".join([f"{now} {first_line(document)}", *problems]) + "\n"
 
 
 def collect(scope: Scope, *, alone: bool = False) -> Document:
-    """All nodes of the scope at once, merged, with the verdict; `alone`: over these nodes, not
-    over what others report. Raises HafwError if nothing can be learnt of the only node; of
-    several, the others are shown."""
+    """Ask all nodes of the scope in parallel, and return the merged status document.
+
+    With `alone`, the problems that other nodes report do not count. Raises HafwError if the scope
+    has a single node and its status is unavailable.
+    """
     from hafw.node.status.document import merge
 
     with ThreadPoolExecutor(len(scope.nodes)) as pool:
@@ -150,7 +155,7 @@ def collect(scope: Scope, *, alone: bool = False) -> Document:
 
 
 def _collect_node(scope: Scope, node: str) -> Tables:
-    """From hafwd, else gathered here, else a row that says why nothing is known."""
+    """Return a node's tables from its hafwd, or gathered directly, or with only the error."""
     from hafw.node.local.client import Unavailable
     from hafw.node.status.asking import collect_status, gather_tables
     from hafw.node.status.document import unknown_tables
@@ -177,6 +182,7 @@ def _collect_node(scope: Scope, node: str) -> Tables:
 
 
 def _pretty(document: Document, verbose: bool) -> str:
+    """Render the status for people: the overview and, with `verbose`, all tables."""
     shown = glance(document, width=terminal_width(), now=datetime.now(UTC))
     if not verbose:
         return shown
@@ -185,6 +191,7 @@ def _pretty(document: Document, verbose: bool) -> str:
 
 
 def _sections(document: Document) -> list[tuple[str, Sequence[Row]]]:
+    """Return the title and the rows of each table of `hafwctl status -v`."""
     return [
         ("groups", [_group(row) for row in document["groups"]]),
         ("nodes", _nodes(document)),
@@ -208,6 +215,7 @@ def _sections(document: Document) -> list[tuple[str, Sequence[Row]]]:
 
 
 def _group(row: GroupRow) -> Cells:
+    """Format a row of the table ``groups`` for people."""
     return {
         "node": row["node"],
         "group": row["group"],
@@ -225,6 +233,7 @@ def _group(row: GroupRow) -> Cells:
 
 
 def _replication(row: SyncRow) -> Cells:
+    """Format a row of the table ``sync`` for people."""
     shown = {key: value for key, value in row.items() if not key.startswith("pass")}
     shown["pass"] = "-"
     if row["pass"] is not None:
@@ -234,6 +243,7 @@ def _replication(row: SyncRow) -> Cells:
 
 
 def _nodes(document: Document) -> list[Cells]:
+    """Return a row for people for each node, with the state of each of its daemons."""
     rows = []
     for node in document["nodes"]:
         row: Cells = {"node": node["node"], "id": node["id"], "role": node["role"]}
@@ -262,6 +272,7 @@ def _nodes(document: Document) -> list[Cells]:
 
 
 def _peer(row: PeerRow) -> Cells:
+    """Format a row of the table ``peers`` for people."""
     return {
         "node": row["node"],
         "peer": row["peer"],
@@ -276,6 +287,7 @@ def _peer(row: PeerRow) -> Cells:
 
 
 def _raft(row: RaftRow) -> Cells:
+    """Format a row of the table ``raft`` for people."""
     return {
         "node": row["node"],
         "role": row["role"],
@@ -291,6 +303,7 @@ def _raft(row: RaftRow) -> Cells:
 
 
 def _stream(row: StreamRow) -> Cells:
+    """Format a row of the table ``streams`` for people."""
     return {
         "node": row["node"],
         "peer": row["peer"],
@@ -315,10 +328,12 @@ def with_cluster_generation(row: PolicyRow) -> Cells:
 
 
 def _policy(row: PolicyRow) -> Cells:
+    """Format a row of the table ``policy`` for people, with a shortened hash."""
     return {**with_cluster_generation(row), "hash": row["hash"][:12] if row["hash"] else None}
 
 
 def _lease(row: LeaseRow) -> Cells:
+    """Format a row of the table ``lease`` for people."""
     return {
         "node": row["node"],
         "realtime": row["realtime"],
@@ -334,7 +349,9 @@ def _lease(row: LeaseRow) -> Cells:
 
 
 def _loop(rows: list[LoopRow]) -> list[Cells]:
-    """One line a node, a column for each bucket that anybody has."""
+    """Return the histogram of loop delays with a row for each node and a column for each
+    bucket.
+    """
     edges = sorted({row["late_up_to_ms"] for row in rows})
     lines: dict[str, Cells] = {}
     for row in rows:
@@ -344,11 +361,15 @@ def _loop(rows: list[LoopRow]) -> list[Cells]:
 
 
 def _edge(ms: float) -> str:
+    """Format the upper edge of a histogram bucket in microseconds or milliseconds."""
     return f"{ms * 1000:.0f} us" if ms < 1 else f"{ms:.0f} ms"
 
 
 def _survival(document: Document, verbose: bool) -> list[Cells]:
-    """As the ACTIVE node of each group sees it, else all who say something; `verbose`: all."""
+    """Format the table ``survival`` for people.
+
+    Without `verbose`, only the ACTIVE node's rows are kept for a group that has one.
+    """
     active = {(row["node"], row["group"]) for row in document["groups"] if row["role"] == "ACTIVE"}
     groups = {group for _, group in active}
     return [
@@ -365,7 +386,7 @@ def _survival(document: Document, verbose: bool) -> list[Cells]:
 
 
 def _counters(rows: list[CounterRow]) -> list[Cells]:
-    """One line a daemon."""
+    """Return one row for each daemon, with all of its counters as ``name=value``."""
     lines: dict[tuple[str, str], list[str]] = {}
     for row in rows:
         text = f"{row['counter']}={row['value']}"
@@ -377,6 +398,7 @@ def _counters(rows: list[CounterRow]) -> list[Cells]:
 
 
 def _report(row: ReportRow) -> Cells:
+    """Format a row of the table ``reports`` for people."""
     return {
         "node": row["node"],
         "of": row["of"],
@@ -392,8 +414,10 @@ def _report(row: ReportRow) -> Cells:
 
 
 def _ms(milliseconds: float | None) -> str | None:
+    """Format milliseconds as a duration with a unit, passing None through."""
     return None if milliseconds is None else format_duration_s(milliseconds / 1e3)
 
 
 def _pair(one: int | None, other: int | None) -> str | None:
+    """Format two counts as ``one/other``, or return None if they are unknown."""
     return None if one is None else f"{one}/{other}"

@@ -1,5 +1,5 @@
-"""`hafwctl doctor`: what is set wrongly on a node, and what to type.
+"""The checks of `hafwctl doctor`, which find wrong settings on a node and say how to fix them.
 
-`visit` runs the checks of `system`, `conntrack`, `cards` and `node`, and what is safe of their
-commands. `told` sorts in what `hafwctl status` knows already.
+`visit` runs the checks in `system`, `conntrack`, `cards` and `node`, and applies the safe fixes.
+`told` adds the problems that `hafwctl status` already knows.
 """

@@ -1,8 +1,8 @@
-"""Queues, interrupts, packet steering and offloads of the cards below a gateway's segments.
+"""Check the queues, interrupts, packet steering and offloads of a gateway's network cards.
 
-By Documentation/networking/scaling.rst. Cards that carry only links are left alone: heartbeats
-should not wait in a CPU's backlog behind forwarded packets. The exception is a candidate of a
-balanced group, whose links carry forwarded packets.
+The checks follow Documentation/networking/scaling.rst. Cards that carry only links are skipped,
+because heartbeats should not wait in a CPU's backlog behind forwarded packets. The exception is a
+candidate of a balanced group, whose links carry forwarded packets.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _RESETS = (
     "add it to the system's network files."
 )
 _RECEIVES = re.compile(r"rx|input|comp\d|(?<!tx)-\d+$", re.IGNORECASE)
-"""What drivers call the interrupt of a receive queue."""
+"""Matches the names that drivers give to the interrupt of a receive queue."""
 _OFFLOADS = (
     # net/ipv4/ip_forward.c and net/ipv6/ip6_output.c: skb_warn_if_lro.
     ("lro", "large-receive-offload: on", "lro off", "what the card merges is not forwarded"),
@@ -37,6 +37,7 @@ _OFFLOADS = (
 
 
 def _cards(examined: Examined) -> list[Path]:
+    """Return the sysfs directories of the network cards that carry forwarded traffic."""
     devices = [port.device for port in examined.node.segments.values()]
     if any(at.is_balanced and examined.name in at.order for at in examined.config.groups.values()):
         devices += [link.device for link in examined.node.links.values()]
@@ -45,7 +46,7 @@ def _cards(examined: Examined) -> list[Path]:
 
 
 def _lowest(device: Path) -> Iterator[Path]:
-    """Below VLANs, bonds and bridges."""
+    """Yield the lowest interfaces below a VLAN, bond or bridge, or else the interface itself."""
     lower = [device.with_name(at.name.removeprefix("lower_")) for at in device.glob("lower_*")]
     if not lower:
         yield device
@@ -54,7 +55,7 @@ def _lowest(device: Path) -> Iterator[Path]:
 
 
 def _ethtool(option: str, card: Path) -> str:
-    """Empty if the driver does not say."""
+    """Return the output of ethtool with one option; empty if the driver does not support it."""
     if not shutil.which("ethtool"):
         raise StateError("ethtool is missing: apt-get install ethtool")
     asked = ["ethtool", option, card.name]
@@ -62,13 +63,15 @@ def _ethtool(option: str, card: Path) -> str:
 
 
 def _is_hardware(card: Path) -> bool:
+    """Return True if an interface is backed by a device, unlike a veth or a tunnel."""
     return (card / "device").exists()
 
 
 def offloads(examined: Examined) -> Said:
+    """Check the cards' LRO, GRO, GSO and checksum offloads."""
     cards = _cards(examined)
     for card in cards:
-        # What cannot be changed has "[fixed]" or "[requested ...]" behind it.
+        # A feature that cannot be changed is followed by "[fixed]" or "[requested ...]".
         lines = _ethtool("-k", card).splitlines()
         for check, wrong, right, harm in _OFFLOADS:
             if wrong in lines and (check != "gro" or _is_hardware(card)):
@@ -85,9 +88,10 @@ def offloads(examined: Examined) -> Said:
 
 
 def scaling(examined: Examined) -> Said:
+    """Check that the cards' queues, interrupts, RPS, RFS and XPS spread packets over the CPUs."""
     plan = plan_cpus(examined.config.cpus, usable_cpus())
-    # As for syncd: not the lease loop's CPU if there are more than two. The kernel refuses
-    # isolated ones (net/core/net-sysfs.c, store_rps_map).
+    # Use hafw-syncd's CPUs, which exclude the lease loop's if there are more than two. The kernel
+    # refuses isolated CPUs (net/core/net-sysfs.c, store_rps_map).
     system = Path("/sys/devices/system/cpu")
     free = plan.syncd - _cpus(system / "isolated") - _cpus(system / "nohz_full") or plan.syncd
     yield _count(len(plan.all), "CPU")
@@ -112,36 +116,42 @@ def scaling(examined: Examined) -> Said:
 
 
 def _count(number: int, thing: str) -> str:
+    """Format a number with a noun in the singular or the plural."""
     return f"{number} {thing}{'' if number == 1 else 's'}"
 
 
 def _cpus(file: Path) -> frozenset[int]:
+    """Return the CPUs listed in a sysfs or procfs file; none if it is missing."""
     text = read(file)
     return parse_cpus(text) if text[:1].isdigit() else frozenset()
 
 
 def _queues(card: Path, way: str) -> list[Path]:
+    """Return the sysfs directories of a card's ``rx`` or ``tx`` queues, in order."""
     return sorted(card.glob(f"queues/{way}-*"), key=lambda queue: int(queue.name[3:]))
 
 
 def _masks(card: Path, way: str, name: str) -> list[int]:
+    """Read the hexadecimal value in the file `name` of each ``rx`` or ``tx`` queue."""
     texts = [read(queue / name) for queue in _queues(card, way)]
     return [int(text.replace(",", ""), 16) for text in texts if text]
 
 
 def mask_of(cpus: Iterable[int]) -> str:
-    """As the kernel reads it: a comma between each 32 bits."""
+    """Format CPUs as the kernel's hexadecimal mask, with a comma after every 32 bits."""
     return re.sub(r"(?<=.)(?=(.{8})+$)", ",", f"{sum(1 << cpu for cpu in cpus):x}")
 
 
 def _to_receive_queues(card: Path, name: str, value: str) -> list[str]:
+    """Return the command that writes a value to the file `name` of every receive queue."""
     return [f"echo {value} | tee {quote(str(card))}/queues/rx-*/{name}"]
 
 
 def _channels(card: Path, cpus: list[int]) -> Said:
-    said = _ethtool("-l", card)
+    """Yield a finding if a card uses at most half of the receive queues that it should."""
+    output = _ethtool("-l", card)
     for kind in ("Combined", "RX"):
-        most, used = map(int, re.findall(rf"(?m)^{kind}:\s+(\d+)", said) or (0, 0))
+        most, used = map(int, re.findall(rf"(?m)^{kind}:\s+(\d+)", output) or (0, 0))
         if used:
             if 2 * used <= (wanted := min(most, len(cpus), QUEUES_ENOUGH)):
                 yield Finding(
@@ -154,6 +164,7 @@ def _channels(card: Path, cpus: list[int]) -> Said:
 
 
 def _interrupts(card: Path, cpus: list[int]) -> Said:
+    """Yield a finding if all receive queues of a card interrupt the same CPU."""
     if len(_queues(card, "rx")) < 2 or Path("/run/irqbalance").exists():
         return
     device = (card / "device").resolve()
@@ -174,6 +185,9 @@ def _interrupts(card: Path, cpus: list[int]) -> Said:
 
 
 def _rps(card: Path, cpus: list[int]) -> Said:
+    """Yield a finding if a card with few queues has no RPS, or RPS steers everything to one
+    CPU.
+    """
     masks = _masks(card, "rx", "rps_cpus")
     few = 0 < 2 * len(masks) <= min(len(cpus), QUEUES_ENOUGH)
     has = f"{card.name} has {_count(len(masks), 'receive queue')}"
@@ -188,6 +202,7 @@ def _rps(card: Path, cpus: list[int]) -> Said:
 
 
 def _rfs(card: Path) -> Said:
+    """Yield a finding if a card uses RFS, which does not help forwarded packets."""
     if any(_masks(card, "rx", "rps_flow_cnt")):
         yield Finding(
             "rfs",
@@ -199,8 +214,11 @@ def _rfs(card: Path) -> Said:
 
 
 def _xps(card: Path, cpus: list[int], receive_queues_min: int) -> Said:
-    """net/core/dev.c, skb_tx_hash: without XPS a forwarded packet leaves by the queue of the
-    number by which it came. That is well if all cards have as many."""
+    """Yield a finding if a card needs XPS to use all of its transmit queues.
+
+    Without XPS a forwarded packet leaves by the queue with the number of its receive queue
+    (net/core/dev.c, skb_tx_hash). That is fine if all cards have equally many.
+    """
     masks = _masks(card, "tx", "xps_cpus")
     if len(masks) > receive_queues_min and not any(masks):
         queues = _queues(card, "tx")[: len(cpus)]

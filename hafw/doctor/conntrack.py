@@ -1,9 +1,10 @@
-"""The conntrack table beside its peak and the machine's memory.
+"""Check the size of the conntrack table against its peak use and the machine's memory.
 
-By net/netfilter/nf_conntrack_core.c. At the limit a new flow takes the place of an entry that is
-not assured, if one of eight buckets has such (early_drop); else it is dropped. Each entry is in
-two buckets. The collector (gc_worker) walks all buckets, every 1 to 60 s by the mean timeout that
-is left. nf_conntrack_hash_resize holds all locks, and lookups may miss meanwhile.
+The checks follow net/netfilter/nf_conntrack_core.c. At the limit, a new flow replaces an entry
+that is not assured if one of eight buckets has one (early_drop), and is dropped otherwise. Each
+entry is in two buckets. The garbage collector (gc_worker) scans all buckets every 1 to 60 s,
+depending on the mean remaining timeout. nf_conntrack_hash_resize holds all locks, and lookups may
+miss meanwhile.
 """
 
 from __future__ import annotations
@@ -19,19 +20,23 @@ from hafw.kernel.nft_tables import asking_socket
 
 WATCH_S = 1.0
 FLOW_BYTES = 256 + 128 + 32
-"""The entry, its extensions, and syncd's record."""
+"""The memory of one flow: the entry, its extensions, and hafw-syncd's record."""
 FULL = 0.8
 SOON_S = 600
 BUCKETS_USUAL = 262_144
-"""The most that a kernel takes by itself."""
+"""The most buckets that the kernel allocates by default."""
 _BUCKET_NS, _ENTRY_NS = 10, 200
-"""To estimate a walk: buckets lie in a row, an entry is twice not in the cache."""
+"""The estimated costs of a scan. Buckets are contiguous, and an entry costs two cache misses."""
 _MAX, _BUCKETS = "net.netfilter.nf_conntrack_max", "net.netfilter.nf_conntrack_buckets"
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """`limit` 0: none, which older kernels allow. `evicts`: early drop was at work just now."""
+    """The size, limits and growth of the conntrack table.
+
+    A `limit` of 0 means no limit, which older kernels allow. `evicts` is True if early drop
+    happened during the measurement.
+    """
 
     count: int
     peak: int
@@ -43,15 +48,16 @@ class Table:
 
     @property
     def room(self) -> int:
-        """The limit that a quarter of the memory allows."""
+        """The number of entries that fit into a quarter of the memory."""
         return self.memory_bytes // 4 // FLOW_BYTES // 1024 * 1024
 
 
 def conntrack(examined: Examined) -> Said:
-    with asking_socket() as kept:
-        before, first, begun = conntrack_failures(kept), _size("count"), time.monotonic()
+    """Measure the conntrack table for `WATCH_S`, and check its fill, limit and buckets."""
+    with asking_socket() as netlink:
+        before, first, begun = conntrack_failures(netlink), _size("count"), time.monotonic()
         time.sleep(WATCH_S)
-        failures, count = conntrack_failures(kept), _size("count")
+        failures, count = conntrack_failures(netlink), _size("count")
         growth = (count - first) / (time.monotonic() - begun)
     memory = int(read("/proc/meminfo").split()[1]) * 1024
     evicts = failures.get("early_drop") != before.get("early_drop")
@@ -65,11 +71,12 @@ def conntrack(examined: Examined) -> Said:
 
 
 def _size(name: str) -> int:
+    """Read the sysctl ``nf_conntrack_NAME`` as a number."""
     return int(sysctl.read(f"net/netfilter/nf_conntrack_{name}"))
 
 
 def judge(table: Table) -> Said:
-    """Pure."""
+    """Yield the observations and findings for a measured conntrack table. Pure."""
     needs = f"{table.limit * FLOW_BYTES >> 20:,} MiB of {table.memory_bytes >> 20:,}"
     if table.limit:
         yield f"{table.count:,} of {table.limit:,} entries, peak {table.peak:,}"
@@ -93,10 +100,12 @@ def judge(table: Table) -> Said:
 
 
 def _walk_ms(table: Table) -> int:
+    """Estimate how long the kernel's garbage collector takes to scan the table."""
     return max(1, round((table.buckets * _BUCKET_NS + table.count * _ENTRY_NS) / 1e6))
 
 
 def _fill(table: Table) -> Said:
+    """Yield a finding if the table is full, has been nearly full, or will be full soon."""
     full, soon, when = table.evicts or table.count >= table.limit, False, ""
     if table.growth_per_s > 0 and not full:
         left_s = (table.limit - table.count) / table.growth_per_s
@@ -122,6 +131,7 @@ def _fill(table: Table) -> Said:
 
 
 def _buckets(table: Table) -> Said:
+    """Yield a finding if the table has far too few or too many hash buckets for its limit."""
     if table.limit > 4 * table.buckets:
         harm = f"in a full table a packet searches among {2 * table.limit // table.buckets}"
     elif table.buckets > max(8 * table.limit, BUCKETS_USUAL):

@@ -1,4 +1,4 @@
-"""What a check gets, and what it says."""
+"""The input and the results of the doctor's checks, and helpers that the checks share."""
 
 from __future__ import annotations
 
@@ -22,16 +22,21 @@ CHECKS = {
     "rules": ("drops-all", "may-drop", "legacy", "service"),
     "cluster": ("differs", "status"),
 }
-"""By subject. The names are a contract: of JSON, ``--only``, ``--skip`` and the unit for boots."""
+"""The checks of each subject. The names are a contract: JSON, ``--only``, ``--skip`` and the
+systemd unit use them.
+"""
 SUBJECTS = {name: subject for subject, checks in CHECKS.items() for name in (subject, *checks)}
 SYSCTL_FILE = "/etc/sysctl.d/zz-hafw.conf"
-"""The last by name, so it wins."""
+"""The file for persistent sysctls. Its name sorts last, so its values win."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`commands`: lines for a shell. `safe`: ``--fix`` may run them under traffic. `machine`: it
-    is about what all network namespaces share."""
+    """A wrong setting that a check has found, with the shell commands that fix it.
+
+    `safe` is True if ``--fix`` may run the commands under traffic. `machine` is True if the
+    setting is shared by all network namespaces.
+    """
 
     check: str
     problem: str
@@ -43,7 +48,7 @@ class Finding:
 
 
 Said = Iterator[Finding | str]
-"""A string is what was seen, right or wrong."""
+"""The output of a subject's checks: findings, and strings that describe what was observed."""
 
 
 class SubjectRow(TypedDict):
@@ -94,7 +99,7 @@ class Diagnosis(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Examined:
-    """A node. `peak`: the most conntrack entries that its hafwd has seen."""
+    """The node that the doctor checks. `peak` is the most conntrack entries its hafwd has seen."""
 
     config: ClusterConfig
     config_file: Path
@@ -103,6 +108,7 @@ class Examined:
 
     @property
     def node(self) -> NodeConfig:
+        """The node's configuration."""
         return self.config.nodes[self.name]
 
     @property
@@ -111,7 +117,7 @@ class Examined:
 
 
 def chosen(only: Collection[str] = (), skip: Collection[str] = ()) -> set[str]:
-    """The checks that these names of subjects and checks leave."""
+    """Return the names of the checks that ``--only`` and ``--skip`` select."""
     return {
         check
         for subject, checks in CHECKS.items()
@@ -122,7 +128,7 @@ def chosen(only: Collection[str] = (), skip: Collection[str] = ()) -> set[str]:
 
 
 def read(file: str | Path) -> str:
-    """Empty where this kernel or system has no such file, or does not say."""
+    """Return a file's text without trailing whitespace, or "" if it cannot be read."""
     try:
         return Path(file).read_text(errors="replace").rstrip()
     except OSError:
@@ -130,7 +136,10 @@ def read(file: str | Path) -> str:
 
 
 def set_for_good(key: str, value: int) -> list[str]:
-    """Commands. sysctl(8) prints the line that its files take. At a boot conntrack's keys exist
-    only if its module is loaded before."""
+    """Return the shell commands that set a sysctl now and at every boot.
+
+    sysctl(8) prints the line that its files need. At boot, conntrack's keys exist only if its
+    module has been loaded.
+    """
     module = ["echo nf_conntrack >/etc/modules-load.d/hafw.conf"] if "conntrack" in key else []
     return [f"sysctl -w {key}={value} >>{SYSCTL_FILE}", *module]

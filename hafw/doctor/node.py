@@ -1,4 +1,4 @@
-"""A node's sync links, its keys, and other people's rules beside its own."""
+"""Check a node's sync links, its key files, and the firewall rules of other software."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ _INTO_POLICY = "Move what is meant into policy.yaml (hafwctl policy import), the
 
 
 def links(examined: Examined) -> Said:
+    """Check that each link's MTU is large enough for replication."""
     gateways = [node for node in examined.config.nodes.values() if node.role == "gateway"]
     for name, link in examined.node.links.items():
         mtu = mtu_of(link.device)
@@ -49,28 +50,29 @@ def links(examined: Examined) -> Said:
 
 
 def keys(examined: Examined) -> Said:
-    folder, names = NodePaths(examined.name).etc, KEY_NAMES[examined.node.role]
-    yield f"in {folder}"
+    """Check the node's key files, and that its configuration is not world-writable."""
+    directory, names = NodePaths(examined.name).etc, KEY_NAMES[examined.node.role]
+    yield f"in {directory}"
     for name in names:
-        yield from _key(examined, folder / name)
-    if not examined.is_gateway and (spare := folder / "sync.key").exists():
+        yield from _key(examined, directory / name)
+    if not examined.is_gateway and (spare := directory / "sync.key").exists():
         problem = "a witness needs no sync.key, and whoever has it can read and forge flows"
         yield Finding("witness-key", problem, [f"rm {quote(str(spare))}"])
     file = examined.config_file.absolute()
-    for path in (folder.parent, folder, file, file.parent / examined.config.policy):
+    for path in (directory.parent, directory, file, file.parent / examined.config.policy):
         if path.exists() and path.stat().st_mode & 0o1002 == 0o002:
             problem, command = f"every user may change {path}", f"chmod o-w {quote(str(path))}"
             yield Finding("writable", problem, [command], severity=FAILURE, safe=True)
 
 
 def _key(examined: Examined, file: Path) -> Said:
-    """As a daemon would read it at its next start."""
+    """Yield a finding if a daemon could not read this key file at its next start."""
     try:
         (read_key_file if file.name == "sync.key" else read_key)(file)
     except StateError as error:
         problem = f"{str(error).partition('; ')[0]}: no daemon starts with it"
-        if mend := re.search(r"(chmod|chown) \d+", str(error)):
-            command, mode = f"{mend[0]} {quote(str(file))}", mend[1] == "chmod"
+        if fix := re.search(r"(chmod|chown) \d+", str(error)):
+            command, mode = f"{fix[0]} {quote(str(file))}", fix[1] == "chmod"
             advice = "If others had it, replace it: hafwctl key --help."
             yield Finding("key-mode", problem, [command], advice, FAILURE, safe=mode)
         else:
@@ -81,13 +83,14 @@ def _key(examined: Examined, file: Path) -> Said:
 
 
 def rules(examined: Examined) -> Said:
+    """Check for foreign firewall rules and enabled services that interfere with hafw."""
     ends = find_dead_ends(examined.config, examined.name)
     for end in ends:
         problem, _, command = end.why.rpartition(": ")
         yield Finding("drops-all", problem, [command], severity=FAILURE)
     chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
     yield f"base chains of others: {len(chains) or 'none'}"
-    if not examined.is_gateway:  # It has no policy, and so may well have rules.
+    if not examined.is_gateway:  # A witness has no policy, so it may have its own rules.
         return
     named = {(end.family, end.table, end.chain) for end in ends}
     for chain in chains:
@@ -97,7 +100,7 @@ def rules(examined: Examined) -> Said:
             yield Finding("may-drop", problem, [command], _INTO_POLICY)
     for unit, harm in _SERVICES.items():
         wanted_by = Path("/etc/systemd/system").glob("*.wants")
-        if any((folder / f"{unit}.service").is_symlink() for folder in wanted_by):
+        if any((directory / f"{unit}.service").is_symlink() for directory in wanted_by):
             problem = f"{unit}.service is enabled, and {harm}"
             now = "--now " if unit in _RIVALS else ""
             yield Finding("service", problem, [f"systemctl disable {now}{unit}"], machine=True)
@@ -106,13 +109,16 @@ def rules(examined: Examined) -> Said:
 
 
 def _legacy(family: str) -> Said:
-    """Only tables that are there: to ask for one loads it."""
+    """Yield a finding for each iptables-legacy table that drops packets.
+
+    Only loaded tables are listed, because listing a table loads it.
+    """
     for table in read(f"/proc/thread-self/net/{family}_tables_names").split():
         program = f"{family}tables-legacy -t {table}"
         asked = [f"{family}tables-legacy-save", "-t", table]
-        said = subprocess.check_output(asked, text=True, errors="replace", timeout=30)
-        commands = [f"{program} -P {at} ACCEPT" for at in re.findall(r"(?m)^:(\w+) DROP", said)]
-        if re.search(r" -j (DROP|REJECT)\b", said):
+        saved = subprocess.check_output(asked, text=True, errors="replace", timeout=30)
+        commands = [f"{program} -P {at} ACCEPT" for at in re.findall(r"(?m)^:(\w+) DROP", saved)]
+        if re.search(r" -j (DROP|REJECT)\b", saved):
             commands.append(f"{program} -S")
         if commands:
             problem = f"table {table} of {family}tables-legacy drops packets, unseen by nft"

@@ -1,4 +1,4 @@
-"""The kernel, its sysctls and the clock."""
+"""Check the kernel, its sysctls and the clock."""
 
 from __future__ import annotations
 
@@ -22,17 +22,19 @@ TCP_IDLE_S_MIN = 7440
 BACKLOG = 4096
 SLEW_PPM_MAX = round(DRIFT / 2 * 1e6)
 _CHRONY_PPM = 83_333.0
-"""Its default of maxslewrate."""
+"""chrony's default for maxslewrate."""
 _CLOCKSOURCE = "/sys/devices/system/clocksource/clocksource0"
 _POOR_CLOCKS = {"jiffies", "refined-jiffies", "acpi_pm", "hpet", "pit"}
 
 
 def _number(key: str) -> int | None:
+    """Read a numeric sysctl, or return None if it does not exist."""
     text = read(f"/proc/sys/{key.replace('.', '/')}")
     return int(text) if text else None
 
 
 def kernel(examined: Examined) -> Said:
+    """Check that the kernel has the features that hafw needs, and that the BPF JIT is on."""
     yield f"Linux {platform.release()}"
     ipv6 = uses_ipv6(examined.config, examined.name)
     for lack in missing_features(examined.node.role, ipv6=ipv6):
@@ -47,9 +49,10 @@ def kernel(examined: Examined) -> Said:
 
 
 def sysctls(examined: Examined) -> Said:
+    """Check the sysctls that hafwd needs, and conntrack, neighbour and backlog settings."""
     wanted = node_sysctls(examined.node)
     made = [at for at in virtual_devices(examined.config, examined.name) if index_of(at.name)]
-    if made:  # Else something other than hafw may be the gateway here, and need them as they are.
+    if made:  # Otherwise other software may be the gateway here and need the current values.
         wanted += [setting for device in made for setting in virtual_sysctls(device)]
         yield f"{len(wanted)} that hafwd sets"
         for setting in wanted:
@@ -77,6 +80,9 @@ def sysctls(examined: Examined) -> Said:
 
 
 def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
+    """Yield a finding for each line in sysctl's files that sets forwarding or contradicts
+    hafwd.
+    """
     right = {setting.key: setting.value for setting in wanted}
     files = [Path("/etc/sysctl.conf"), *Path("/etc/sysctl.d").glob("*.conf")]
     for file in sorted({file.resolve() for file in files}):
@@ -97,8 +103,11 @@ def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
 
 
 def _neighbours(family: str, cache: str) -> Said:
-    """net/core/neighbour.c, neigh_alloc: above gc_thresh2 entries are thrown out to make room,
-    at gc_thresh3 new ones are refused."""
+    """Yield a finding if a neighbour table is close to its limits.
+
+    Above gc_thresh2 the kernel evicts entries, and at gc_thresh3 it refuses new ones
+    (net/core/neighbour.c, neigh_alloc).
+    """
     key, rows = f"net.{family}.neigh.default.gc_thresh", _rows(f"stat/{cache}")[1:]
     soft, hard = _number(f"{key}2"), _number(f"{key}3")
     if rows and soft and hard and (count := int(rows[0][0], 16)) >= 0.8 * min(soft, hard):
@@ -116,6 +125,7 @@ def _neighbours(family: str, cache: str) -> Said:
 
 
 def _backlog() -> Said:
+    """Yield a finding if packets were dropped because netdev_max_backlog is too small."""
     size = _number(key := "net.core.netdev_max_backlog")
     dropped = sum(int(row[1], 16) for row in _rows("softnet_stat"))
     if dropped and size is not None and size < BACKLOG:
@@ -124,10 +134,12 @@ def _backlog() -> Said:
 
 
 def _rows(name: str) -> list[list[str]]:
+    """Read a file under /proc/net as rows of words."""
     return [line.split() for line in read(f"/proc/thread-self/net/{name}").splitlines()]
 
 
 def clock(_examined: Examined) -> Said:
+    """Check that the clock source is precise, and that chrony cannot slew the clock too fast."""
     source = read(f"{_CLOCKSOURCE}/current_clocksource")
     yield f"source {source or 'unknown'}"
     others = read(f"{_CLOCKSOURCE}/available_clocksource").split()  # The best comes first.
@@ -156,7 +168,7 @@ def clock(_examined: Examined) -> Said:
 
 
 def _slew_rates(file: Path, depth: int = 3) -> list[float]:
-    """In the order in which chrony reads them."""
+    """Return the maxslewrate values in a chrony file and its includes, in reading order."""
     rates = []
     for word, rest in re.findall(r"(?m)^\s*(\w+)[ \t]+(.*\S)", read(file)):
         if word.lower() == "maxslewrate" and re.fullmatch(r"\d+(\.\d*)?(e\d+)?", rest):

@@ -1,7 +1,7 @@
-"""Run the checks on a node, then what is safe of their commands, and see that it lasts. Shell.
+"""Run the doctor's checks on a node, apply the safe fixes, and make them persistent. Shell.
 
-A node in a lab or a container is a *guest*: what all namespaces share is its host's, and is never
-changed. Neither is anything written for a guest's next boot.
+A node in a lab or a container is a *guest*. Settings that all namespaces share belong to its host
+and are never changed, and nothing is written for a guest's next boot.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ ExecStart="{program}" doctor --node {node} --fix {only}
 [Install]
 WantedBy=hafwd.service
 """
-_LOOKS: tuple[Callable[[Examined], Said], ...] = (
+_SUBJECT_CHECKS: tuple[Callable[[Examined], Said], ...] = (
     system.kernel, system.sysctls, conntrack.conntrack, cards.scaling, cards.offloads, node.links,
     system.clock, node.keys, node.rules,
 )  # fmt: skip
-"""Each is named as its subject."""
-_OF_CARDS = ("scaling", "offloads")
-_OF_GATEWAYS = ("sysctls", "conntrack", *_OF_CARDS)
-_OF_CONTAINERS = ("/.dockerenv", "/run/.containerenv", "/run/systemd/container")
+"""The function that checks each subject. It has the subject's name."""
+_CARD_SUBJECTS = ("scaling", "offloads")
+_GATEWAY_SUBJECTS = ("sysctls", "conntrack", *_CARD_SUBJECTS)
+_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv", "/run/systemd/container")
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
 """PROC_PID_INIT_INO."""
 _CLONE_NEWNS, _MS_REC_SLAVE = 0x20000, 0x4000 | 0x80000
@@ -55,7 +55,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True, slots=True)
 class Fix:
-    """Commands that were run. `lasts`: what becomes of it at a boot."""
+    """An attempt to fix a finding: its error, if any, and whether the fix survives a reboot."""
 
     finding: Finding
     error: str
@@ -64,7 +64,10 @@ class Fix:
 
 @dataclass(slots=True)
 class Visit:
-    """By subject: what was `seen`, and why one is `unknown`."""
+    """The result of checking one node: findings, fixes and observations.
+
+    `seen` has the observations by subject, and `unknown` the reason why a subject was not checked.
+    """
 
     guest: bool
     findings: list[Finding] = field(default_factory=list)
@@ -74,17 +77,26 @@ class Visit:
 
 
 def is_guest() -> bool:
-    """net/core/sysctl_net_core.c: the first network namespace alone has netdev_max_backlog."""
+    """Return True in a container, or in any network namespace but the initial one.
+
+    Only the initial namespace has netdev_max_backlog (net/core/sysctl_net_core.c).
+    """
     return not Path("/proc/sys/net/core/netdev_max_backlog").exists() or in_container()
 
 
 def in_container() -> bool:
+    """Return True if this process has its own PID namespace or a container's marker file
+    exists.
+    """
     own_pids = os.stat("/proc/self/ns/pid").st_ino != _FIRST_PID_NAMESPACE
-    return own_pids or any(map(os.path.exists, _OF_CONTAINERS))
+    return own_pids or any(map(os.path.exists, _CONTAINER_MARKERS))
 
 
 def visit(examined: Examined, checks: set[str], *, fix: bool) -> Visit:
-    """In the calling thread's network namespace. Raises StateError if that is not the node's."""
+    """Run the checks on a node and, with `fix`, apply the safe fixes.
+
+    Raises StateError if the calling thread is not in the node's network namespace.
+    """
     own = {link.address for link in examined.node.links.values()}
     wanted = [*own, *(at for port in examined.node.segments.values() for at in port.addresses)]
     if {at.text for each in read_devices() for at in each.addresses}.isdisjoint(map(str, wanted)):
@@ -93,32 +105,34 @@ def visit(examined: Examined, checks: set[str], *, fix: bool) -> Visit:
             f"compare `ip -br address` with {examined.config_file}"
         )
     with ThreadPoolExecutor(1) as pool:  # A guest's mounts end with this thread.
-        return pool.submit(_treat if fix else _examine, examined, checks).result()
+        return pool.submit(_check_and_fix if fix else _examine, examined, checks).result()
 
 
 def _examine(examined: Examined, checks: set[str]) -> Visit:
+    """Run the selected checks on a node without changing anything."""
     result = Visit(is_guest())
-    for look in _LOOKS:
-        subject = look.__name__
+    for check_subject in _SUBJECT_CHECKS:
+        subject = check_subject.__name__
         if checks.isdisjoint(CHECKS[subject]):
             continue
-        if subject in _OF_GATEWAYS and not examined.is_gateway:
+        if subject in _GATEWAY_SUBJECTS and not examined.is_gateway:
             continue
         seen = result.seen[subject] = []
         try:
-            if result.guest and subject in _OF_CARDS:
+            if result.guest and subject in _CARD_SUBJECTS:
                 own_sysfs()
-            for said in look(examined):
-                if isinstance(said, str):
-                    seen.append(said)
-                elif said.check in checks:
-                    result.findings.append(_for_guest(said) if result.guest else said)
+            for item in check_subject(examined):
+                if isinstance(item, str):
+                    seen.append(item)
+                elif item.check in checks:
+                    result.findings.append(_for_guest(item) if result.guest else item)
         except (HafwError, OSError, ValueError, subprocess.SubprocessError) as error:
             result.unknown[subject] = str(error)
     return result
 
 
 def _for_guest(finding: Finding) -> Finding:
+    """Adapt a finding to a guest: never fix the host's settings, and persist no sysctl."""
     if finding.machine:
         return replace(finding, safe=False)
     now, lasting, _ = finding.commands[0].partition(f" >>{SYSCTL_FILE}")
@@ -126,18 +140,21 @@ def _for_guest(finding: Finding) -> Finding:
 
 
 def own_sysfs() -> None:
-    """/sys shows the devices of whoever mounted it: mount it anew, for the calling thread alone
-    and for good. Raises KernelError."""
+    """Mount a private /sys that shows the interfaces of this thread's network namespace.
+
+    The mount lasts as long as the calling thread. Raises KernelError.
+    """
     if (
         _libc.unshare(_CLONE_NEWNS)
         or _libc.mount(None, b"/", None, _MS_REC_SLAVE, None)
-        # EBUSY: it is this namespace's already.
+        # EBUSY means that /sys already belongs to this namespace.
         or (_libc.mount(b"hafw", b"/sys", b"sysfs", 0, None) and ctypes.get_errno() != errno.EBUSY)
     ):
         raise KernelError(ctypes.get_errno(), "a mount", "/sys", "it needs CAP_SYS_ADMIN")
 
 
-def _treat(examined: Examined, checks: set[str]) -> Visit:
+def _check_and_fix(examined: Examined, checks: set[str]) -> Visit:
+    """Run the checks, apply the safe fixes, and check again to see whether they worked."""
     before = _examine(examined, checks)
     tried = [(finding, _run(finding)) for finding in before.findings if finding.safe]
     if not tried:
@@ -146,13 +163,13 @@ def _treat(examined: Examined, checks: set[str]) -> Visit:
     for finding, error in tried:
         if not error and any(left.commands == finding.commands for left in after.findings):
             error = "it had no effect"
-        lasts = "" if error else _make_last(examined, finding, guest=after.guest)
+        lasts = "" if error else _persist(examined, finding, guest=after.guest)
         after.fixes.append(Fix(finding, error, lasts))
     return after
 
 
 def _run(finding: Finding) -> str:
-    """The very lines that are shown. Returns what went wrong."""
+    """Run a finding's commands exactly as they are shown. Return the error, or "" on success."""
     script = ["sh", "-ec", "\n".join(finding.commands)]
     try:
         done = subprocess.run(script, capture_output=True, text=True, timeout=60, check=False)
@@ -161,14 +178,16 @@ def _run(finding: Finding) -> str:
     return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
 
 
-def _make_last(examined: Examined, finding: Finding, *, guest: bool) -> str:
+def _persist(examined: Examined, finding: Finding, *, guest: bool) -> str:
+    """Make a fix persistent if possible, and return a sentence on whether it survives a reboot."""
     if finding.check == "sysctl":
         return "hafwd sets it at each start."
-    if SUBJECTS[finding.check] not in _OF_CARDS:
+    if SUBJECTS[finding.check] not in _CARD_SUBJECTS:
         return f"It lasts over a reboot{f', by {SYSCTL_FILE}' if finding.machine else ''}."
     if guest or not Path("/run/systemd/system").exists():
         return "It does not last: run hafwctl doctor --fix after each start."
-    # Not the commands: interrupts have other numbers after a boot, and CPUs may have come.
+    # The unit runs the doctor and not the commands, because interrupt numbers and CPUs may change
+    # at a boot.
     link = UNIT.with_name("hafwd.service.wants") / UNIT.name
     earlier = re.findall(r"--only (\S+)", read(UNIT)) if link.is_symlink() else []
     only = " ".join(f"--only {check}" for check in sorted({finding.check, *earlier}))

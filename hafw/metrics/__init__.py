@@ -1,1 +1,1 @@
-"""A node's figures for Prometheus and Graphite, given by hafwd; alert rules and a dashboard."""
+"""hafwd's metrics for Prometheus and Graphite, with alert rules and a Grafana dashboard."""

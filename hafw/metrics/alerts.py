@@ -1,7 +1,7 @@
-"""Alert rules for Prometheus. Pure. docs/reference/metrics.md has a line for each.
+"""Alert rules for Prometheus, each of which docs/reference/metrics.md lists. Pure.
 
-Nodes are scraped at different moments, so a move looks for a while like two ACTIVE nodes, or none:
-such rules wait for longer than a scrape interval of up to a minute.
+Nodes are scraped at different moments, so a move briefly looks like two ACTIVE nodes, or none. The
+rules for those cases wait longer than a scrape interval of up to a minute.
 """
 
 from __future__ import annotations
@@ -11,7 +11,11 @@ from typing import NamedTuple
 
 
 class Alert(NamedTuple):
-    """In the texts, ``{label}`` stands for a label's value."""
+    """A Prometheus alert rule: it fires if the expression `when` holds for `lasting`.
+
+    `means` is the summary, in which ``{label}`` stands for a label's value. `do` is the command to
+    run.
+    """
 
     name: str
     severity: str
@@ -73,7 +77,7 @@ ALERTS = (
 
 
 def rule_file() -> str:
-    """YAML."""
+    """Return all alert rules as a Prometheus rule file in YAML."""
     text = "groups:\n  - name: hafw\n    rules:\n"
     for alert in ALERTS:
         summary = re.sub(r"{(\w+)}", r"{{ $labels.\1 }}", alert.means)

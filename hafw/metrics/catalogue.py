@@ -1,8 +1,8 @@
-"""Every metric, and which column of which table it is. Pure.
+"""The list of all metrics, and the table and column that each one is read from. Pure.
 
-Names and labels are a contract: docs/reference/metrics.md lists them, and a test holds the two
-equal. The tables are those of `hafwctl status`, and those of `more_tables` and of the keeper. What
-is not known has no sample. A name that ends in ``_total`` is a counter; times are in seconds.
+Names and labels are a contract: docs/reference/metrics.md lists them, and a test compares the two.
+The tables are those of `hafwctl status`, of `more_tables` and of the metrics component. An unknown
+value has no sample. A name that ends in ``_total`` is a counter. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from hafw.node.status.verdict import find_problems
 
 
 class Metric(NamedTuple):
+    """A metric, with the table and the columns that give its labels and its value."""
+
     name: str
     table: str
     labels: list[str]
@@ -30,7 +32,7 @@ class Metric(NamedTuple):
 MetricTables = dict[str, list[Mapping[str, Any]]]
 """The rows from which `_DECLARED` picks labels and values, by table name."""
 Samples = list[tuple[Metric, list[tuple[list[str], float]]]]
-"""Of each metric its series: the values of the labels, and the figure."""
+"""Each metric with its series. A series is the values of the labels, and the number."""
 
 _DECLARED = """
 own role release
@@ -106,10 +108,13 @@ walk
 counters daemon counter
   internal value: Each counter of `hafwctl status -v`. Their names may change with a release.
 """
-"""A table and the columns that are labels; below it name, column and help of its metrics."""
+"""Each block starts with a table and its label columns. Each indented line has the name, the value
+column and the help text of one metric.
+"""
 
 
 def _declared() -> Iterator[Metric]:
+    """Parse `_DECLARED` into metrics."""
     for block in re.split(r"\n(?! )", _DECLARED.strip()):
         head, *lines = block.splitlines()
         table, *labels = head.split()
@@ -122,7 +127,7 @@ _REFUSALS = {"leased": refusals.LEASED, "raftd": refusals.RAFTD}
 
 
 def more_tables(tables: Tables) -> MetricTables:
-    """One node's status, with what it says in words as figures."""
+    """Return one node's status tables, extended by the numeric columns that metrics need."""
     report = tables["reports"][0]
     problems = find_problems(tables, alone=True)
     severities = [row["severity"] for row in problems]
@@ -130,7 +135,7 @@ def more_tables(tables: Tables) -> MetricTables:
     own: dict[str, Any] = {"role": report["role"], "release": report["release"] or "", "one": 1}
     if report["role"] == "gateway":
         own["fit"] = bool(tables["lease"]) and not report["unfit"]
-    # From 0 on, or the first one would be no increase.
+    # Start at 0, or Prometheus would not see the first refusal as an increase.
     refused = {row["daemon"]: 0 for row in tables["daemons"][1:] if row["state"] == "up"}
     if "syncd" in refused:
         own["replicas_refused"] = 0
@@ -172,6 +177,7 @@ def more_tables(tables: Tables) -> MetricTables:
 
 
 def samples_of(tables: MetricTables) -> Samples:
+    """Read the series of every metric from the tables, converting milliseconds to seconds."""
     found: Samples = []
     for metric in METRICS:
         in_ms = metric.column.endswith("_ms")
@@ -186,7 +192,7 @@ def samples_of(tables: MetricTables) -> Samples:
 
 
 def exposition(cluster: str, node: str, samples: Samples) -> str:
-    """Prometheus' text format, version 0.0.4."""
+    """Render samples in Prometheus's text format, version 0.0.4."""
     lines = []
     for (name, _, labels, _, text), series in samples:
         kind = "counter" if name.endswith("_total") else "gauge"
@@ -198,4 +204,5 @@ def exposition(cluster: str, node: str, samples: Samples) -> str:
 
 
 def _escaped(text: str) -> str:
+    """Escape a label's value for Prometheus's text format."""
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

@@ -18,7 +18,7 @@ _FIGURES = (
     ("Cannot forward", "{node}", "1 - hafw_fit"),
     ("Groups not synced", "{node}", "sum by (node) (1 - hafw_synced)"),
 )
-"""Title, legend, query."""
+"""The title, legend and query of each single-value panel."""
 _GRAPHS = (
     ("Who was ACTIVE", "none", "{group}: {node}", "hafw_group_active"),
     ("Bits sent", "bps", "{node} {segment}", "8 * hafw_segment_sent_bytes_total"),
@@ -42,10 +42,13 @@ _GRAPHS = (
     ("Drops and named counters", "pps", "{counter}", "sum by (counter) (hafw_nft_packets_total)"),
     ("Dropped for want of an entry", "pps", "{node}", "hafw_conntrack_dropped_total"),
 )  # fmt: skip
-"""Title, unit, legend, query. A counter stands for its rate."""
+"""The title, unit, legend and query of each graph. A counter is shown as its rate."""
 
 
 def _panel(kind: str, title: str, legend: str, query: str, **defaults: Any) -> dict[str, Any]:
+    """Return a Grafana panel for a query, limited to the chosen cluster and with counters as
+    rates.
+    """
     query = re.sub(r"hafw_\w+_total", r"rate(\g<0>[$__rate_interval])", query)
     target = {
         "refId": "A",
@@ -60,6 +63,7 @@ def _panel(kind: str, title: str, legend: str, query: str, **defaults: Any) -> d
 
 
 def dashboard() -> dict[str, Any]:
+    """Return the JSON model of hafw's Grafana dashboard."""
     panels = []
     for at, (title, legend, query) in enumerate(_FIGURES):
         good = int(query == _WHO)

@@ -1,8 +1,8 @@
-"""As much of HTTP as a scraper needs: ``GET /metrics``, one request a connection. Shell.
+"""A minimal HTTP server for ``GET /metrics``, with one request per connection. Shell.
 
-Whoever reaches the port may cost hafwd little. It takes one connection each `ACCEPT_S`; the others
-wait in the kernel. Each has `CLIENT_S` and `REQUEST_BYTES_MAX`. Beyond `CLIENTS_MAX` the oldest is
-cut off, so that those who say nothing keep no scraper out.
+A client must not be able to cost hafwd much. One connection is accepted every `ACCEPT_S`, and the
+others wait in the kernel. Each is limited to `CLIENT_S` and `REQUEST_BYTES_MAX`. Beyond
+`CLIENTS_MAX` the oldest is closed, so that idle clients cannot lock a scraper out.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ _IP_FREEBIND = 15
 
 
 def listening(address: str, port: int) -> socket.socket:
-    """Also at an address that is not there yet: hafwd starts before the network. OSError."""
+    """Return a non-blocking TCP socket that listens on the address. Raises OSError.
+
+    The address need not exist yet, because hafwd starts before the network is configured.
+    """
     made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     try:
         made.setblocking(False)
@@ -38,31 +41,33 @@ def listening(address: str, port: int) -> socket.socket:
 
 
 class Endpoint:
-    """The bounds hold for all of its sockets together."""
+    """The HTTP server for ``/metrics``. Its limits apply to all listening sockets together."""
 
     def __init__(self, page: Callable[[], Awaitable[bytes]]) -> None:
         self._page = page
         self._clients: list[asyncio.Task[None]] = []
-        self._turn = asyncio.Lock()
+        self._accept_lock = asyncio.Lock()
 
-    async def serve(self, door: socket.socket) -> None:
-        """Until cancelled."""
+    async def serve(self, listener: socket.socket) -> None:
+        """Accept and answer clients on a listening socket, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 with suppress(OSError):
-                    client, _ = await asyncio.get_running_loop().sock_accept(door)
+                    client, _ = await asyncio.get_running_loop().sock_accept(listener)
                     self._admit(client, tasks)
-                async with self._turn:
+                async with self._accept_lock:
                     await asyncio.sleep(ACCEPT_S)
 
     def _admit(self, client: socket.socket, tasks: asyncio.TaskGroup) -> None:
+        """Start a task for a new client, closing the oldest client if there are too many."""
         self._clients = [task for task in self._clients if not task.done()]
         if len(self._clients) >= CLIENTS_MAX:
             self._clients.pop(0).cancel()
-        self._clients.append(tasks.create_task(self._talk(client)))
+        self._clients.append(tasks.create_task(self._serve_client(client)))
         self._clients[-1].add_done_callback(lambda _: client.close())
 
-    async def _talk(self, client: socket.socket) -> None:
+    async def _serve_client(self, client: socket.socket) -> None:
+        """Read one HTTP request from a client and send the response, within `CLIENT_S`."""
         loop, request = asyncio.get_running_loop(), b""
         with suppress(OSError):
             async with asyncio.timeout(CLIENT_S):
@@ -73,6 +78,7 @@ class Endpoint:
                         return
 
     async def _answer(self, request: bytes) -> bytes:
+        """Return the HTTP response to a request: the metrics page, 404 or 405."""
         method, target, *_ = *request.split(b" ", 2), b""
         if method not in (b"GET", b"HEAD"):
             status, body = "405 Method Not Allowed\r\nAllow: GET, HEAD", b"GET /metrics\n"

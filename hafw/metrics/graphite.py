@@ -1,4 +1,4 @@
-"""Metrics in Graphite's plaintext protocol. One connection a push; nothing is kept for later."""
+"""Send metrics in Graphite's plaintext protocol. Each push connects once; nothing is queued."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ import zlib
 from hafw.metrics.catalogue import Samples
 
 PUSH_S = 5.0
-"""For each address of the host."""
+"""The timeout of a push, for each address of the host."""
 
 
 def plaintext(prefix: str, samples: Samples, at_s: float) -> bytes:
-    """A path is the prefix, the metric's name and the values of its labels."""
+    """Encode samples as Graphite lines. A path is the prefix, the metric's name and its labels."""
     return "".join(
-        f"{'.'.join([prefix, metric.name.removeprefix('hafw_'), *map(_word, labels)])}"
+        f"{'.'.join([prefix, metric.name.removeprefix('hafw_'), *map(_path_component, labels)])}"
         f" {value} {int(at_s)}\n"
         for metric, series in samples
         for labels, value in series
     ).encode()
 
 
-def _word(text: str) -> str:
-    """It becomes a file's name there. Texts that differ stay different."""
+def _path_component(text: str) -> str:
+    """Turn a label's value into a safe path component. Different values stay different."""
     word = re.sub(r"[^A-Za-z0-9_-]+", "_", text)[:64]
     return word if text and word == text else f"{word}-{zlib.crc32(text.encode()):08x}"
 
 
 async def push(host: str, port: int, lines: bytes) -> None:
-    """Raises OSError."""
+    """Send lines to Graphite over TCP, trying each address of the host. Raises OSError."""
     loop = asyncio.get_running_loop()
-    # Without a timeout: its thread would go on, and hafwd has few.
+    # The lookup has no timeout: its thread would keep running, and hafwd has few threads.
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     for way in found:
         try:

@@ -1,9 +1,9 @@
-"""The counters of named rules, read from the kernel beside hafwd's other work. Shell.
+"""Read the counters of named nftables rules in the background of hafwd. Shell.
 
-A rule is named by its comment, and is a rule or an element of a map there
-(`hafw.policy.rules.merged`). One walk over all of a policy finds the chains and maps that have
-any; later ones read only those. A walk pauses often, and the next one waits so long that they
-take `SHARE` of the time. Nobody waits long for it: who asks gets what was read last, and its age.
+A rule is named by its comment. In the kernel it is a rule or an element of a map
+(`hafw.policy.rules.merged`). The first scan of a policy finds the chains and maps that have named
+rules, and later scans read only those. A scan pauses often, and scans are spaced so that they take
+`SHARE` of the time. A caller never waits long: it gets the last counters and their age.
 """
 
 from __future__ import annotations
@@ -42,17 +42,20 @@ _TITLED = re.compile(r"([a-z_.]+)\.\d+: (.+)")
 _MAY_BE_TITLED = re.compile(rb"\.\d+: ")
 
 Place = tuple[int, int, bytes, bytes]
-"""What to dump, and family, table and chain or map."""
+"""A netlink dump to request: the message type, the family, the table, and the chain or map."""
 Key = tuple[bool, str, str]
-"""A named counter with table and name, or (False) rules with section and comment."""
+"""``(True, table, name)`` for a named counter, or ``(False, section, comment)`` for rules."""
 
 
 class RuleCounters:
-    """`kept` is a netfilter socket for this alone."""
+    """A background reader and cache of the counters of at most `most` rules and named counters.
+
+    `kept` is a netfilter netlink socket that nothing else uses.
+    """
 
     def __init__(self, kept: socket.socket, most: int) -> None:
-        self._kept, self._most = kept, most
-        self._wanted, self._walked = asyncio.Event(), asyncio.Event()
+        self._netlink, self._most = kept, most
+        self._wanted, self._scanned = asyncio.Event(), asyncio.Event()
         self._policy: object = None
         self._places: list[Place] | None = None
         self._tables: MetricTables = {}
@@ -60,39 +63,43 @@ class RuleCounters:
         self._read_at = self._due = self._cost_s = self._paused_at_s = 0.0
 
     async def tables(self, policy: object) -> MetricTables:
-        """`policy` is another value whenever another policy is loaded."""
+        """Return the last counters as metric tables, and request a new scan if one is due.
+
+        `policy` is any value that changes when another policy is loaded.
+        """
         if policy != self._policy:
             self._policy, self._places, self._tables, self._due = policy, None, {}, 0.0
         if time.monotonic() >= self._due and not self._wanted.is_set():
             self._wanted.set()
-            self._walked.clear()
+            self._scanned.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_S):
-                    await self._walked.wait()
+                    await self._scanned.wait()
         walk = {"age_s": round(time.monotonic() - self._read_at, 3), "left_out": self._left_out}
         return self._tables and self._tables | {"walk": [walk]}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Scan the counters whenever `tables` requests it, until cancelled."""
         while True:
             await self._wanted.wait()
             self._cost_s = self._paused_at_s = 0.0
             try:
-                await self._walk()
-            except OSError:  # The tables have changed under it.
+                await self._scan()
+            except OSError:  # The tables changed during the scan.
                 self._places, self._due = None, time.monotonic() + self._cost_s / SHARE
             self._wanted.clear()
-            self._walked.set()
+            self._scanned.set()
 
-    async def _walk(self) -> None:
+    async def _scan(self) -> None:
+        """Read all counters from the kernel into the cache, and schedule the next scan."""
         policy, known = self._policy, self._places
         counts: dict[Key, tuple[int, int]] = {}
         places: dict[Place, None] = {}
         left_out, next_s = set(), 0.0
         for place in known or sorted([at async for at in self._all_places()], key=_in_order):
             before_s = self._cost_s
-            async for said in self._dump(*place):
-                for key, counter in _counters(place, said):
+            async for payload in self._dump(*place):
+                for key, counter in _counters(place, payload):
                     if key in counts or len(counts) < self._most:
                         size, packets = counts.get(key, (0, 0))
                         size += int.from_bytes(counter[uapi.NFTA_COUNTER_BYTES])
@@ -116,10 +123,11 @@ class RuleCounters:
             table.append({**row, "bytes": size, "packets": packets})
 
     async def _all_places(self) -> AsyncIterator[Place]:
+        """Yield a dump request for each table, chain and map of hafw that may hold counters."""
         for family in FAMILIES:
             for kind in (uapi.NFT_MSG_GETTABLE, uapi.NFT_MSG_GETCHAIN, uapi.NFT_MSG_GETSET):
-                async for said in self._dump(kind, family):
-                    fields = attributes(said)
+                async for payload in self._dump(kind, family):
+                    fields = attributes(payload)
                     table = fields[TABLE_ATTRIBUTE]
                     if not text(table).startswith((*OWN_TABLES, FILE_TABLE_PREFIX)):
                         continue
@@ -134,13 +142,14 @@ class RuleCounters:
                         yield uapi.NFT_MSG_GETSETELEM, family, table, fields[uapi.NFTA_SET_NAME]
 
     async def _dump(self, kind: int, family: int, *names: bytes) -> AsyncIterator[bytes]:
+        """Yield the messages of an nftables dump, pausing after every `WORK_S` of CPU time."""
         query = b"".join(
             attribute(at, name) for at, name in zip(_SELECTORS, names, strict=False) if name
         )
         begun = time.thread_time()
-        for chunk in dump_chunks(self._kept, NFTABLES | kind, nfgenmsg(family) + query):
-            for said in chunk:
-                yield said
+        for chunk in dump_chunks(self._netlink, NFTABLES | kind, nfgenmsg(family) + query):
+            for payload in chunk:
+                yield payload
             self._cost_s += time.thread_time() - begun
             if self._cost_s - self._paused_at_s > WORK_S:
                 self._paused_at_s = self._cost_s
@@ -149,20 +158,21 @@ class RuleCounters:
 
 
 def _is_compiled(table: bytes) -> bool:
+    """Return True if the table is compiled from the policy, and not from an nft file."""
     return text(table) in OWN_TABLES
 
 
 def _in_order(place: Place) -> int:
-    """If there are too many, elements of maps are left out first."""
+    """Return a sort key that puts map elements last, so that they are the first to be left out."""
     return (uapi.NFT_MSG_GETOBJ, uapi.NFT_MSG_GETRULE, uapi.NFT_MSG_GETSETELEM).index(place[0])
 
 
-def _counters(place: Place, said: bytes) -> Iterator[tuple[Key, dict[int, bytes]]]:
+def _counters(place: Place, payload: bytes) -> Iterator[tuple[Key, dict[int, bytes]]]:
     """Yield the key and the attributes of each named or commented counter in one message."""
     kind, table, compiled = place[0], text(place[2]), _is_compiled(place[2])
-    if kind != uapi.NFT_MSG_GETOBJ and compiled and not _MAY_BE_TITLED.search(said):
+    if kind != uapi.NFT_MSG_GETOBJ and compiled and not _MAY_BE_TITLED.search(payload):
         return
-    fields = attributes(said)
+    fields = attributes(payload)
     if kind == uapi.NFT_MSG_GETOBJ:
         if int.from_bytes(fields[uapi.NFTA_OBJ_TYPE]) == uapi.NFT_OBJECT_COUNTER:
             yield (

@@ -1,1 +1,1 @@
-"""hafwctl doctor: the command, and its text. The checks are in `hafw.doctor`."""
+"""The command `hafwctl doctor` and its output. The checks are in `hafw.doctor`."""

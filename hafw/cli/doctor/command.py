@@ -1,4 +1,4 @@
-"""hafwctl doctor: one document of the visits to this machine's nodes and of their status."""
+"""`hafwctl doctor`: check this machine's nodes, and add the problems of their status."""
 
 from __future__ import annotations
 
@@ -34,9 +34,11 @@ _NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "
 @click.command()
 @scope_options
 @format_option
-@click.option("--fix", is_flag=True, help="Do what is safe under traffic, and make it last.")
-@click.option("--only", **_NAMES, help="This subject or check alone; may be repeated.")
-@click.option("--skip", **_NAMES, help="Not this subject or check; may be repeated.")
+@click.option(
+    "--fix", is_flag=True, help="Apply and persist the fixes that are safe under traffic."
+)
+@click.option("--only", **_NAMES, help="Run only this subject or check; may be repeated.")
+@click.option("--skip", **_NAMES, help="Skip this subject or check; may be repeated.")
 @click.pass_context
 def doctor(
     ctx: click.Context,
@@ -47,11 +49,11 @@ def doctor(
     only: tuple[str, ...],
     skip: tuple[str, ...],
 ) -> None:
-    """What is set wrongly on this machine, and what to type.
+    """Check this machine's settings, and show the commands that fix them.
 
     Subjects: kernel, sysctls, conntrack, scaling, offloads, links, clock, keys, rules, cluster.
     Run it on each node; hafwd may be down. Without --fix no setting is changed. Exit code 0 if
-    nothing is found or left, 1 if something is, 3 if it could not look at everything.
+    nothing is found or left, 1 if something is, 3 if some checks could not run.
     """
     if not (checks := chosen(only, skip)):
         raise click.UsageError("--skip leaves nothing to check")
@@ -73,7 +75,10 @@ def doctor(
 
 
 def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
-    """docs/reference/doctor.md has its keys. Raises HafwError."""
+    """Run the checks on each node of the scope, and add the status problems as findings.
+
+    With `fix`, the safe fixes are applied. Raises HafwError.
+    """
     config, status = scope.config(), collect(scope)
     if unknown := sorted(set(scope.nodes) - set(config.nodes)):
         raise StateError(f"{scope.config_file} has no node named {unknown[0]}")
@@ -82,11 +87,12 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     interfaces: list[ProblemRow] = []
 
     def one(name: str) -> Visit:
+        """Run the checks on one node, inside its network namespace."""
         examined = Examined(config, scope.config_file, name, peaks.get(name, 0))
         with ExitStack() as stack:
-            with suppress(KernelError):  # A witness may lack the right. `visit` sees where it is.
+            with suppress(KernelError):  # A witness may lack the privilege; `visit` checks.
                 stack.enter_context(inside(name, NodePaths(name)))
-            if name in unwatched:  # What its hafwd would say.
+            if name in unwatched:  # Do the check that its hafwd would do.
                 interfaces.extend(
                     {"scope": name, "problem": text, "severity": FAILURE, "do": ""}
                     for text in dict.fromkeys(
@@ -105,8 +111,10 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     if diagnosis["fixes"]:
         status = collect(scope)
     problems = causes(status["problems"] + interfaces)
-    said = told({**status, "problems": [*problems]}, scope.nodes)
-    diagnosis["findings"] += [_row(name, found) for name, found in said if found.check in checks]
+    reported = told({**status, "problems": [*problems]}, scope.nodes)
+    diagnosis["findings"] += [
+        _row(name, found) for name, found in reported if found.check in checks
+    ]
     diagnosis["findings"].sort(key=lambda row: row["severity"] != FAILURE)
     if checks & {"differs", "status"}:
         heard = sorted(row["of"] for row in newest_reports(status))
@@ -120,6 +128,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
 
 
 def _add(diagnosis: Diagnosis, node: str, result: Visit) -> None:
+    """Add the observations, fixes and findings of one node to the diagnosis."""
     diagnosis["subjects"] += [
         {"node": node, "subject": name, "seen": seen, "unknown": result.unknown.get(name, "")}
         for name, seen in result.seen.items()

@@ -1,4 +1,4 @@
-"""The doctor's document for people. The verdict comes last, where the eye is. Pure."""
+"""Render the doctor's diagnosis for people. The verdict comes last, nearest the prompt. Pure."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ _INDENT = " " * 4
 
 
 def as_text(document: Diagnosis, width: int, *, in_lab: bool = False) -> str:
+    """Render a diagnosis for people: subjects, fixes, findings and the verdict."""
     findings, host = document["findings"], document["host"]
     nodes = dict.fromkeys(row["node"] for row in document["subjects"])
     blocks = [_subjects(document, node, width) for node in nodes]
@@ -24,7 +25,7 @@ def as_text(document: Diagnosis, width: int, *, in_lab: bool = False) -> str:
     if host:
         last.append("Notes are about the host of this lab or container, and do not count.")
     if in_lab and findings:
-        # Not nsenter: some write to /sys, which has to show the node's devices.
+        # Not nsenter: some commands write to /sys, which must show the node's interfaces.
         last.append("In the lab, type the commands in: ip netns exec hafw-NODE bash")
     blocks.append([line for text in last for line in paragraph(text, width)])
     return "\n\n".join("\n".join(block) for block in blocks)
@@ -36,6 +37,7 @@ def _title(finding: FindingRow) -> str:
 
 
 def _subjects(document: Diagnosis, node: str, width: int) -> list[str]:
+    """Return a node's summary: a line for each subject with its state and observations."""
     lines = [node]
     for row in document["subjects"]:
         if row["node"] == node:
@@ -53,6 +55,7 @@ def _subjects(document: Diagnosis, node: str, width: int) -> list[str]:
 
 
 def _block(title: str, row: FindingRow, after: str, width: int) -> list[str]:
+    """Return the lines of one finding: its headline, its commands and the text `after`."""
     head = f"{title} {row['node']} [{row['check']}]: {row['problem']}"
     lines = paragraph(head, width, rest="  ")
     lines += [line for command in row["commands"] for line in command_lines(command, width)]
@@ -60,7 +63,7 @@ def _block(title: str, row: FindingRow, after: str, width: int) -> list[str]:
 
 
 def command_lines(command: str, width: int) -> list[str]:
-    """Broken so that a shell takes it as pasted: never inside quotes."""
+    """Wrap a shell command with backslashes, never inside quotes, so that it can be pasted."""
     if len(_INDENT + command) <= width:
         return [_INDENT + command]
     first, *words = re.findall(r"""(?:'[^']*'|"[^"]*"|\S)+""", command)
@@ -74,6 +77,7 @@ def command_lines(command: str, width: int) -> list[str]:
 
 
 def _verdict(document: Diagnosis) -> str:
+    """Return the closing sentence, which counts the findings and the fixes."""
     count, fixes = len(document["findings"]), document["fixes"]
     text = f"{count} finding{'s' if count > 1 else ''}" if count else "No findings"
     if fixes:

@@ -1,1 +1,1 @@
-"""The cluster as it goes on: `hafwctl top`, `watch` and `metrics`."""
+"""The monitoring commands: `hafwctl top`, `watch` and `metrics`."""

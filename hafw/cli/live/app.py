@@ -1,4 +1,4 @@
-"""`hafwctl top` in a terminal: keys, and the painting of what has changed. Shell."""
+"""The terminal application of `hafwctl top`: key handling and redrawing. Shell."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ _SCROLL = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -9999, "e
 
 
 class Lines(Widget):
-    """Sends only the lines that have changed."""
+    """A widget that shows styled lines, and redraws only those that have changed."""
 
     lines: tuple[Line, ...] = ()
 
     def show(self, lines: list[Line]) -> None:
+        """Replace the lines, and mark the changed ones for redrawing."""
         before, self.lines = self.lines, tuple(lines)
         if [cell_len(text) for text, _ in before] != [cell_len(text) for text, _ in lines]:
             self.refresh()
@@ -36,64 +37,73 @@ class Lines(Widget):
                 self.refresh(Region(0, y, used, 1))
 
     def render_line(self, y: int) -> Strip:
+        """Return the line in row `y` for Textual to draw."""
         text, style = self.lines[y] if y < len(self.lines) else ("", "")
         return Strip([Segment(text, Style.parse(style))]).adjust_cell_length(self.size.width)
 
 
 class Top(App[None], inherit_bindings=False):
+    """The Textual application of `hafwctl top`."""
+
     ENABLE_COMMAND_PALETTE = False
 
     def __init__(self, looking: Looking) -> None:
-        super().__init__(ansi_color=True)  # The terminal's own colours, be it light or dark.
-        self._looking, self._view, self._lines = looking, View(), Lines()
+        super().__init__(ansi_color=True)  # Keep the terminal's own colours, light or dark.
+        self._poller, self._view, self._lines = looking, View(), Lines()
         self._shown = copy(looking.seen)
         self._outdated = threading.Event()
-        """The flows that are shown: by another filter, or by a move."""
+        """Set when a new filter or a move has made the displayed flows obsolete."""
 
     def compose(self) -> ComposeResult:
+        """Yield the application's only widget."""
         yield self._lines
 
     def on_mount(self) -> None:
-        at_flows = self._looking.at_flows, self._outdated
-        for work in ((self._look_at_cluster, threading.Event()), at_flows):
+        """Start the two threads that poll the status and the flows."""
+        poll_flows = self._poller.poll_flows, self._outdated
+        for work in ((self._poll_cluster, threading.Event()), poll_flows):
             threading.Thread(target=self._repeat, args=work, daemon=True).start()
 
-    def _look_at_cluster(self) -> None:
-        before = self._looking.seen.held
-        self._looking.at_cluster()
-        if self._looking.seen.held != before:
+    def _poll_cluster(self) -> None:
+        """Poll the status, and have the flows read again if a group has moved."""
+        before = self._poller.seen.held
+        self._poller.poll_status()
+        if self._poller.seen.held != before:
             self._outdated.set()
 
-    def _repeat(self, look: Callable[[], None], woken: threading.Event) -> None:
+    def _repeat(self, poll: Callable[[], None], woken: threading.Event) -> None:
+        """Poll and redraw at each interval, or sooner when `woken` is set, unless paused."""
         try:
             while True:
                 woken.clear()
                 if not self._view.paused:
-                    look()
-                    self.call_later(self._paint)
-                woken.wait(self._looking.interval_s)
+                    poll()
+                    self.call_later(self._redraw)
+                woken.wait(self._poller.interval_s)
         except Exception as error:  # noqa: BLE001  # Raised again: the screen must not just stand.
             self.call_later(_raise, error)
 
     def on_resize(self) -> None:
-        self.call_after_refresh(self._paint)
+        """Redraw the screen for the terminal's new size."""
+        self.call_after_refresh(self._redraw)
 
     def on_key(self, event: events.Key) -> None:
+        """Handle a key: quit, edit the filter, or change the page, sorting, pause or scrolling."""
         view, key = self._view, event.key
         if key == "ctrl+c" or (key == "q" and view.typed is None):
             self.exit()
         elif key == "escape":
-            self._choose("")
+            self._apply_filter("")
         elif view.typed is not None:
             view.refusal = ""
             if key == "enter":
-                self._choose(view.typed)
+                self._apply_filter(view.typed)
             elif key == "backspace":
                 view.typed = view.typed[:-1]
             elif event.is_printable:
                 view.typed += event.character or ""
         elif key == "slash":
-            view.typed = self._looking.seen.words
+            view.typed = self._poller.seen.words
         elif key in ("a", "c", "h", "f"):
             view.page, view.scrolled = key, 0
         elif key == "s":
@@ -102,27 +112,31 @@ class Top(App[None], inherit_bindings=False):
             view.paused = not view.paused
         else:
             view.scrolled += _SCROLL.get(key, 0)
-        self._paint()
+        self._redraw()
 
     def on_paste(self, event: events.Paste) -> None:
+        """Append pasted text to the filter that is being typed."""
         if self._view.typed is not None:
             self._view.typed += event.text
-            self._paint()
+            self._redraw()
 
-    def _choose(self, words: str) -> None:
+    def _apply_filter(self, words: str) -> None:
+        """Apply a filter, or show why it is invalid."""
         try:
-            self._looking.choose(words)
+            self._poller.set_filter(words)
         except ValueError as error:
             self._view.refusal = str(error)
         else:
             self._view.typed, self._view.refusal, self._view.paused = None, "", False
             self._outdated.set()
 
-    def _paint(self) -> None:
+    def _redraw(self) -> None:
+        """Redraw the screen, with the latest data unless it is paused."""
         if not self._view.paused:
-            self._shown = copy(self._looking.seen)
+            self._shown = copy(self._poller.seen)
         self._lines.show(screen(self._shown, self._view, *self.size))
 
 
 def _raise(error: Exception) -> None:
+    """Raise a polling thread's exception in the application's thread."""
     raise error

@@ -1,10 +1,10 @@
-"""Flows by state, and the busiest hosts and flows, from the messages of a conntrack dump. Pure.
+"""Count flows by state, and find the busiest hosts and flows, in a conntrack dump. Pure.
 
-A rate is what the kernel's counters of a flow have gained since the walk before. There may be
-millions, so a message is not parsed whole, and memory is bounded: of more than `FLOWS_MAX` only
-those above a floor of bytes are remembered, and another flow counts with what it has above that
-floor; of more than `HOSTS_MAX` the least busy are forgotten. Then figures may be too low, never
-too high.
+A rate is the increase of a flow's kernel counters since the previous dump. There may be millions
+of flows, so messages are only partly parsed and memory is bounded. Beyond `FLOWS_MAX`, only flows
+above a threshold of bytes are remembered, and any other flow counts with its bytes above that
+threshold. Beyond `HOSTS_MAX`, the least busy hosts are forgotten. Figures may then be too low, but
+never too high.
 """
 
 from __future__ import annotations
@@ -34,22 +34,26 @@ Talker = dict[str, Any]
 """A host or a flow in `hafwctl top`: ``name``, and the figures by which it can be sorted."""
 
 
-def _head(kind: int, size: int) -> bytes:
+def _header_pattern(kind: int, size: int) -> bytes:
+    """Return a regular expression that matches the header of a netlink attribute."""
     return re.escape(nl.attribute(kind, size))
 
 
-_MARK = re.compile(_head(nl.CTA_MARK, 4) + b"(....)", re.DOTALL)
-_STATUS = re.compile(_head(nl.CTA_STATUS, 4) + b"...(.)", re.DOTALL)
-_TCP_STATE = re.compile(_head(nl.CTA_PROTOINFO_TCP_STATE, 1) + b"([\0-\x09])\0\0\0")
-_PACKETS, _BYTES = _head(uapi.CTA_COUNTERS_PACKETS, 8), _head(uapi.CTA_COUNTERS_BYTES, 8)
+_MARK = re.compile(_header_pattern(nl.CTA_MARK, 4) + b"(....)", re.DOTALL)
+_STATUS = re.compile(_header_pattern(nl.CTA_STATUS, 4) + b"...(.)", re.DOTALL)
+_TCP_STATE = re.compile(_header_pattern(nl.CTA_PROTOINFO_TCP_STATE, 1) + b"([\0-\x09])\0\0\0")
+_PACKETS, _BYTES = (
+    _header_pattern(uapi.CTA_COUNTERS_PACKETS, 8),
+    _header_pattern(uapi.CTA_COUNTERS_BYTES, 8),
+)
 _COUNTS = re.compile(_PACKETS + b"(.{8})(?:....)??" + _BYTES + b"(.{8})", re.DOTALL)
-"""Packets and bytes of one direction; some machines pad between them."""
+"""Matches the packet and byte counters of one direction, which some machines pad."""
 _SENTINELS = {(key.orig.proto, key.orig.src) for key in flow.SENTINELS.values()}
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Which flows count."""
+    """The filter of `hafwctl top`: which flows are counted. An empty field matches all."""
 
     ends: Wanted = field(default_factory=Wanted)
     protocols: tuple[int, ...] = ()
@@ -58,14 +62,15 @@ class Choice:
 
 
 def parse_choice(words: str, gateways: Collection[str]) -> Choice:
-    """Raises ValueError."""
+    """Parse the words of a `hafwctl top` filter. Raises ValueError."""
     choice = Choice()
     for word in words.split():
-        choice = _with(choice, word, gateways)
+        choice = _add_word(choice, word, gateways)
     return choice
 
 
-def _with(choice: Choice, word: str, gateways: Collection[str]) -> Choice:
+def _add_word(choice: Choice, word: str, gateways: Collection[str]) -> Choice:
+    """Return the filter with one more gateway, state, network, protocol or port added."""
     ends = choice.ends
     if word in gateways:
         return replace(choice, owners=(*choice.owners, word))
@@ -84,7 +89,11 @@ def _with(choice: Choice, word: str, gateways: Collection[str]) -> Choice:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """Rows have ``bits`` and ``packets`` a second, None if not known; hosts ``flows`` too."""
+    """The result of a conntrack dump: flow counts by state, and the busiest hosts and flows.
+
+    ``bits`` and ``packets`` in the rows are per second, or None if unknown. Hosts also have
+    ``flows``.
+    """
 
     states: Counter[str]
     hosts: list[Talker]
@@ -92,7 +101,10 @@ class Counted:
 
 
 class Census:
-    """One walk, begun at `now`. It uses up the one `before`."""
+    """The accumulator of flow statistics for one conntrack dump that starts at `now`.
+
+    Rates are computed against the census `before`, which must not be used afterwards.
+    """
 
     def __init__(self, choice: Choice, before: Census | None, *, now: float) -> None:
         self._choice, self._needles = choice, choice.ends.needles()
@@ -104,13 +116,16 @@ class Census:
         self._floor: int = 0
         self._states: Counter[str] = Counter()
         self._hosts: dict[bytes, list[int]] = {}
-        """Bytes, packets, flows, and flows that the kernel counts."""
+        """By address: bytes, packets, flows, and flows that have kernel counters."""
         self._flows: list[tuple[int, int, int, str, bytes]] = []
 
     def add(self, message: bytes, owner_of: Callable[[int], tuple[str, bool] | None]) -> None:
-        """`owner_of` a mark: who forwards the flow, and whether this is that node's table; None
-        if it is not to be counted here."""
-        orig = nl.HEADER_BYTES  # The two tuples come first, and in each the addresses.
+        """Count the flow in one conntrack message if it passes the filter.
+
+        `owner_of` maps a conntrack mark to the node that forwards the flow and to whether this is
+        that node's table. It returns None for a flow that must not be counted here.
+        """
+        orig = nl.HEADER_BYTES  # The two tuples come first, each starting with its addresses.
         reply = orig + int.from_bytes(message[orig : orig + 2], sys.byteorder)
         rest = reply + int.from_bytes(message[reply : reply + 2], sys.byteorder)
         size = 4 if message[nl.NLMSG_BYTES] == flow.AF_INET else 16
@@ -134,11 +149,12 @@ class Census:
             host[:] = host[0] + octets, host[1] + packets, host[2] + 1, host[3] + bool(counts)
         self._flows.append((octets, packets, whole, whose[0], message))
         if len(self._flows) > 50 * SHOWN_MAX:
-            self._thin_flows()
+            self._trim_flows()
         if len(self._hosts) > HOSTS_MAX:
-            self._thin_hosts(HOSTS_MAX // 10)
+            self._trim_hosts(HOSTS_MAX // 10)
 
     def _is_chosen(self, message: bytes, protocol: int, state: str, owner: str) -> bool:
+        """Return True if a flow passes the filter."""
         choice = self._choice
         return not (
             (choice.protocols and protocol not in choice.protocols)
@@ -149,7 +165,7 @@ class Census:
         )
 
     def _gain(self, orig: bytes, counts: list[tuple[bytes, bytes]]) -> tuple[int, int, int]:
-        """Bytes and packets since the walk before, and all bytes."""
+        """Record a flow's counters; return its new bytes, its new packets and its total bytes."""
         key, packets, octets = hash(orig), 0, 0
         for way in counts:
             packets, octets = packets + int.from_bytes(way[0]), octets + int.from_bytes(way[1])
@@ -159,23 +175,26 @@ class Census:
                 self._floor = sorted(of[0] for of in self._counts.values())[FLOWS_MAX // 2]
                 self._counts = {k: of for k, of in self._counts.items() if of[0] > self._floor}
         before = self._before.get(key)
-        if before and before[0] <= octets and before[1] <= packets:  # Else another of these ports.
+        if before and before[0] <= octets and before[1] <= packets:  # Else the ports were reused.
             return octets - before[0], packets - before[1], octets
         gained = max(0, octets - self._floor_before)
         return gained, gained and packets * gained // octets, octets
 
-    def _thin_flows(self) -> None:
+    def _trim_flows(self) -> None:
+        """Keep only the top `SHOWN_MAX` flows by each sort order."""
         best = (heapq.nlargest(SHOWN_MAX, self._flows, key=itemgetter(by)) for by in range(3))
         self._flows = list(dict.fromkeys(one for some in best for one in some))
 
-    def _thin_hosts(self, most: int) -> None:
+    def _trim_hosts(self, most: int) -> None:
+        """Keep only the top `most` hosts by each sort order."""
         hosts = [(*counts, address) for address, counts in self._hosts.items()]
         best = {one[-1] for by in range(3) for one in heapq.nlargest(most, hosts, itemgetter(by))}
         self._hosts = {address: of for address, of in self._hosts.items() if address in best}
 
     def result(self) -> Counted:
-        self._thin_flows()
-        self._thin_hosts(SHOWN_MAX)
+        """Finish the dump, and return the state counts and the busiest hosts and flows."""
+        self._trim_flows()
+        self._trim_hosts(SHOWN_MAX)
         self._before = {}
         hosts = [
             {
@@ -193,6 +212,7 @@ class Census:
         return Counted(self._states, hosts, flows)
 
     def _rates(self, octets: int, packets: int, known: bool) -> Talker:
+        """Convert bytes and packets since the previous dump to bits and packets per second."""
         if not (known and self._span_s):
             return {"bits": None, "packets": None}
         return {"bits": 8 * octets / self._span_s, "packets": packets / self._span_s}

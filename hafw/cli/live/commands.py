@@ -1,4 +1,4 @@
-"""hafwctl top, watch and metrics."""
+"""The commands `hafwctl top`, `watch` and `metrics`."""
 
 from __future__ import annotations
 
@@ -30,19 +30,22 @@ NICE = 10
 
 
 def _interval_option(default_s: float) -> Callable[..., Any]:
+    """Return the ``--interval`` option with this default."""
+
     def checked(text: str) -> float:
+        """Parse an interval in seconds. Raises ValueError if it is out of range."""
         if not 0.2 <= float(text) <= 3600:
             raise ValueError("must be from 0.2 to 3600")
         return float(text)
 
     return click.option(
         "--interval", "interval_s", type=checked, default=default_s, show_default=True,
-        metavar="SECONDS", help="Between two looks.",
+        metavar="SECONDS", help="Time between two updates.",
     )  # fmt: skip
 
 
-def _step_aside(config: ClusterConfig) -> None:
-    """Off the lease loop's CPU, and behind the daemons."""
+def _lower_priority(config: ClusterConfig) -> None:
+    """Lower this process's priority, and keep it off the lease loop's CPU."""
     from hafw.config.cpus import off_the_lease_cpu
 
     with suppress(OSError):
@@ -54,36 +57,36 @@ def _step_aside(config: ClusterConfig) -> None:
 @_interval_option(1.0)
 @click.option(
     "--filter", "words", default="", metavar="WORDS",
-    help="Only such hosts and flows: addresses, networks, ports, a protocol, a state, a gateway.",
+    help="Filter hosts and flows by address, network, port, protocol, state or gateway.",
 )  # fmt: skip
 @scope_options
 def top(interval_s: float, words: str, node: str | None, config_file: Path | None) -> None:
-    """The cluster live: who carries what, rates, the busiest hosts and flows.
+    """Show a live view of roles, rates, and the busiest hosts and flows.
 
-    Its keys stand in the last line; q ends it. Where there is no terminal it prints one screen.
+    The last line lists the keys; q quits. Without a terminal, one screen is printed.
     """
     from hafw.cli.live.looking import Looking
     from hafw.cli.live.screen import View, screen
 
     require_root()
     scope = find_scope(node, config_file)
-    looking = Looking(scope, interval_s)
+    poller = Looking(scope, interval_s)
     try:
-        looking.choose(words)
+        poller.set_filter(words)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--filter") from None
-    _step_aside(looking.config)
+    _lower_priority(poller.config)
     if sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb":
         from hafw.cli.live.app import Top
 
-        app = Top(looking)
+        app = Top(poller)
         app.run(mouse=False)
         sys.exit(app.return_code)
-    for pause_s in (interval_s, 0):  # A rate takes two.
-        looking.at_cluster()
-        looking.at_flows()
+    for pause_s in (interval_s, 0):  # A rate needs two samples.
+        poller.poll_status()
+        poller.poll_flows()
         time.sleep(pause_s)
-    lines = screen(looking.seen, View(), shutil.get_terminal_size().columns, 40)[:-1]
+    lines = screen(poller.seen, View(), shutil.get_terminal_size().columns, 40)[:-1]
     click.echo("\n".join(text.rstrip() for text, _ in lines).rstrip())
 
 
@@ -92,27 +95,27 @@ def top(interval_s: float, words: str, node: str | None, config_file: Path | Non
 @scope_options
 @format_option
 def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Events as they happen: moves with their reasons, nodes, links, problems and their ends.
+    """Print events as they happen: moves, node and link changes, and problems.
 
-    A line each, until Ctrl-C; in JSON an object a line. It begins with how things are.
+    The output starts with the current state and runs until Ctrl-C. JSON has one object per line.
     """
     require_root()
     scope, watcher = find_scope(node, config_file), Watcher()
     config = scope.config()
-    collect(scope)  # What is wrong from the start is an error, not an event.
+    collect(scope)  # A failure at the start is an error, not an event.
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                events = watcher.look(collect(scope), _history(scope, config))
+                events = watcher.update(collect(scope), _history(scope, config))
             except HafwError as error:
-                events = watcher.blind(str(error))
+                events = watcher.unavailable(str(error))
             for event in events:
                 click.echo(_line(event, fmt, datetime.now().astimezone()))
             time.sleep(interval_s)
 
 
 def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
-    """Status has only each group's last move."""
+    """Return all recorded moves from the first hafw-raftd that has a leader, or None."""
     from cluster.raft.state import decode_state
     from hafw.messages import RaftStatus
     from hafw.node.local.raft import RaftClient
@@ -126,6 +129,7 @@ def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
 
 
 def _line(event: WatchEvent, fmt: str, now: datetime) -> str:
+    """Format an event of `hafwctl watch` in the chosen output format."""
     when = now.isoformat(timespec="milliseconds")
     if fmt == "json":
         return json.dumps({"time": when, **event})
@@ -138,13 +142,13 @@ def _line(event: WatchEvent, fmt: str, now: datetime) -> str:
 
 @click.group()
 def metrics() -> None:
-    """For Prometheus: the figures, alert rules, a dashboard."""
+    """Print metrics, alert rules and a dashboard for Prometheus."""
 
 
 @metrics.command()
 @scope_options
 def show(node: str | None, config_file: Path | None) -> None:
-    """What a node's endpoint answers, also if it listens nowhere."""
+    """Print a node's metrics, even if its HTTP endpoint is disabled."""
     from hafw.node.local import api
     from hafw.node.local.client import Unavailable, ask_hafwd
 

@@ -1,6 +1,7 @@
-"""What has happened between two looks at the status. Pure.
+"""Derive the events of `hafwctl watch` from successive status documents. Pure.
 
-An event has ``event`` (its kind), ``scope``, ``text`` and facts by kind: docs/reference/live.md.
+An event has ``event`` (its kind), ``scope``, ``text`` and further keys that depend on the kind
+(docs/reference/live.md).
 """
 
 from __future__ import annotations
@@ -19,26 +20,31 @@ WatchEvent = dict[str, Any]
 
 
 def printable(text: str) -> str:
-    """Nothing that people have written may steer a terminal."""
+    """Replace unprintable characters with spaces, so that no text can control the terminal."""
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
 def holders(document: Document) -> dict[str, GroupRow]:
-    """Of each group the row of the node that knows best."""
+    """Return, for each group, the row of the node with the most current view of its holder."""
 
     def rank(row: GroupRow) -> tuple[bool, int, bool]:
+        """Return a sort key that prefers an open gate, then a newer epoch, then a known holder."""
         return row["gate"] == "open", row["epoch_number"] or 0, row["holder"] not in (None, "-")
 
     return {row["group"]: row for row in sorted(document["groups"], key=rank)}
 
 
 def _event(kind: str, scope: str, text: str, **facts: object) -> WatchEvent:
+    """Return an event of `hafwctl watch` with these keys."""
     return {"event": kind, "scope": scope, "text": text, **facts}
 
 
 def _states(document: Document) -> Iterator[tuple[str, bool, WatchEvent]]:
-    """What is an event when it changes: which one of its kind and scope it is, and whether it is
-    worth saying when it is first seen."""
+    """Yield the current state of everything whose change is an event.
+
+    Each item has a key that is unique within its kind and scope, whether to report the state when
+    it is first seen, and the event.
+    """
     for group, row in holders(document).items():
         if row["holder"] is not None:
             holder = None if row["holder"] == "-" else row["holder"]
@@ -70,21 +76,27 @@ def _states(document: Document) -> Iterator[tuple[str, bool, WatchEvent]]:
 
 
 def member_states(document: Document) -> dict[str, str]:
+    """Return the membership state of each node for which it is known."""
     states = {row["peer"]: row["state"] for row in document["peers"] if row["state"]}
     return states | {row["node"]: row["state"] for row in document["nodes"] if row["state"]}
 
 
 class Watcher:
+    """The tracker that turns successive status documents into events."""
+
     def __init__(self) -> None:
         self._states: dict[tuple[str, str, str], WatchEvent] = {}
         self._problems: dict[tuple[str, ...], ProblemRow] = {}
         self._moves: list[MoveRow] | None = None
         self._healthy: bool | None = None
-        self._blind = ""
+        self._last_error = ""
 
-    def look(self, document: Document, history: list[MoveRow] | None) -> list[WatchEvent]:
-        """`history`: all moves that are recorded; None if that is not known now."""
-        events, self._blind = [], ""
+    def update(self, document: Document, history: list[MoveRow] | None) -> list[WatchEvent]:
+        """Return the events since the previous status document.
+
+        `history` has all recorded moves, or is None if they are unavailable.
+        """
+        events, self._last_error = [], ""
         for which, news, event in _states(document):
             key = event["event"], event["scope"], which
             if self._states[key] != event if key in self._states else news:
@@ -100,20 +112,23 @@ class Watcher:
             events.append(_event("cluster", document["cluster"], text, healthy=self._healthy))
         return events
 
-    def blind(self, why: str) -> list[WatchEvent]:
-        """Nothing could be learnt."""
-        said, self._blind, self._healthy = self._blind, why, None
-        return [] if said == why else [_event("unknown", "hafwctl", why)]
+    def unavailable(self, why: str) -> list[WatchEvent]:
+        """Return an event that says why the status is unavailable, unless it was already
+        reported.
+        """
+        before, self._last_error, self._healthy = self._last_error, why, None
+        return [] if before == why else [_event("unknown", "hafwctl", why)]
 
     def _changed_problems(self, document: Document) -> Iterator[WatchEvent]:
-        told = {_key(row): row for row in causes(document["problems"])}
-        lasting = {*told, *map(_key, document["problems"])}  # Also behind a graver one.
+        """Yield an event for each problem that has ended, and for each new root cause."""
+        roots = {_key(row): row for row in causes(document["problems"])}
+        lasting = {*roots, *map(_key, document["problems"])}  # Consequences too.
         knows = any(row["holder"] is not None for row in document["groups"])
         for key in [key for key in self._problems if knows and key not in lasting]:
             row = self._problems.pop(key)
             facts = {"severity": row["severity"], **condition_columns(condition_of(row))}
             yield _event("over", row["scope"], row["problem"], **facts)
-        for key, row in told.items():
+        for key, row in roots.items():
             if key not in self._problems:
                 self._problems[key] = row
                 facts = {
@@ -130,6 +145,7 @@ def _key(problem: ProblemRow) -> tuple[str, ...]:
 
 
 def _move(row: MoveRow) -> WatchEvent:
+    """Return the event for a row of the history: a move or a damping."""
     if row["to"] == "-":
         return _event("damped", row["group"], f"{row['from']} is {row['why']}", node=row["from"])
     facts = {key: value for key, value in row.items() if key != "group"}
@@ -137,5 +153,6 @@ def _move(row: MoveRow) -> WatchEvent:
 
 
 def move_in_words(row: MoveRow) -> str:
+    """Describe a move as ``FROM to TO: WHY``."""
     way = f"to {row['to']}" if row["from"] == "-" else f"{row['from']} to {row['to']}"
     return f"{way}: {row['why']}"

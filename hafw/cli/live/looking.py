@@ -1,7 +1,7 @@
-"""Gather what `hafwctl top` shows. Shell; the two looks may run in a thread each.
+"""Poll the status and the flows for `hafwctl top`. Shell; each poll may run in its own thread.
 
-Flows are read from this machine's kernel, so no daemon works for them, and with pauses: the walk
-takes `SHARE` of a core, and a large table takes longer.
+Flows are read directly from this machine's kernel, so they cost the daemons nothing. The dump
+pauses so that it uses `SHARE` of a core, and a large table therefore takes longer.
 """
 
 from __future__ import annotations
@@ -28,7 +28,11 @@ _ACCOUNTING = "net/netfilter/nf_conntrack_acct"
 
 
 class Looking:
-    """Raises HafwError if there is nothing to look at; what fails later stands in `seen`."""
+    """The poller that keeps the data of `hafwctl top` up to date in `seen`.
+
+    The constructor raises HafwError if the status is unavailable. Later errors are stored in
+    `seen`.
+    """
 
     def __init__(self, scope: Scope, interval_s: float) -> None:
         self._scope, self.config, self.interval_s = scope, scope.config(), interval_s
@@ -38,19 +42,24 @@ class Looking:
         self._choice = Choice()
         self._last: tuple[object, Census] | None = None
 
-    def choose(self, words: str) -> None:
-        """Raises ValueError."""
+    def set_filter(self, words: str) -> None:
+        """Set the flow filter from the words that were typed. Raises ValueError."""
         self._choice = parse_choice(words, self._gateways)
         self.seen.words, self.seen.counted = words.strip(), None
 
-    def at_cluster(self) -> None:
+    def poll_status(self) -> None:
+        """Fetch the cluster's status into `seen`."""
         try:
-            self.seen.take(collect(self._scope))
+            self.seen.update(collect(self._scope))
         except HafwError as error:
             self.seen.error = str(error)
         self.seen.clock = time.strftime("%H:%M:%S")
 
-    def at_flows(self) -> None:
+    def poll_flows(self) -> None:
+        """Dump the local conntrack tables, and store the flow statistics in `seen`.
+
+        The dump is abandoned if the filter changes or a group moves.
+        """
         seen, choice, begun = self.seen, self._choice, time.monotonic()
         if not self._local:
             seen.hint = f"a witness has no flows: hafwctl top on {' or '.join(self._gateways)}"
@@ -93,9 +102,13 @@ class Looking:
     def _owner(
         self, node: str, read: list[str], held: dict[str, str | None], mark: int
     ) -> tuple[str, bool] | None:
-        """Each flow counts once: in its owner's table if that is read, else in the first."""
+        """Return the owner of a flow with this mark and whether it is `node`; None to skip the
+        flow.
+
+        Each flow counts once: in its owner's table if that is read, or else in the first table.
+        """
         if not mark & flow.MARK_MASK:
-            return None  # The node's own.
+            return None  # The node's own connection.
         owner = node
         for name, group in self.config.groups.items():
             if group.index == flow.mark_group(mark):

@@ -1,6 +1,6 @@
-"""The lines of `hafwctl top`, for a terminal of any size. Pure.
+"""Lay out the screen of `hafwctl top` for a terminal of any size. Pure.
 
-Columns of figures have fixed widths: what does not move need not be sent again.
+Columns of figures have fixed widths, so that unchanged lines need no redrawing.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from hafw.node.status.model import Document, TrafficColumns
 from hafw.node.status.verdict import newest_reports
 
 Line = tuple[str, str]
-"""Text and style."""
+"""A line's text and its style."""
 SORTS = ("bits", "packets", "size")
 KEYS = "q quit  a all  c cluster  h hosts  f flows  s sort  / filter  p pause"
 
 
 @dataclass(slots=True)
 class Seen:
-    """`nodes`: their roles. `rates`: packets and bits a second. `walked`: entries so far."""
+    """The data that `hafwctl top` shows: the latest status, traffic rates and flow statistics.
+
+    `nodes` has each node's role, and `rates` its packets and bits per second. `words` is the
+    filter. `walked` counts the entries that the current dump has read.
+    """
 
     nodes: dict[str, str]
     document: Document
@@ -43,7 +47,8 @@ class Seen:
         """The holder of each group."""
         return {name: row["holder"] for name, row in holders(self.document).items()}
 
-    def take(self, document: Document) -> None:
+    def update(self, document: Document) -> None:
+        """Store a new status document, and update each node's traffic rates from it."""
         for row in newest_reports(document):
             node, now = row["of"], row.get("traffic")
             if not now:
@@ -54,14 +59,17 @@ class Seen:
                 self.traffic[node] = now
                 if span_s > 0 and min(packets, size) >= 0:
                     self.rates[node] = packets / span_s, 8 * size / span_s
-                else:  # It has booted.
+                else:  # The node has rebooted.
                     self.rates.pop(node, None)
         self.document, self.error = document, ""
 
 
 @dataclass(slots=True)
 class View:
-    """What keys have chosen. `typed`: a filter that is being written, `refusal` why it is none."""
+    """The display settings of `hafwctl top` that the user has chosen with keys.
+
+    `typed` is the filter that is being edited, and `refusal` says why it is invalid.
+    """
 
     page: str = "a"
     sort: str = SORTS[0]
@@ -72,7 +80,7 @@ class View:
 
 
 def short(number: float | None) -> str:
-    """At most five characters."""
+    """Format a number in at most five characters, with an SI prefix."""
     if number is None:
         return "-"
     power = next(power for power in range(7) if number < 999.5 * 1000**power or power == 6)
@@ -80,7 +88,10 @@ def short(number: float | None) -> str:
 
 
 def screen(seen: Seen, view: View, width: int, height: int) -> list[Line]:
-    """Exactly so many lines of that width. Keeps `view.scrolled` within what there is."""
+    """Return the screen of `hafwctl top` as exactly `height` lines of `width` cells.
+
+    `view.scrolled` is clamped to the content.
+    """
     document, room = seen.document, max(0, height - 2)
     verdict = f"not known: {seen.error}" if seen.error else first_line(document)
     style = "bold green" if document["healthy"] and not seen.error else "bold red"
@@ -112,6 +123,7 @@ def screen(seen: Seen, view: View, width: int, height: int) -> list[Line]:
 
 
 def _fitted(text: str, width: int) -> str:
+    """Pad or cut a text to exactly `width` cells. A cut is marked with ``>``."""
     text = printable(text).rstrip()
     if cell_len(text) > width:
         text = set_cell_size(text, max(0, width - 1)) + ">"
@@ -119,12 +131,14 @@ def _fitted(text: str, width: int) -> str:
 
 
 def _some(lines: list[Line], most: int) -> list[Line]:
+    """Cut a list of lines to `most`, ending with a line that counts the rest."""
     if len(lines) <= most:
         return lines
     return [*lines[: most - 1], (f"and {len(lines) - most + 1} more: key c", "")]
 
 
 def _nodes(seen: Seen) -> list[Line]:
+    """Return the lines of the node table: state, rates, entries, lag and groups carried."""
     document = seen.document
     reports = {row["of"]: row for row in newest_reports(document)}
     heard = {row["peer"] for row in document["peers"] if row["alive"]}
@@ -158,6 +172,7 @@ def _nodes(seen: Seen) -> list[Line]:
 
 
 def _groups(document: Document) -> list[Line]:
+    """Return the lines of the group table: holder, lease and last move."""
     held = holders(document)
     moves = {row["group"]: row for row in sorted(document["moves"], key=lambda row: row["when"])}
     form = f"{{:{max(5, 0, *map(len, held))}}}  {{:11}} {{:>6}}  {{}}"
@@ -171,20 +186,21 @@ def _groups(document: Document) -> list[Line]:
 
 
 def _problems(document: Document, width: int | None) -> list[Line]:
-    """With a `width`: whole, and with what to type."""
+    """Return a line for each root cause. With a `width`, wrap it and add the remedy."""
     lines = []
-    for grave in (True, False):
-        for root in root_causes(document["problems"], failures=grave):
+    for failures in (True, False):
+        for root in root_causes(document["problems"], failures=failures):
             texts = [f"! {', '.join(root.scopes)}: {root.text}"]
             if width:
                 texts += [f"  -> {root.do}"] * bool(root.do)
                 wrap = textwrap.TextWrapper(max(20, width), subsequent_indent="     ").wrap
                 texts = [line for text in texts for line in wrap(text)]
-            lines += [(text, "red" if grave else "yellow") for text in texts]
+            lines += [(text, "red" if failures else "yellow") for text in texts]
     return lines
 
 
 def _states(seen: Seen, width: int) -> list[Line]:
+    """Return the lines that count the flows by state, or show the progress of the first dump."""
     hint = [(seen.hint, "yellow")] if seen.hint else []
     if seen.counted is None:
         return hint or [(f"reading flows: {short(seen.walked)}", "")]
@@ -198,7 +214,7 @@ def _states(seen: Seen, width: int) -> list[Line]:
 
 
 def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[str, Talker]]]:
-    """The heads of the three figures, and each row behind its own."""
+    """Sort hosts or flows; return the heading of their figures, and each row with its figures."""
     by = size if sort == "size" else sort
     heads = {"bits": "BIT/S", "packets": "PKT/S", size: size.upper()}
     rows = sorted(rows, key=lambda row: (-(row[by] or 0), -(row[size] or 0), row["name"]))
@@ -208,20 +224,25 @@ def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[s
 
 
 def _hosts(counted: Counted, sort: str) -> list[Line]:
+    """Return the lines of the table of the busiest hosts."""
     head, rows = _ranked(counted.hosts, sort, "flows")
-    return [(f"{head}  HOST", "bold"), *((f"{said}  {row['name']}", "") for said, row in rows)]
+    return [
+        (f"{head}  HOST", "bold"),
+        *((f"{figures}  {row['name']}", "") for figures, row in rows),
+    ]
 
 
 def _flows(counted: Counted, sort: str, width: int) -> list[Line]:
+    """Return the lines of the table of the busiest flows."""
     head, rows = _ranked(counted.flows, sort, "bytes")
     titles = {"owner": "BY", "state": "STATE", "protocol": "FLOW", "name": ""}
     by = max([2, *(len(row["owner"]) for _, row in rows)])
     lines = []
-    for said, row in [(head, titles), *rows]:
+    for figures, row in [(head, titles), *rows]:
         state = f"{row['state']:11} " if width >= 100 else ""
-        begun = f"{said}  {row['owner']:{by}} {state}{row['protocol']} "
+        begun = f"{figures}  {row['owner']:{by}} {state}{row['protocol']} "
         texts = [begun + row["name"]]
-        if len(texts[0]) > width and row is not titles:  # IPv6: no address is cut.
+        if len(texts[0]) > width and row is not titles:  # Never cut an IPv6 address.
             source, _, destination = row["name"].partition(" to ")
             texts = [begun + source, "to ".rjust(len(begun)) + destination]
         lines += [(text, "bold" * (row is titles)) for text in texts]

@@ -1,1 +1,1 @@
-"""How results look: rows for people, shell and programs, and the cluster on one screen."""
+"""Output formatting: tables for people, shells and programs, and the cluster's overview."""

@@ -1,4 +1,4 @@
-"""Say, before a group is moved on purpose, how its next node differs from the one that has it."""
+"""Show how the target of a planned move differs from the group's holder."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def say_differences(document: Document, holder: str, targets: Iterable[str]) -> None:
-    """Of those that report of themselves; on stderr, a line each."""
+    """Print a line to stderr for each setting in which a target differs from the holder."""
     reports = newest_reports(document)
     for target in targets:
         for found in differences_of(reports, target, holder):

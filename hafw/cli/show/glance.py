@@ -1,7 +1,6 @@
-"""The cluster on one screen: a verdict, what is wrong and what to type, a row a node. Pure.
+"""Render the overview of `hafwctl status`: verdict, problems, and a row for each node. Pure.
 
-Made from the document of `hafwctl status`. A node that was not asked is shown as it reports of
-itself; so any node shows them all.
+A node that was not asked is shown from its report, so any node can show the whole cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": 
 
 
 def glance(document: Document, *, width: int, now: datetime) -> str:
-    """Lines of at most `width`, as far as the words in them are shorter."""
+    """Render the overview of a status document, wrapped to `width`."""
     lines = paragraph(first_line(document), width)
     for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
         found = root_causes(_holders_first(document), failures=failures)
@@ -40,10 +39,10 @@ def glance(document: Document, *, width: int, now: datetime) -> str:
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width)]
     if not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
-        lines += ["", *paragraph(_survival_words(document), width)]
+        lines += ["", *paragraph(_survival_sentence(document), width)]
     lines += [
         f"When {node} may carry groups again: hafwctl node online {node}"
-        for node, state in _resting(document)
+        for node, state in _offline_nodes(document)
         if state != "left"
     ]
     for line in drill_lines(newest_reports(document), now):
@@ -73,19 +72,22 @@ def summary(document: Document) -> str:
         works = "" if failures else "works, "
         words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
     verdict = _outage(document) + (", ".join(words) or "healthy")
-    return verdict + "".join(f"; {node} is {STATES[at]}" for node, at in _resting(document))
+    return verdict + "".join(f"; {node} is {STATES[at]}" for node, at in _offline_nodes(document))
 
 
 def _outage(document: Document) -> str:
-    """If nobody forwards a group. What a node lacks is not told by group, so of several an ACTIVE
-    node that cannot forward is a problem only: it may forward some."""
+    """Return the ``OUTAGE`` prefix of the verdict if no node forwards some group, else "".
+
+    Unfitness is not reported by group. With several groups, an unfit ACTIVE node may still forward
+    some, so it counts as a problem and not as an outage.
+    """
     groups = {row["group"] for row in document["groups"]}
     problems = document["problems"]
     free = sorted(
         {row["scope"] for row in problems if row.get("code") == status.NO_ACTIVE_NODE.code}
     )
     if free:
-        of = "" if groups <= set(free) else f" of {_some(free)}"
+        of = "" if groups <= set(free) else f" of {_join_some(free)}"
         return f"OUTAGE{of}, no node is ACTIVE: "
     held = _unfit_holders(document)
     if not held or len(groups) != 1:
@@ -94,7 +96,7 @@ def _outage(document: Document) -> str:
 
 
 def _unfit_holders(document: Document) -> list[str]:
-    """ACTIVE nodes that cannot forward: no other one can either."""
+    """Return the names of the ACTIVE nodes that cannot forward."""
     return sorted(
         row["of"]
         for row in newest_reports(document)
@@ -103,7 +105,7 @@ def _unfit_holders(document: Document) -> list[str]:
 
 
 def _holders_first(document: Document) -> list[ProblemRow]:
-    """What keeps an ACTIVE node from forwarding comes before all that concerns a BACKUP."""
+    """Return the problems, starting with those that keep an ACTIVE node from forwarding."""
     held = _unfit_holders(document)
     return sorted(
         document["problems"],
@@ -112,7 +114,10 @@ def _holders_first(document: Document) -> list[ProblemRow]:
 
 
 def _roles_now(document: Document, report: ReportRow) -> dict[str, str | None]:
-    """By group. A node that is cut off lost its groups after its last report."""
+    """Return a node's reported role by group, with ``was ACTIVE`` where it has lost the group.
+
+    A node that is cut off loses its groups after its last report.
+    """
     holders: dict[str, set[str]] = {}
     for row in document["groups"]:
         if row["holder"] is not None:
@@ -128,9 +133,10 @@ def _roles_now(document: Document, report: ReportRow) -> dict[str, str | None]:
     }
 
 
-def _resting(document: Document) -> list[tuple[str, str]]:
-    """Nodes that people keep from carrying groups, and their states."""
-    states = {row["peer"]: row["state"] for row in document["peers"]}  # As this one knows them.
+def _offline_nodes(document: Document) -> list[tuple[str, str]]:
+    """Return the nodes that are draining, in maintenance or have left, each with its state."""
+    # As the asked nodes know them.
+    states = {row["peer"]: row["state"] for row in document["peers"]}
     states |= {row["node"]: row["state"] for row in document["nodes"]}
     return [(node, state) for node, state in sorted(states.items()) if state in STATES]
 
@@ -170,6 +176,7 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
 
 
 def _add_once(names: list[str], name: str) -> None:
+    """Append a name to the list unless it is already there."""
     if name not in names:
         names.append(name)
 
@@ -179,11 +186,11 @@ def _problem_lines(roots: list[RootCause], width: int) -> list[str]:
     lines = []
     for root in roots:
         # "gw2: gw2 lacks ..." would name the node twice.
-        whom = "" if len(root.scopes) == 1 and root.names_scope else f"{_some(root.scopes)}: "
+        whom = "" if len(root.scopes) == 1 and root.names_scope else f"{_join_some(root.scopes)}: "
         lines += paragraph(whom + root.text, width, first="  ", rest="    ")
         if root.do:
             lines += paragraph(root.do, width, first="    -> ", rest="       ")
-        effects = [f"{_some(scopes)}: {text}" for text, scopes in root.consequences.items()]
+        effects = [f"{_join_some(scopes)}: {text}" for text, scopes in root.consequences.items()]
         if len(effects) > CONSEQUENCES_MAX:
             left = len(effects) - CONSEQUENCES_MAX + 1
             effects[-left:] = [f"{left} more (hafwctl status --json)"]
@@ -192,7 +199,8 @@ def _problem_lines(roots: list[RootCause], width: int) -> list[str]:
     return lines
 
 
-def _some(names: list[str]) -> str:
+def _join_some(names: list[str]) -> str:
+    """Join the first few names with commas, and count the rest."""
     if len(names) <= NAMES_MAX:
         return ", ".join(names)
     return f"{', '.join(names[:NAMES_MAX])} and {len(names) - NAMES_MAX} more"
@@ -202,30 +210,33 @@ def _some(names: list[str]) -> str:
 
 
 def _nodes(document: Document) -> list[str]:
+    """Return the sorted names of all nodes that appear in the document."""
     asked = [row["node"] for row in document["nodes"]]
     others = [row["of"] for row in document["reports"]] + [r["peer"] for r in document["peers"]]
     return sorted({*asked, *others})
 
 
 def _node_row(document: Document, node: str, now: datetime) -> list[str]:
-    heard = {row["alive"] for row in document["peers"] if row["peer"] == node}
+    """Return the cells of one node's row in the overview, in the order of `HEADS`."""
+    reachable = {row["alive"] for row in document["peers"] if row["peer"] == node}
     asked = any(row["node"] == node for row in document["nodes"])
     report = next((row for row in newest_reports(document) if row["of"] == node), None)
-    if report and heard == {False} and not asked:
-        # Its hafwd may go on without leased. Else it was the last word of a node that is gone.
+    if report and reachable == {False} and not asked:
+        # A report without roles comes from a hafwd whose hafw-leased is down. Any other is the
+        # last report of a node that is gone.
         reported = report["roles"].values()
         report = report if reported and not any(reported) else None
     if report and asked and report["node"] != node:
-        report = None  # Nothing answers there now: this is what others remember.
+        report = None  # The node does not answer, and this is only the peers' copy.
     move = _last_move(document, node, now)
     if report is None:
-        return [node, _silence(document, node), "-", "-", "-", "-", move]
+        return [node, _role_without_report(document, node), "-", "-", "-", "-", move]
     if report["role"] != "gateway":
         return [node, report["role"] or "unknown", "-", "-", "-", "-", "-"]
     lag, policy = report["lag_deltas"], report["policy"]
     roles = _roles_now(document, report).values()
-    # It may be well, and can take over from nobody.
-    cut_off = heard == {False} and any(roles) and "ACTIVE" not in roles
+    # A node that is cut off may be healthy, but it cannot take over.
+    cut_off = reachable == {False} and any(roles) and "ACTIVE" not in roles
     return [
         node,
         _roles(_roles_now(document, report)),
@@ -237,26 +248,26 @@ def _node_row(document: Document, node: str, now: datetime) -> list[str]:
     ]
 
 
-def _silence(document: Document, node: str) -> str:
-    """Of a node that reports nothing, or did long ago. It may be of a release that sends none."""
+def _role_without_report(document: Document, node: str) -> str:
+    """Return the role cell of a node that has no current report. Old releases send none."""
     own = {r["group"]: r["role"] for r in document["groups"] if r["node"] == node and r["role"]}
     if own:
         return _roles({group: role for group, role in own.items() if role != "-"})
     ages = [row["age_ms"] for row in document["reports"] if row["of"] == node]
-    heard = any(row["alive"] for row in document["peers"] if row["peer"] == node)
+    reachable = any(row["alive"] for row in document["peers"] if row["peer"] == node)
     known = any(row["peer"] == node for row in document["peers"])
-    if known and not heard:
+    if known and not reachable:
         return "NOT HEARD"
     if ages:
         return f"silent for {format_ago_s(min(ages) / 1e3).removesuffix(' ago')}"
-    if heard:
+    if reachable:
         held = sorted({row["group"] for row in document["groups"] if row["holder"] == node})
         return f"ACTIVE {', '.join(held)}" if held else "no report yet"
     return "unknown"
 
 
 def _roles(roles: dict[str, str | None]) -> str:
-    """One word if there is one group, or all are alike."""
+    """Format a node's roles by group, as a single role if it is the same in all groups."""
     if not roles:
         return "no candidate"
     by_role: dict[str, list[str]] = {}
@@ -269,9 +280,10 @@ def _roles(roles: dict[str, str | None]) -> str:
 
 
 def _last_move(document: Document, node: str, now: datetime) -> str:
+    """Describe the last move in which a node took part, such as ``took main 3 h ago``."""
     last = {row["group"]: row for row in sorted(document["moves"], key=lambda row: row["when"])}
     for group, move in last.items():
-        # leased knows at once who holds a group, the history a moment later.
+        # hafw-leased knows a new holder at once, and the history a moment later.
         holders = {row["holder"] for row in document["groups"] if row["group"] == group}
         holders -= {None, "-"}
         if holders and move["to"] not in holders and node in (*holders, move["to"]):
@@ -285,8 +297,11 @@ def _last_move(document: Document, node: str, now: datetime) -> str:
     return f"{verb} {move['group']} {ago}"
 
 
-def _survival_words(document: Document) -> str:
-    """As the ACTIVE node of each group sees it, if it was asked."""
+def _survival_sentence(document: Document) -> str:
+    """Return the sentence that says which single losses the cluster would not survive.
+
+    The view of each group's ACTIVE node is used if that node was asked.
+    """
     active = {(row["node"], row["group"]) for row in document["groups"] if row["role"] == "ACTIVE"}
     groups = {group for _, group in active}
     rows = [
@@ -305,5 +320,5 @@ def _survival_words(document: Document) -> str:
         differs = {row["why"] for row in rows if row.get("differs")}
         more = f" ({'; '.join(sorted(differs))})" if differs else ""
         return f"The loss of any one node, link or segment would be survived{more}."
-    said = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
-    return f"Would NOT survive the loss of {said}"
+    text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
+    return f"Would NOT survive the loss of {text}"

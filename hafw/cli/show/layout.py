@@ -1,4 +1,4 @@
-"""Text that fits a terminal: wrapped between words, never inside one. Pure."""
+"""Lay out paragraphs and tables for a terminal, wrapping only between words. Pure."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from collections.abc import Callable, Sequence
 GAP = "  "
 _UNIT = re.compile(r"(?<=\d) (?=(us|ms|s|min|h|d)\b)")
 _GLUE = "\0"
-"""Stands for the blank between a number and its unit, where no line ends."""
+"""Replaces the space between a number and its unit, so that no line breaks there."""
 
 
 def paragraph(text: str, width: int, *, first: str = "", rest: str = "") -> list[str]:
-    """Lines of one text, the first one and the others each with an indent. A word that is longer
-    than a line has one to itself."""
+    """Wrap a text into lines, indented by `first` and then by `rest`. Words are never split."""
     lines = textwrap.wrap(
         _UNIT.sub(_GLUE, text), max(width, len(rest) + 1), initial_indent=first,
         subsequent_indent=rest, break_long_words=False, break_on_hyphens=False,
@@ -30,8 +29,11 @@ def columns(
     drop: Sequence[str] = (),
     paint: Callable[[str], str] = str,
 ) -> list[str]:
-    """A table. While it is too wide its widest columns are wrapped; where they cannot be, those
-    named by `drop` are left out, one after the other. `paint` gets each padded piece of a cell."""
+    """Lay out a table in aligned columns that fit `width`.
+
+    The widest columns are wrapped first. If that is not enough, the columns named in `drop` are
+    left out one by one. `paint` is applied to each padded line of a cell.
+    """
     kept = list(range(len(heads)))
     for name in ["", *drop]:
         kept = [index for index in kept if heads[index] != name]
@@ -52,12 +54,12 @@ def columns(
 
 
 def fits(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> bool:
-    """Whether `columns` can do it without leaving anything out."""
+    """Return True if `columns` can fit the table into `width` without dropping a column."""
     return _total(_widths([list(line) for line in [heads, *rows]], width)) <= width
 
 
 def records(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> list[str]:
-    """What is too wide for a table: a paragraph a row, a name beside each value."""
+    """Lay out a table as one paragraph for each row, with the heading before each value."""
     lines = []
     for row in rows:
         words = [f"{head} {cell}" for head, cell in zip(heads[1:], row[1:], strict=True)]
@@ -66,11 +68,12 @@ def records(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> 
 
 
 def _total(widths: list[int]) -> int:
+    """Return the width of a table with these columns, gaps included."""
     return sum(widths) + len(GAP) * (len(widths) - 1)
 
 
 def _widths(table: list[list[str]], width: int) -> list[int]:
-    """Of each column; none less than its longest word."""
+    """Return column widths that fit `width` if possible, none narrower than its longest word."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     least = [
         max(len(word) for cell in column for word in [*_UNIT.sub(_GLUE, cell).split(), ""])

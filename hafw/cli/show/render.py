@@ -1,8 +1,8 @@
-"""Rows of keys and values for people (`pretty`), for shell (`tsv`) and for programs (`json`).
+"""Render rows for people (``pretty``), for shells (``tsv``) and for programs (``json``).
 
-One function for every command. JSON carries the rows as they are; tsv has a header line and one
-line a row; pretty aligns columns, fitted to the terminal if there is one. None is ``-``, True
-``yes``: colour never says anything alone.
+All commands use this module. JSON has the rows unchanged. TSV has a header line and a line for
+each row. ``pretty`` aligns the columns, and fits them to the terminal if there is one. None is
+shown as ``-`` and True as ``yes``. Colour never carries information on its own.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _GOOD_WORDS = frozenset(("up", "yes", "ACTIVE", "open", "in force"))
 
 
 def format_option(function: Any) -> Any:
-    """``--format`` and its short form ``--json``."""
+    """Add the options ``--format`` and ``--json`` to a command."""
     function = click.option("--json", "fmt", flag_value="json", help="The same as --format json.")(
         function
     )
@@ -40,7 +40,7 @@ def format_option(function: Any) -> Any:
         type=click.Choice(FORMATS),
         default="pretty",
         show_default=True,
-        help="For people, for shells or for programs.",
+        help="Output format: for people, for shells or for programs.",
     )(function)
 
 
@@ -51,8 +51,10 @@ def render(
     columns: Sequence[str] | None = None,
     title: str = "",
 ) -> str:
-    """Text that ends with a newline; `columns` chooses and orders (default: the keys of the
-    first row)."""
+    """Render one table in the format `fmt`, ending with a newline.
+
+    `columns` selects and orders the columns. The default is the keys of the first row.
+    """
     if fmt == "json":
         return json.dumps([dict(row) for row in rows], indent=2) + "\n"
     names = list(columns) if columns is not None else (list(rows[0]) if rows else [])
@@ -66,7 +68,11 @@ def render(
 
 
 def render_tables(tables: Mapping[str, Any], fmt: str) -> str:
-    """Several tables: an object of lists in json, a first column ``table`` in tsv."""
+    """Render several named tables in the format `fmt`.
+
+    JSON is one object, which may hold other values too. In TSV each line starts with the table's
+    name.
+    """
     if fmt == "json":
         return json.dumps(tables, indent=2) + "\n"
     if fmt == "tsv":
@@ -82,6 +88,7 @@ def render_tables(tables: Mapping[str, Any], fmt: str) -> str:
 
 
 def _cell(value: Any) -> str:
+    """Format one value as the text of a table cell."""
     match value:
         case None | "" | []:
             return "-"
@@ -94,11 +101,12 @@ def _cell(value: Any) -> str:
         case dict():
             return json.dumps(value)
         case _:
-            # A tab or a newline inside would break the line's form.
+            # A tab or a newline would break the table.
             return str(value).replace("\t", " ").replace("\n", "; ")
 
 
 def _plain(title: str, heads: list[str], cells: list[list[str]]) -> str:
+    """Render an aligned table without wrapping or colour, for a pipe or a file."""
     widths = [max(len(line[index]) for line in [heads, *cells]) for index in range(len(heads))]
     lines = [
         "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
@@ -108,7 +116,7 @@ def _plain(title: str, heads: list[str], cells: list[list[str]]) -> str:
 
 
 def _fitted(title: str, heads: list[str], cells: list[list[str]]) -> str:
-    """For the terminal that it is printed on."""
+    """Render a table with colour, wrapped to the width of the terminal."""
     width = terminal_width()
     spaced = [[cell.replace(",", ", ") if " " not in cell else cell for cell in c] for c in cells]
     if fits(heads, spaced, width):
@@ -120,12 +128,14 @@ def _fitted(title: str, heads: list[str], cells: list[list[str]]) -> str:
 
 
 def terminal_width() -> int:
-    """80 where there is no terminal, unless COLUMNS says otherwise."""
+    """Return the terminal's width. Without a terminal it is $COLUMNS, or else 80."""
     return shutil.get_terminal_size((80, 24)).columns
 
 
 def paint(cell: str) -> str:
-    """A good or a bad word in its colour; with its blanks around it."""
+    """Colour a cell green or red if it holds a good or a bad status word, unless NO_COLOR is
+    set.
+    """
     word = cell.strip()
     if "NO_COLOR" in os.environ:
         return cell

@@ -1,4 +1,4 @@
-"""Balanced groups in `hafwctl status`: who has how many flows, and who takes none. Pure."""
+"""Show how the flows of balanced groups are shared among the gateways. Pure."""
 
 from __future__ import annotations
 
@@ -10,38 +10,38 @@ from hafw.node.status.model import BalanceRow, Document
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
 ROWS_MAX = 8
-"""With more, all groups are summed up by owner."""
+"""With more rows than this, the groups are summed up by owner."""
 
 
 def newest_shares(document: Document) -> list[BalanceRow]:
-    """Of the table ``balance``, a row for each group and owner: the director's own if it was
-    asked."""
-    said: dict[tuple[str, str], list[BalanceRow]] = {}
+    """Return the freshest row of the table ``balance`` for each group and owner."""
+    by_owner: dict[tuple[str, str], list[BalanceRow]] = {}
     for row in document["balance"]:
-        said.setdefault((row["group"], row["owner"]), []).append(row)
+        by_owner.setdefault((row["group"], row["owner"]), []).append(row)
     return [
         min(rows, key=lambda row: math.inf if row["age_ms"] is None else row["age_ms"])
-        for rows in said.values()
+        for rows in by_owner.values()
     ]
 
 
 def flows_left(document: Document, node: str) -> str:
-    """Why the node cannot be switched off yet, in words; empty if no flow would notice."""
-    said = []
+    """Return which balanced flows a node may still carry, or "" if it can be switched off."""
+    reasons = []
     for row in newest_shares(document):
         if row["owner"] != node:
             continue
         group, director = row["group"], row["director"] or "the ACTIVE node"
         if count := row["flows"] or row["carried"]:
-            said.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
+            reasons.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
         elif row["flows"] is None:
-            said.append(f"{director} has not said who has the flows of {group}")
+            reasons.append(f"{director} has not said who has the flows of {group}")
         elif row["share"]:
-            said.append(f"{director} may still hand it flows of {group}")
-    return first_few(said, 3)
+            reasons.append(f"{director} may still hand it flows of {group}")
+    return first_few(reasons, 3)
 
 
 def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
+    """Render the table of shares, and the reasons why gateways take no flows."""
     if len(rows) <= ROWS_MAX:
         table = [_cells(row, rows) for row in rows]
         lines = columns(HEADS, table, width, drop=("load", "packets", "dispatched over"))
@@ -63,6 +63,7 @@ def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
 
 
 def _cells(row: BalanceRow, rows: list[BalanceRow]) -> list[str]:
+    """Return the cells of one owner's row in the table of shares, in the order of `HEADS`."""
     first = [row["group"], row["owner"], str(row["weight"])]
     if row["flows"] is None:
         return [*first, "-", "unknown", "-", "-", "-"]
@@ -77,6 +78,7 @@ def _cells(row: BalanceRow, rows: list[BalanceRow]) -> list[str]:
 
 
 def _sums(owner: str, rows: list[BalanceRow]) -> list[str]:
+    """Return the cells with one owner's flows and dispatched flows, summed over all groups."""
     own = [row for row in rows if row["owner"] == owner]
     if any(row["flows"] is None for row in own):
         return [owner, "unknown", "-"]
@@ -85,11 +87,13 @@ def _sums(owner: str, rows: list[BalanceRow]) -> list[str]:
 
 
 def _part(flows: int, among: list[BalanceRow]) -> str:
+    """Format a number of flows with its percentage of all flows in `among`."""
     total = sum(row["flows"] or 0 for row in among)
     return f"{flows} ({flows / total:.0%})" if flows else "0"
 
 
 def _short(count: int) -> str:
+    """Format a count, abbreviated with M, G or T from one million on."""
     for size, letter in ((10**12, "T"), (10**9, "G"), (10**6, "M")):
         if count >= size:
             return f"{count / size:.1f}{letter}"

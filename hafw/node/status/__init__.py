@@ -1,1 +1,5 @@
-"""What a node says of itself and of the others, and the verdict on it."""
+"""The status of a node and of the cluster.
+
+`gather` collects `facts`, `rows` turns them into the tables of `model`, and `verdict` finds the
+problems in those. Nodes exchange a `report` so that each one can show the whole cluster.
+"""

@@ -1,6 +1,6 @@
-"""The tables of a node's status, from who knows them: hafwd, else what can be seen here. Shell.
+"""Get a node's status tables from its hafwd, or gather them directly if hafwd is down. Shell.
 
-To ask takes next to nothing of hafw, to gather most of it: that is imported only without hafwd.
+Gathering needs most of hafw, so those modules are imported only when hafwd does not answer.
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ if TYPE_CHECKING:
 def collect_status(
     config: ClusterConfig | Callable[[], ClusterConfig], node: str, paths: NodePaths
 ) -> Tables:
-    """The tables of one node: from its hafwd if it answers, else gathered here, for which the
-    configuration is needed (given, or by a function). Blocking; at most about 3 s. A daemon that
-    is down is no error: its row says so. Raises ConfigError, StateError, PeerError."""
+    """Return one node's status tables, from its hafwd or else gathered directly.
+
+    `config` may be a function, which is called only if hafwd does not answer. The call blocks for
+    at most about 3 s. A daemon that is down is reported in its row and is not an error. Raises
+    ConfigError, StateError or PeerError.
+    """
     reply = ask_hafwd(paths, api.Status())
     if isinstance(reply, Unavailable):
         known = config() if callable(config) else config
@@ -38,7 +41,10 @@ def collect_status(
 def gather_tables(
     config: ClusterConfig, node: str, paths: NodePaths, *, hafwd: Unavailable
 ) -> Tables:
-    """Without its hafwd. Raises StateError if the node runs on another machine."""
+    """Build a node's status tables without its hafwd.
+
+    Raises StateError if the node runs on another machine.
+    """
     from hafw.node.status.gather import gather_directly
     from hafw.node.status.rows import build_tables
 

@@ -1,10 +1,9 @@
-"""What should be alike on all gateways and is not, by what the nodes report of themselves. Pure.
+"""Find the settings that differ between the gateways, from the nodes' reports. Pure.
 
-Nothing moves for it, for people change one node after the other. It is said, with what to type,
-and asked about before a group is moved there on purpose.
+A difference never moves a group, because operators change one node after the other. It is reported
+with a remedy, and shown before a planned move to that node.
 
-Each node is compared with what most have; if as many have this as that, with what the ACTIVE node
-has: what forwards now is taken for right.
+Each node is compared with the majority. In a tie, the ACTIVE node is taken to be right.
 """
 
 from __future__ import annotations
@@ -21,13 +20,15 @@ from hafw.conditions.model import UNCLASSIFIED
 from hafw.node.status.model import ReportRow
 
 NAMES_MAX = 3
-"""Routes or sysctls that are named; of the others the number is said."""
+"""The most routes or sysctls that a text names. The rest are only counted."""
 ALIKE = 1.1
-"""Sizes that a kernel derives from its memory differ a little between two equal machines."""
+"""The ratio up to which two sysctls count as equal. Sizes that the kernel derives from the memory
+differ slightly between equal machines.
+"""
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """`node` differs from `others`: in which thing, in words, and what to type."""
+    """A setting in which `node` differs from `others`, with its text and remedy."""
 
     node: str
     others: tuple[str, ...]
@@ -37,7 +38,7 @@ class Difference(msgspec.Struct, frozen=True):
     text: str
     do: str
     loses: bool = False
-    """What the others reach by a route `node` does not: its flows would end there."""
+    """True if the node's flows would be dropped, for example because it lacks a route."""
     condition: Condition = UNCLASSIFIED(text="")
     """The difference as a condition, from which `text` and `do` are rendered."""
 
@@ -45,33 +46,34 @@ class Difference(msgspec.Struct, frozen=True):
 def _difference(
     node: str, others: tuple[str, ...], what: str, condition: Condition, *, loses: bool
 ) -> Difference:
+    """Return a `Difference` whose text and remedy are rendered from a condition."""
     return Difference(node, others, what, condition.text, condition.remedy(node), loses, condition)
 
 
 def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
-    """`reports`: one row of the table ``reports`` a node."""
+    """Return all differences between the nodes, given one report row for each."""
     rows = sorted(reports, key=lambda row: row["of"])
     gateways = [row for row in rows if row["role"] == "gateway"]
     return [
-        *_odd(rows, _file_key, _same_file, "cluster.yaml", _file_condition),
-        *_odd([r for r in gateways if r["policy"]], _policy_key, _same_policy, "policy",
+        *_find_outliers(rows, _file_key, _same_file, "cluster.yaml", _file_condition),
+        *_find_outliers([r for r in gateways if r["policy"]], _policy_key, _same_policy, "policy",
               _policy_condition),
-        *_odd([r for r in gateways if r["routes_hash"]], _routes_key, _never, "routes",
+        *_find_outliers([r for r in gateways if r["routes_hash"]], _routes_key, _never, "routes",
               _routes_condition),
-        *_odd([r for r in gateways if r["sizes"]], _sizes_key, _same_sizes, "sizes",
+        *_find_outliers([r for r in gateways if r["sizes"]], _sizes_key, _same_sizes, "sizes",
               _sizes_condition),
-        *_odd([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
+        *_find_outliers([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
               _mtus_condition),
         *_same_macs(rows),
     ]  # fmt: skip
 
 
 def differences_of(reports: Iterable[ReportRow], node: str, other: str) -> list[Difference]:
-    """Of two nodes alone: `node` beside `other`."""
+    """Return how `node` differs from `other`, or nothing if either has no report."""
     pair = {row["of"]: row for row in reports if row["of"] in (node, other)}
     if len(pair) < 2:
         return []
-    # The other one counts as what is right: it holds the group.
+    # `other` holds the group, so it is the reference.
     rows: list[ReportRow] = [{**pair[node], "roles": {}}, {**pair[other], "roles": {"": "ACTIVE"}}]
     return [found for found in find_differences(rows) if found.node == node]
 
@@ -84,13 +86,16 @@ def different_releases(reports: Iterable[ReportRow]) -> Condition | None:
             nodes.setdefault(row["release"], []).append(row["of"])
     if len(nodes) < 2:
         return None
-    said = ", ".join(f"{release} on {' and '.join(at)}" for release, at in sorted(nodes.items()))
-    return comparison.RELEASES_DIFFER(text=said)
+    text = ", ".join(f"{release} on {' and '.join(at)}" for release, at in sorted(nodes.items()))
+    return comparison.RELEASES_DIFFER(text=text)
 
 
 def _same_macs(rows: list[ReportRow]) -> Iterator[Difference]:
-    """Machines cloned with their machine-id: systemd makes the addresses of bonds and bridges of
-    it. Switches bring what is for either to the one that spoke last."""
+    """Yield a difference for each pair of nodes that share a MAC address.
+
+    This happens to machines cloned with their machine-id, from which systemd derives the addresses
+    of bonds and bridges. Switches then send the frames for both to whichever sent last.
+    """
     for one, other in combinations(rows, 2):
         for name, mac in sorted(one["macs"].items()):
             if other["macs"].get(name) == mac:
@@ -102,14 +107,17 @@ def _same_macs(rows: list[ReportRow]) -> Iterator[Difference]:
                 break
 
 
-def _odd(
+def _find_outliers(
     rows: list[ReportRow],
     key: Callable[[ReportRow], object],
     same: Callable[[ReportRow, ReportRow], bool],
     what: str,
     describe: Callable[[ReportRow, ReportRow], Condition],
 ) -> list[Difference]:
-    """The rows that are not as most are."""
+    """Return a difference for each node whose `key` is not that of the majority.
+
+    A node is exempt if `same` considers it equivalent to the majority.
+    """
     if not rows:
         return []
     counts = Counter(key(row) for row in rows)
@@ -131,6 +139,7 @@ def _odd(
 
 
 def _never(_one: ReportRow, _other: ReportRow) -> bool:
+    """Return False, for settings in which no difference is tolerated."""
     return False
 
 
@@ -138,12 +147,15 @@ def _never(_one: ReportRow, _other: ReportRow) -> bool:
 
 
 def _file_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' cluster.yaml is compared."""
     return row["cluster_hash"]
 
 
 def _same_file(one: ReportRow, other: ReportRow) -> bool:
-    """Releases may read one file differently: a new one has more keys. A witness needs no
-    `on_role`."""
+    """Return True if two nodes' cluster.yaml are equivalent although their hashes differ.
+
+    Different releases may hash one file differently, and a witness needs no `on_role`.
+    """
     if "witness" in (one["role"], other["role"]):
         # The rows of an earlier release's hafwd lack the key.
         hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (one, other)}
@@ -155,19 +167,23 @@ def _same_file(one: ReportRow, other: ReportRow) -> bool:
 
 
 def _file_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose cluster.yaml differs from that of `usual`."""
     return comparison.CLUSTER_FILE_DIFFERS(peer=row["of"], other=usual["of"])
 
 
 def _policy_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' policies are compared."""
     return row["policy"]
 
 
 def _same_policy(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes compiled their policies from identical files."""
     source = one["policy_source"]
     return bool(source) and source == other["policy_source"]
 
 
 def _policy_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose policy differs from that of `usual`."""
     return comparison.POLICY_DIFFERS(
         peer=row["of"],
         other=usual["of"],
@@ -180,10 +196,12 @@ def _policy_condition(row: ReportRow, usual: ReportRow) -> Condition:
 
 
 def _routes_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' routes are compared."""
     return row["routes_hash"]
 
 
 def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition that names the routes which a node lacks or has in excess."""
     node, other = row["of"], usual["of"]
     own, wanted = set(row["route_names"]), set(usual["route_names"])
     if len(own) != row["routes"] or len(wanted) != usual["routes"]:
@@ -192,18 +210,18 @@ def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:
         )
     missing, more = sorted(wanted - own), sorted(own - wanted)
     first = (missing or more)[0]
-    command, route = _route_command(first), _named("route", [first])
+    command, route = _route_command(first), _name_some("route", [first])
     if missing:
         return comparison.ROUTES_LACKING(
             peer=node,
             other=other,
-            what=_named("route", missing),
-            text=_named("route", more) if more else "",
+            what=_name_some("route", missing),
+            text=_name_some("route", more) if more else "",
             command=command,
             route=route,
         )
     return comparison.ROUTES_EXTRA(
-        peer=node, other=other, what=_named("route", more), command=command, route=route
+        peer=node, other=other, what=_name_some("route", more), command=command, route=route
     )
 
 
@@ -220,7 +238,10 @@ def _route_command(name: str) -> str:
     return f"{'ip -6' if ':' in hop else 'ip'} route add {to} via {hop}"
 
 
-def _named(thing: str, names: list[str]) -> str:
+def _name_some(thing: str, names: list[str]) -> str:
+    """Return a phrase that lists the first few names, such as ``5 routes (a, b, c and 2
+    more)``.
+    """
     listed = ", ".join(names[:NAMES_MAX])
     if len(names) == 1:
         return f"the {listed}" if listed.startswith("rule ") else f"the {thing} {listed}"
@@ -229,28 +250,32 @@ def _named(thing: str, names: list[str]) -> str:
 
 
 def _sizes_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' sysctls are compared."""
     return tuple(sorted(row["sizes"].items()))
 
 
 def _same_sizes(one: ReportRow, other: ReportRow) -> bool:
-    return not _other_sizes(one, other)
+    """Return True if two nodes' sysctls are equal within the tolerance."""
+    return not _differing_sysctls(one, other)
 
 
-def _other_sizes(one: ReportRow, other: ReportRow) -> list[str]:
-    """What one lacks altogether (IPv6 is off there) is no size."""
+def _differing_sysctls(one: ReportRow, other: ReportRow) -> list[str]:
+    """Return the names of the sysctls that differ. One that a node lacks is ignored."""
     return [
         name
         for name, size in sorted(one["sizes"].items())
-        if name in other["sizes"] and not _alike(float(size), float(other["sizes"][name]))
+        if name in other["sizes"] and not _nearly_equal(float(size), float(other["sizes"][name]))
     ]
 
 
-def _alike(one: float, other: float) -> bool:
+def _nearly_equal(one: float, other: float) -> bool:
+    """Return True if two numbers differ by at most the ratio `ALIKE`."""
     return max(one, other) <= ALIKE * min(one, other)
 
 
 def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
-    names = _other_sizes(row, usual)
+    """Return the condition for a node whose sysctls differ from those of `usual`."""
+    names = _differing_sysctls(row, usual)
     return comparison.SYSCTLS_DIFFER(
         peer=row["of"],
         other=usual["of"],
@@ -266,19 +291,22 @@ def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
 
 
 def _mtus_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' MTUs are compared."""
     return tuple(sorted(row["mtus"].items()))
 
 
 def _same_mtus(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes have equal MTUs on all segments that they share."""
     return not _segments_with_other_mtu(one, other)
 
 
 def _segments_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
-    """Compare only the segments on which both nodes have an interface."""
+    """Return the shared segments on which two nodes have different MTUs."""
     return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
 
 
 def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose MTUs differ from those of `usual`."""
     node, other = row["of"], usual["of"]
     names = _segments_with_other_mtu(row, usual)
     pairs = ", ".join(

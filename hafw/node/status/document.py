@@ -1,8 +1,7 @@
-"""The document of `hafwctl status`: its tables, of one node or of several, and the verdict. Pure.
+"""Combine the status tables of one or more nodes into the document of `hafwctl status`. Pure.
 
-The keys of the rows are a contract (docs/reference/status.md, tested): `COLUMNS` is its only
-declaration. `hafw.node.status.rows` makes the tables of a node; who only asks for them need not
-import that.
+This module is separate from `hafw.node.status.rows` so that a client which only asks for the
+tables does not import the code that builds them.
 """
 
 from __future__ import annotations
@@ -20,11 +19,12 @@ Row = dict[str, Any]
 
 
 def empty_tables() -> Tables:
+    """Return all status tables, without rows."""
     return cast(Tables, {name: [] for name in COLUMNS})
 
 
 def unknown_tables(node: str, reason: str) -> Tables:
-    """Of a node of which nothing can be learnt; the reason makes it a problem."""
+    """Return the tables of a node whose status is unavailable, with `reason` as an alarm."""
     tables = empty_tables()
     tables["nodes"].append(
         {
@@ -37,9 +37,10 @@ def unknown_tables(node: str, reason: str) -> Tables:
 
 
 def merge(cluster: str, parts: Iterable[Tables], *, alone: bool = False) -> Document:
-    """One document of one node's tables or of several nodes', with the verdict over all, or
-    (`alone`) over these nodes and not over what others report:
-    ``cluster``, ``healthy``, ``problems`` and the tables of `COLUMNS`."""
+    """Concatenate the nodes' tables into one status document, and add the problems found.
+
+    With `alone`, the problems that other nodes report about themselves do not count.
+    """
     # An older hafwd lacks some tables, and a newer one may send more.
     by_node = cast(list[dict[str, list[object]]], list(parts))
     tables = cast(

@@ -1,4 +1,4 @@
-"""What is gathered of a node for its status: the input of `hafw.node.status.rows`. Pure types."""
+"""The raw facts gathered on a node, from which `hafw.node.status.rows` builds tables. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hafw.node.status.report import NodeReport, TrafficReport
 
 
 class DaemonFacts(msgspec.Struct, frozen=True):
-    """`silent`: the process is there and does not answer. `off`: not meant to run."""
+    """The state of one daemon's process, and the reason if it is not up."""
 
     daemon: str
     state: DaemonState
@@ -27,7 +27,7 @@ class DaemonFacts(msgspec.Struct, frozen=True):
 
 
 class GateFacts(msgspec.Struct, frozen=True):
-    """One group's slot in the pinned map, read by the process that assembles the status."""
+    """One group's gate deadlines and frame counters, read from the pinned BPF map."""
 
     announce_ns: int
     accept_ns: int
@@ -37,7 +37,7 @@ class GateFacts(msgspec.Struct, frozen=True):
 
 
 class DeviceFacts(msgspec.Struct, frozen=True):
-    """A virtual MAC device. None: cannot be seen from the asking process."""
+    """The state of a virtual MAC interface. None means that this process cannot see it."""
 
     group: str
     segment: str
@@ -48,10 +48,13 @@ class DeviceFacts(msgspec.Struct, frozen=True):
 
 
 class HostFacts(msgspec.Struct, frozen=True):
-    """What of the machine and of cluster.yaml should be alike on all gateways. `cluster_hash` is
-    of what the file says, `cluster_file` of its bytes. `routes`: those that somebody set, in
-    words; None: the kernel does not say. `defaults`: whether there is a default route, by family
-    (4 and 6). `macs`, by segment and link, must differ. `mtus` has the MTU of each segment."""
+    """The settings of a machine and its cluster.yaml that are compared between nodes.
+
+    `cluster_hash` covers the file's settings and `cluster_file` its bytes. `routes` has the
+    configured routes as text, or None if they cannot be read. `defaults` tells, by family (4 and
+    6), whether there is a default route. `sizes` has sysctls. `macs`, by segment and link, must
+    differ between nodes. `mtus` has the MTU of each segment.
+    """
 
     release: str = ""
     cluster_hash: str = ""
@@ -66,15 +69,17 @@ class HostFacts(msgspec.Struct, frozen=True):
 
 
 class HeardFacts(msgspec.Struct, frozen=True):
-    """The last report of another node."""
+    """The last report received from another node, and its age."""
 
     report: NodeReport
     age_ms: float
 
 
 class NodeFacts(msgspec.Struct, frozen=True):
-    """Everything gathered on one node at one moment. None: unknown now, the daemon row or an
-    alarm says why."""
+    """Everything gathered on one node at one moment.
+
+    None means unknown; a daemon's row or an alarm gives the reason.
+    """
 
     node: str
     now_ns: int
@@ -95,6 +100,6 @@ class NodeFacts(msgspec.Struct, frozen=True):
     traffic: TrafficReport | None = None
     agreed: State = State()
     unlike: dict[str, str] = msgspec.field(default_factory=dict)
-    """These two as `hafw.node.status.weights.WeightKeeper` has them."""
+    """`agreed` and `unlike` come from `hafw.node.status.weights.WeightKeeper`."""
     conditions: list[Condition] = msgspec.field(default_factory=list)
     """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""

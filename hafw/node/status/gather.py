@@ -1,9 +1,8 @@
-"""Gather what `hafwctl status` shows of one node, now. Shell; the rows are made by
-`hafw.node.status.rows`.
+"""Gather the facts that `hafwctl status` shows about one node. Shell.
 
-hafwd gathers for its API; `hafwctl` asks it, and gathers by itself what can be seen without hafwd
-if that is down or hangs. Whoever gathers reads the gate's deadlines from the pinned map itself.
-What cannot be learnt now is None and the reason stands beside it; nothing is remembered.
+hafwd gathers them for its API. If hafwd is down or hangs, `hafwctl` gathers what it can by itself.
+Either one reads the gate's deadlines directly from the pinned map. A fact that cannot be
+determined is None, with the reason beside it; nothing is cached.
 """
 
 from __future__ import annotations
@@ -43,14 +42,14 @@ from hafw.report.diary import Diary
 
 
 def now_ns() -> int:
-    """CLOCK_BOOTTIME, the clock of the gate's deadlines."""
+    """Return the time of CLOCK_BOOTTIME, the clock of the gate's deadlines."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 def gather_directly(
     config: ClusterConfig, node: str, paths: NodePaths, *, hafwd: Unavailable
 ) -> NodeFacts:
-    """Without hafwd: the other daemons, the gate and the record of the policy."""
+    """Gather a node's facts without hafwd, from the other daemons, the kernel and files."""
     client = LocalClient(paths)
     leased, syncd = client.ask_leased(), None
     daemons = [
@@ -84,16 +83,17 @@ def gather_directly(
         alarms=alarms,
         drills=Diary(paths).told(),
         host=host,
-        heard=_heard(config, RaftClient(paths).reports(ReportsRequest())),
+        heard=_peer_reports(config, RaftClient(paths).reports(ReportsRequest())),
     )
 
 
-def _heard(config: ClusterConfig, answer: ReportsReply | Unavailable) -> list[HeardFacts]:
+def _peer_reports(config: ClusterConfig, answer: ReportsReply | Unavailable) -> list[HeardFacts]:
+    """Return the valid peer reports in an answer of hafw-raftd."""
     if isinstance(answer, Unavailable):
         return []
     reports = [
-        (accept_report(config, said.node_id, said.report), max(said.age_ms, 0.0))
-        for said in answer.reports
+        (accept_report(config, relayed.node_id, relayed.report), max(relayed.age_ms, 0.0))
+        for relayed in answer.reports
     ]
     return [HeardFacts(report, age_ms) for report, age_ms in reports if report is not None]
 
@@ -109,7 +109,7 @@ def daemon_facts(
     restarts: int | None = None,
     reason_down: str = "",
 ) -> DaemonFacts:
-    """A daemon's row from its lock, its process and whether it answered just now."""
+    """Determine a daemon's state from its lock, its process and its `answer` to a request."""
     pid = running_pid(paths, daemon)
     found = None if pid is None else process_state(pid)
     if pid is None or found is None:
@@ -130,7 +130,10 @@ def daemon_facts(
 def read_gates(
     config: ClusterConfig, node: str, paths: NodePaths, alarms: list[str]
 ) -> dict[int, GateFacts] | None:
-    """The deadlines as the kernel has them; None, and a line in `alarms`, if there is no gate."""
+    """Read each group's gate deadlines and counters from the kernel, by group index.
+
+    Return None on a witness, and if the gate cannot be read. Errors are appended to `alarms`.
+    """
     if config.nodes[node].role != "gateway":
         return None
     try:
@@ -158,7 +161,11 @@ def read_gates(
 
 
 def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
-    """In the calling thread's network namespace. What is forwarded is sent once."""
+    """Return what a gateway has sent on its segments, and its number of conntrack entries.
+
+    The counters are those of the calling thread's network namespace. Only sent packets are
+    counted, so that a forwarded packet counts once. Return None on a witness.
+    """
     if config.nodes[node].role != "gateway":
         return None
     devices = {port.device for port in config.nodes[node].segments.values()}
@@ -168,8 +175,7 @@ def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
 
 
 def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:
-    """The virtual MAC devices of this node's groups, seen in the calling thread's network
-    namespace."""
+    """Return the state of the node's virtual MAC interfaces in this thread's network namespace."""
     facts = []
     for name, group in config.groups.items():
         if node not in group.order:
@@ -177,13 +183,13 @@ def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[Dev
         for segment in group.vips:
             device = group.device(segment)
             up = is_up(device)
-            gated = _gated(paths, device) if up is not None else False
+            gated = _has_gate(paths, device) if up is not None else False
             facts.append(DeviceFacts(name, segment, device, up is not None, bool(up), gated))
     return facts
 
 
 def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:
-    """The same, from whatever namespace."""
+    """Enter the node's network namespace and read its virtual MAC interfaces, if possible."""
     try:
         with inside(node, paths):
             return read_devices(config, node, paths)
@@ -197,8 +203,11 @@ def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) ->
 
 
 def inside(node: str, paths: NodePaths) -> AbstractContextManager[None]:
-    """The node's network namespace, from whatever namespace: that of a daemon of the node, or of
-    the lab's node; without either, this process is taken to be in the right one."""
+    """Return a context manager that enters the node's network namespace.
+
+    That is the namespace of one of the node's daemons, or else of the lab's node. Without either,
+    the process is assumed to be in the right namespace already.
+    """
     home = netns.path_of(f"hafw-{node}")
     for daemon in ("hafwd", "leased", "syncd", "raftd"):
         pid = running_pid(paths, daemon)
@@ -207,7 +216,8 @@ def inside(node: str, paths: NodePaths) -> AbstractContextManager[None]:
     return netns.entered(home) if home.exists() else nullcontext()
 
 
-def _gated(paths: NodePaths, device: str) -> bool | None:
+def _has_gate(paths: NodePaths, device: str) -> bool | None:
+    """Return True if the gate is attached to an interface, or None if that cannot be read."""
     try:
         return attached(paths, device)
     except (HafwError, OSError):
@@ -215,12 +225,14 @@ def _gated(paths: NodePaths, device: str) -> bool | None:
 
 
 def _hafwd_facts(paths: NodePaths, answer: Unavailable) -> DaemonFacts:
+    """Return the state of a hafwd that did not answer."""
     return daemon_facts(
         paths, "hafwd", answer, reason_down="nothing restarts the other daemons meanwhile"
     )
 
 
 def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> PolicyFacts | None:
+    """Return the policy status that hafwd last recorded, checked against the kernel's tables."""
     if config.nodes[node].role != "gateway":
         return None
     record = read_policy_record(paths)
@@ -228,10 +240,10 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         return PolicyFacts("failed", error="hafwd is down and left no record of a loaded policy")
     try:
         with inside(node, paths):
-            there, error = own_tables_exist(), ""
+            present, error = own_tables_exist(), ""
     except HafwError as failure:
-        there, error = True, f"whether it is still there is unknown: {failure}"
-    if not there:
+        present, error = True, f"whether it is still there is unknown: {failure}"
+    if not present:
         return PolicyFacts("gone", file=record.file, error="hafwd is down: nobody loads it again")
     loaded = Store(paths).ledger().head.generation_of(Path(record.file).name)
     return PolicyFacts(

@@ -1,4 +1,4 @@
-"""What of the machine and its files should be alike on all gateways, for the node's report. Shell.
+"""Read the settings that should be equal on all gateways, for the node's report. Shell.
 
 The routes and sysctls are those of the calling thread's network namespace.
 """
@@ -23,18 +23,21 @@ from hafw.node.status.facts import HostFacts
 from hafw.version import running_version
 
 TABLES_MAX = 8
-"""Beside the main one, of those that rules name."""
+"""The most routing tables that are read besides the main one."""
 _ALL = {4: "0.0.0.0/0", 6: "::/0"}
 _BUILT_IN = (MAIN, MAIN - 1, MAIN + 1)
 
 
 class HostReader:
-    """Of one node. The files are read when this is made: hafwd runs by what they said then."""
+    """A reader of one node's routes, sysctls, MAC addresses, MTUs and configuration hashes.
+
+    cluster.yaml is hashed once, at construction, because hafwd keeps running with that version.
+    """
 
     def __init__(self, config: ClusterConfig, config_file: Path | None, node: str) -> None:
         self._config, self._node = config, node
         self._cluster_file = ""
-        self._worded: tuple[object, tuple[str, ...]] = None, ()
+        self._formatted: tuple[object, tuple[str, ...]] = None, ()
         if config_file is not None:
             with suppress(OSError):
                 self._cluster_file = _hash(config_file.read_bytes())
@@ -43,10 +46,11 @@ class HostReader:
         self._release = running_version()
 
     def read(self) -> HostFacts:
+        """Return the current settings of the machine."""
         sizes = {}
         for name in get_args(Comparable):
             if name not in self._config.may_differ.sysctls:
-                with suppress(KernelError, ValueError):  # Without IPv6 some are not there.
+                with suppress(KernelError, ValueError):  # Some are absent without IPv6.
                     sizes[name] = int(sysctl.read(name.replace(".", "/")))
         words, defaults = None, {}
         with suppress(KernelError):
@@ -54,9 +58,9 @@ class HostReader:
             tables = sorted({rule.table for rule in rules}.difference(_BUILT_IN))
             routes = read_routes(tables[:TABLES_MAX])
             defaults = {n: any(r.default and r.family == n for r in routes) for n in (4, 6)}
-            if self._worded[0] != (routes, rules):
-                self._worded = (routes, rules), self.words(routes, rules)
-            words = self._worded[1]
+            if self._formatted[0] != (routes, rules):
+                self._formatted = (routes, rules), self.words(routes, rules)
+            words = self._formatted[1]
         node = self._config.nodes[self._node]
         devices = {name: port.device for name, port in node.segments.items()}
         mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
@@ -68,18 +72,21 @@ class HostReader:
         )  # fmt: skip
 
     def words(self, routes: list[Route], rules: list[Rule]) -> tuple[str, ...]:
-        """Without the routes that come with an address, should somebody have put one back."""
+        """Return the routes and rules that are compared between gateways, as text.
+
+        The connected routes of the node's own addresses are left out, even if added by hand.
+        """
         config, node = self._config, self._node
         ports = config.nodes[node].segments.values()
         own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
-        said = [
+        texts = [
             route_words(config, node, route)
             for route in routes
             if is_compared(config, route.to)
             and not (route.on_link and (route.to, route.via) in own)
         ]
         return (
-            *said,
+            *texts,
             *(
                 rule_words(config, node, rule)
                 for rule in rules
@@ -89,12 +96,13 @@ class HostReader:
 
 
 def is_compared(config: ClusterConfig, to: str) -> bool:
-    """Unless cluster.yaml says that routes to this network may differ."""
+    """Return True unless `may_differ` in cluster.yaml exempts routes to this network."""
     wanted = ip_network(to)
     return not any(_covers(network, wanted) for network in config.may_differ.routes)
 
 
 def _covers(network: IPv4Network | IPv6Network, to: IPv4Network | IPv6Network) -> bool:
+    """Return True if `network` contains `to`. A /0 network matches only the default route."""
     if network.version != to.version or to.prefixlen < network.prefixlen:
         return False
     if network.prefixlen == 0:
@@ -103,29 +111,31 @@ def _covers(network: IPv4Network | IPv6Network, to: IPv4Network | IPv6Network) -
 
 
 def route_words(config: ClusterConfig, node: str, route: Route) -> str:
-    """As `ip route` has it, but for the device: a segment or a link has another one on each
-    gateway, so its name stands there."""
+    """Format a route as `ip route` does, with segment and link names in place of interfaces.
+
+    Interface names may differ between gateways.
+    """
     table = "" if route.table == MAIN else f" table {route.table}"
     if route.kind:
         return f"{route.kind} {route.to}{table}"
     to = "default" if route.default else route.to
     if route.on_link:
-        places = _places(config, node)
+        places = _cluster_names(config, node)
         via = ", ".join(places.get(device, device) for device in route.via)
         return f"{to} dev {via}{table}"
     return f"{to} via {', '.join(route.via)}{table}"
 
 
 def rule_words(config: ClusterConfig, node: str, rule: Rule) -> str:
-    """As `ip rule` has it, but for devices and for the node's own addresses."""
+    """Format a routing rule as `ip rule` does, without node-specific interfaces or addresses."""
     own = {
         str(ip_network(address.ip)): f"its own address on {name}"
         for name, port in config.nodes[node].segments.items()
         for address in port.addresses
     }
-    places = _places(config, node)
+    places = _cluster_names(config, node)
     source = own.get(rule.source, rule.source or ("all" if rule.family == 4 else "all IPv6"))
-    said = [
+    parts = [
         f"{'not ' if rule.inverted else ''}from {source}",
         f"to {rule.to}" if rule.to else "",
         f"fwmark {rule.mark}" if rule.mark else "",
@@ -133,11 +143,11 @@ def rule_words(config: ClusterConfig, node: str, rule: Rule) -> str:
         f"oif {places.get(rule.oif, rule.oif)}" if rule.oif else "",
         f"lookup {rule.table}",
     ]
-    return "rule " + " ".join(filter(None, said))
+    return "rule " + " ".join(filter(None, parts))
 
 
-def _places(config: ClusterConfig, node: str) -> dict[str, str]:
-    """By a device's name on this node: what cluster.yaml calls the place."""
+def _cluster_names(config: ClusterConfig, node: str) -> dict[str, str]:
+    """Map the node's interface names to their segment, link or device names in cluster.yaml."""
     own = config.nodes[node]
     places = {port.device: name for name, port in own.segments.items()}
     places |= {link.device: name for name, link in own.links.items()}
@@ -145,10 +155,11 @@ def _places(config: ClusterConfig, node: str) -> dict[str, str]:
 
 
 def _config_hash(config: ClusterConfig) -> str:
-    """Leave out what is at its default, because a later release has more keys."""
-    said = config.model_dump(mode="json", exclude_defaults=True)
-    return _hash(json.dumps(said, sort_keys=True).encode())
+    """Hash the configuration without its defaults, because a later release has more keys."""
+    settings = config.model_dump(mode="json", exclude_defaults=True)
+    return _hash(json.dumps(settings, sort_keys=True).encode())
 
 
 def _hash(content: bytes) -> str:
+    """Return the first 16 hexadecimal digits of the SHA-256."""
     return hashlib.sha256(content).hexdigest()[:16]

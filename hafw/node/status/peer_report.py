@@ -102,24 +102,27 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
 
 
 def _group(group: GroupReport) -> GroupReport:
+    """Return a peer's group report with an invalid role or lag cleared."""
     role = group.role if group.role in _GROUP_ROLES else ""
     return replace(group, role=role, lag=_count(group.lag))
 
 
 def _count(number: int | None) -> int | None:
+    """Return the number, or None if it is negative."""
     return None if number is None or number < 0 else number
 
 
 def _routes(routes: RouteReport) -> RouteReport:
+    """Return a peer's route report without the texts that are not valid routes."""
     names = [name for name in routes.names if _ROUTE.fullmatch(name)]
     return replace(routes, count=max(routes.count, 0), names=names)
 
 
 def _problem(sender: str, problem: ProblemReport) -> ProblemReport:
-    """Take severity and remedy from the local catalogue: the operator types the remedy as root.
+    """Validate a peer's problem, taking severity and remedy from the local catalogue.
 
-    A problem without a known code keeps its severity. Where no safe remedy can be built, the
-    operator is sent to `hafwctl status` on the sender.
+    The operator types the remedy as root. A problem without a known code keeps its severity. Where
+    no safe remedy can be built, the operator is sent to `hafwctl status` on the sender.
     """
     condition = accept(Condition(problem.code, problem.fields), problem.problem, FROM_PEER)
     kind, ask_there = condition.kind, f"on {sender}: hafwctl status" if problem.do else ""
@@ -135,6 +138,7 @@ def _problem(sender: str, problem: ProblemReport) -> ProblemReport:
 
 
 def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:
+    """Return True if a reported WireGuard endpoint has a known device, a valid key and address."""
     parts = _ENDPOINT.fullmatch(peer.endpoint)
     if not (parts and peer.device in config.devices and _WIREGUARD_KEY.fullmatch(peer.key)):
         return False
@@ -145,6 +149,7 @@ def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:
 
 
 def _is_drill(drill: dict[str, str]) -> bool:
+    """Return True if a reported drill has all keys and a valid time."""
     if not drill.keys() >= _DRILL_KEYS:
         return False
     with suppress(ValueError):
@@ -154,6 +159,7 @@ def _is_drill(drill: dict[str, str]) -> bool:
 
 
 def _balance(config: ClusterConfig, group: BalanceReport) -> BalanceReport:
+    """Return a peer's balance report without unknown owners, and with its figures in range."""
     owners = {
         name: replace(owner, share=_fraction(owner.share), load=_fraction(owner.load))
         for name, owner in group.owners.items()
@@ -163,11 +169,15 @@ def _balance(config: ClusterConfig, group: BalanceReport) -> BalanceReport:
 
 
 def _fraction(number: float) -> float:
+    """Clamp a number to the range from 0 to 1."""
     return min(max(number, 0.0), 1.0)
 
 
 def _traffic(traffic: TrafficReport) -> TrafficReport | None:
-    """Round the time as the sender does, because rates are divided by differences of it."""
+    """Return a peer's traffic counters, or None if they are out of range.
+
+    The time is rounded as the sender does it, because rates are divided by differences of it.
+    """
     if not 0 <= traffic.at_s < _UPTIME_S_MAX or min(traffic.packets, traffic.bytes) < 0:
         return None
     return replace(traffic, at_s=round(traffic.at_s, 3), entries=_count(traffic.entries))

@@ -1,4 +1,4 @@
-"""What `hafwctl status` and `hafwctl cluster` show of Raft. Pure."""
+"""Turn the Raft state into rows for `hafwctl status` and `hafwctl cluster`. Pure."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class AssignmentRow(TypedDict):
 
 
 def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> RaftRow:
-    """The row of the table ``raft``."""
+    """Return a node's row of the table ``raft``."""
     state = decode_state(raft.state)
     return {
         "node": node,
@@ -78,14 +78,12 @@ def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> RaftRow:
 
 
 def assigned_node(raft: RaftStatus | None, group: str) -> str | None:
-    """Who should hold the group; None if raftd does not answer or knows nobody."""
+    """Return the node that should hold a group according to Raft, or None if unknown."""
     return None if raft is None else assigned(decode_state(raft.state), group)
 
 
 def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow]:
-    """`in_raft`, `in_lease`: heard by this node's raftd and leased; True for itself. `votes`: in
-    the voter set in force, as its leased says; `voting`: the change of that under way. None:
-    leased cannot be asked. A voter that is no member has a row, too."""
+    """Return a row for each Raft member, and for each voter that is not a member."""
     state = decode_state(raft.state)
     voters = None if leased is None else leased.voters
     known = {member.id for member in state.members}
@@ -103,7 +101,7 @@ def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow
             "why": member.why,
             "votes": None if voters is None else voters.id > 0 and member.id in voters.members,
             "voting": change_words(leased, member),
-            "raft": _place(raft, member.id),
+            "raft": _raft_role(raft, member.id),
             "in_raft": member.id in in_raft,
             "in_lease": None if in_lease is None else member.id in in_lease,
             "addresses": [f"{link} {at}" for link, at in sorted(member.addresses.items())],
@@ -116,8 +114,8 @@ def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow
 def _outsider_row(
     state: State, leased: LeasedStatus | None, node_id: int, in_raft: set[int]
 ) -> MemberRow:
-    """A voter in force that cluster.yaml, as agreed on, does not have."""
-    wish = next((m for m in outsiders(state) if m.id == node_id), None)
+    """Return the row of a voter that is missing from the agreed cluster.yaml."""
+    outsider = next((m for m in outsiders(state) if m.id == node_id), None)
     return {
         "member": f"node{node_id}",
         "id": node_id,
@@ -125,7 +123,7 @@ def _outsider_row(
         "state": "not in cluster.yaml",
         "why": "",
         "votes": True,
-        "voting": "" if wish is None else change_words(leased, wish),
+        "voting": "" if outsider is None else change_words(leased, outsider),
         "raft": "-",
         "in_raft": node_id in in_raft,
         "in_lease": False,
@@ -134,13 +132,13 @@ def _outsider_row(
 
 
 def member_state(raft: RaftStatus | None, node: str) -> str | None:
-    """Of a node, as agreed on; None if raftd does not answer or does not know it."""
+    """Return a node's membership state in Raft, or None if it is unknown."""
     member = None if raft is None else find_member(decode_state(raft.state), node)
     return None if member is None else member.state
 
 
 def target_problem(state: State, node: str, *, force: bool = False) -> str:
-    """Why nothing should be moved to the node, as agreed on, with the way out; empty: it may."""
+    """Return why no group may be moved to a node, with the remedy, or "" if one may."""
     member = find_member(state, node)
     if member is None:
         return ""
@@ -155,7 +153,7 @@ def target_problem(state: State, node: str, *, force: bool = False) -> str:
 
 
 def group_rows(state: State) -> list[AssignmentRow]:
-    """`order_from`: cluster.yaml, or an operator."""
+    """Return each group's order of candidates, failback settings and assigned node."""
     return [
         {
             "group": group.name,
@@ -169,17 +167,21 @@ def group_rows(state: State) -> list[AssignmentRow]:
     ]
 
 
-def _place(raft: RaftStatus, member: int) -> str:
+def _raft_role(raft: RaftStatus, member: int) -> str:
+    """Return a member's Raft role as far as this node knows it, or ``-``."""
     if member == raft.leader_id:
         return "leader"
     return raft.role if member == raft.node_id else "-"
 
 
 def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
-    """Oldest first. A node that was damped stands in ``from``, without an epoch."""
+    """Return the recorded moves and dampings, oldest first.
+
+    The row of a damping has the damped node in ``from``, and no epoch.
+    """
     moves: list[MoveRow] = [
         {
-            "when": _when(move.at_s),
+            "when": _iso_time(move.at_s),
             "group": move.group,
             "from": config.node_name(move.from_id),
             "to": config.node_name(move.to_id),
@@ -191,7 +193,7 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
     ]
     damped: list[MoveRow] = [
         {
-            "when": _when(at.at_s), "group": at.group, "from": config.node_name(at.node_id),
+            "when": _iso_time(at.at_s), "group": at.group, "from": config.node_name(at.node_id),
             "to": "-", "epoch": "-", "planned": False,
             "why": f"damped after {at.losses} losses: {at.why}",
         }
@@ -201,13 +203,15 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
 
 
 def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[MoveRow]:
-    """The newest move of each group, by its epoch: of two takes soon after each other the later
-    one may have been recorded first."""
+    """Return the newest move of each group.
+
+    Moves are ordered by epoch, because two quick takeovers may be recorded out of order.
+    """
     history = sorted(decode_state(raft.state).history, key=lambda move: move.epoch)
     moves = {move.group: move for move in history}
     return [
         {
-            "node": node, "group": group, "when": _when(move.at_s),
+            "node": node, "group": group, "when": _iso_time(move.at_s),
             "from": config.node_name(move.from_id), "to": config.node_name(move.to_id),
             "epoch": format_epoch(move.epoch), "planned": move.planned, "why": move.why,
         }
@@ -215,5 +219,6 @@ def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[M
     ]  # fmt: skip
 
 
-def _when(at_s: float) -> str:
+def _iso_time(at_s: float) -> str:
+    """Format a Unix time in ISO 8601, in UTC."""
     return datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds")

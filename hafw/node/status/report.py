@@ -1,9 +1,9 @@
-"""What a node says of itself to the other nodes, and what they make of it. Pure.
+"""The report that each node sends to the others about itself, and its encoding. Pure.
 
-Passed on by hafw-raftd (`cluster.raft.reports`), so that `hafwctl status` on any node shows all of
-them and what differs between them is seen. msgpack of `NodeReport`: a field that a reader does not
-know is skipped, one that is missing has its default, so releases understand each other. Nothing of
-the lease rests on it (ADR 0021).
+hafw-raftd relays reports (`cluster.raft.reports`), so that `hafwctl status` on any node shows all
+nodes and their differences. A report is a `NodeReport` in msgpack. Unknown fields are skipped and
+missing ones get their defaults, so different releases understand each other. The lease never
+depends on a report (ADR 0021).
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from hafw.conditions.model import accept, received, without_numbers
 from hafw.node.machine.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
-"""Of one report. What is too long loses the names of its routes first, then the owners of
-balanced groups, then problems: the digest and their count stay."""
+"""The largest size of an encoded report. `encode_report` says what is left out to fit."""
 
 
 class _Part(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Base: unknown fields are skipped."""
+    """The base of all parts of a report. Defaults are not sent, and unknown fields are skipped."""
 
 
 class GroupReport(_Part, frozen=True):
-    """`role`: ``ACTIVE``, ``BACKUP``, ``-`` (no candidate) or empty (its leased does not answer).
-    `synced` None: not known; `lag`: datagrams of the holder's stream that are not applied yet."""
+    """A node's role and replication state for one group.
+
+    `role` is ``ACTIVE``, ``BACKUP``, ``-`` (not a candidate), or empty if hafw-leased does not
+    answer. `synced` is None if unknown. `lag` counts the holder's datagrams that are not applied
+    yet.
+    """
 
     name: str
     role: str = ""
@@ -38,20 +41,18 @@ class GroupReport(_Part, frozen=True):
 
 
 class PolicyReport(_Part, frozen=True):
-    """`state` and `hash` as in `hafw.node.status.facts.PolicyFacts`; `source`: of the files'
-    bytes."""
+    """The state and hashes of a node's policy, as in `hafw.messages.PolicyFacts`."""
 
     state: str
     hash: str = ""
     source: str = ""
     generation: int = 0
     shares: bool = False
-    """Its release knows generations of the cluster."""
+    """True if the node's release supports cluster-wide policy generations."""
 
 
 class RouteReport(_Part, frozen=True):
-    """The routes that somebody set (`hafw.kernel.routes`), as text; `digest` over all of them,
-    `names` as many as there is room for."""
+    """A node's configured routes: their hash, their number and, if there is room, their text."""
 
     digest: str
     count: int = 0
@@ -59,7 +60,7 @@ class RouteReport(_Part, frozen=True):
 
 
 class ProblemReport(_Part, frozen=True):
-    """As in the table ``problems`` of `hafwctl status`."""
+    """One of a node's own problems, with the columns of `hafw.node.status.model.ProblemRow`."""
 
     scope: str
     problem: str
@@ -70,7 +71,11 @@ class ProblemReport(_Part, frozen=True):
 
 
 class OwnerReport(_Part, frozen=True, array_like=True):
-    """As `hafw.messages.OwnerStatus`. Sent without names, for there are many: add at the end."""
+    """The director's figures for one gateway of a balanced group.
+
+    The fields are those of `hafw.messages.OwnerStatus`. They are encoded by position to save
+    space, so add new ones at the end.
+    """
 
     share: float = 0.0
     flows: int = 0
@@ -81,7 +86,10 @@ class OwnerReport(_Part, frozen=True, array_like=True):
 
 
 class BalanceReport(_Part, frozen=True):
-    """As `hafw.messages.BalanceStatus`, by name. `carried` None: no syncd says."""
+    """A node's view of a balanced group: `hafw.messages.BalanceStatus` with node names.
+
+    `carried` is None if hafw-syncd does not report the group.
+    """
 
     carried: int | None = None
     owners: dict[str, OwnerReport] = {}
@@ -89,8 +97,10 @@ class BalanceReport(_Part, frozen=True):
 
 
 class TrafficReport(_Part, frozen=True):
-    """What a gateway has sent on its segments until `at_s` of its own clock, and how many entries
-    its conntrack table has."""
+    """A gateway's counters of sent packets and bytes, and its number of conntrack entries.
+
+    `at_s` is the time of the reading, by the gateway's own clock.
+    """
 
     at_s: float
     packets: int
@@ -99,11 +109,12 @@ class TrafficReport(_Part, frozen=True):
 
 
 class NodeReport(_Part, frozen=True):
-    """`unfit`: why it cannot forward; `defaults`: whether it has a default route, by family (4
-    and 6); `sizes`: sysctls that should be alike, by name; `macs`: addresses that should not be,
-    by segment and link; `problem_count`: all, also those that are left out; `endpoints`: where
-    peers of WireGuard tunnels are, as many as there is room for
-    (`hafw.node.machine.endpoints`)."""
+    """Everything that a node reports about itself to its peers.
+
+    `hafw.node.status.model.ReportRow` defines most fields. `defaults` tells, by family (4 and 6),
+    whether there is a default route. `problem_count` includes the problems that were left out.
+    `endpoints` has the addresses of WireGuard peers (`hafw.node.machine.endpoints`).
+    """
 
     node: str
     role: str = ""
@@ -122,9 +133,9 @@ class NodeReport(_Part, frozen=True):
     problem_count: int = 0
     endpoints: list[PeerEndpoint] = []
     drills: list[dict[str, str]] = []
-    """Its last one and its next (`hafw.report.diary.Diary.told`)."""
+    """The node's last and next scheduled drill."""
     balance: dict[str, BalanceReport] = {}
-    """Every group that is balanced by the cluster.yaml that it runs with."""
+    """The groups that the node's cluster.yaml balances."""
     traffic: TrafficReport | None = None
     mtus: dict[str, int] = {}
     """The MTU of its interface on each segment."""
@@ -139,7 +150,11 @@ _decoder = msgspec.msgpack.Decoder(NodeReport)
 
 
 def encode_report(report: NodeReport) -> bytes:
-    """At most `REPORT_BYTES`."""
+    """Encode a report in at most `REPORT_BYTES`.
+
+    A report that is too long loses the text of its routes first, then the owners of balanced
+    groups, then problems. Hashes and counts stay.
+    """
     packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES and report.routes is not None:
         routes = msgspec.structs.replace(report.routes, names=[])
@@ -153,13 +168,13 @@ def encode_report(report: NodeReport) -> bytes:
     while len(packed) > REPORT_BYTES and report.problems:
         report = msgspec.structs.replace(report, problems=report.problems[:-1])
         packed = _encoder.encode(report)
-    if len(packed) > REPORT_BYTES:  # By texts that no part of hafw writes.
+    if len(packed) > REPORT_BYTES:  # Only with texts longer than any that hafw writes.
         packed = _encoder.encode(NodeReport(report.node, report.role, report.release))
     return packed
 
 
 def decode_report(packed: bytes) -> NodeReport | None:
-    """Check only the types; return None if they are wrong.
+    """Decode a report, checking only its types. Return None if they are wrong.
 
     A peer's report must go through `hafw.node.status.peer_report.accept_report`.
     """
@@ -170,8 +185,10 @@ def decode_report(packed: bytes) -> NodeReport | None:
 
 
 def change_number(report: NodeReport) -> int:
-    """Another one when the others should know at once. Lags and counts come with the next report
-    anyway, and a text that counts seconds is the same text."""
+    """Return a checksum that changes only when the peers should get the report at once.
+
+    Lags, counts and the numbers in texts are ignored; they go out with the next periodic report.
+    """
     steady = msgspec.structs.replace(
         report,
         traffic=None,
@@ -179,7 +196,7 @@ def change_number(report: NodeReport) -> int:
         unfit=[],
         unfit_conditions=[],
         problems=[],
-        balance={name: _some_or_none(group) for name, group in report.balance.items()},
+        balance={name: _zero_or_nonzero(group) for name, group in report.balance.items()},
     )
     unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]
     problems = [
@@ -189,8 +206,8 @@ def change_number(report: NodeReport) -> int:
     return zlib.crc32(_encoder.encode((steady, unfit, problems)))
 
 
-def _some_or_none(group: BalanceReport) -> BalanceReport:
-    """A drain waits for none."""
+def _zero_or_nonzero(group: BalanceReport) -> BalanceReport:
+    """Reduce a balanced group's figures to zero or nonzero, which is what a drain waits for."""
     owners = {
         name: OwnerReport(
             at.share > 0, at.flows > 0, links=at.links, why_not=without_numbers(at.why_not)

@@ -1,4 +1,4 @@
-"""A node's report from the tables of its status, and the table ``reports``. Pure."""
+"""Build a node's report from its status tables, and turn reports into rows. Pure."""
 
 from __future__ import annotations
 
@@ -68,13 +68,14 @@ def _shortened(condition: Condition) -> Condition:
 
 
 def _short(text: str) -> str:
-    """Whole words, and a sign that there were more."""
+    """Cut a text to `TEXT_CHARS` between words, and mark the cut with ``...``."""
     if len(text) <= TEXT_CHARS:
         return text
     return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."
 
 
 def _group(tables: Tables, row: GroupRow) -> GroupReport:
+    """Return the node's role, sync state and lag for one group, for its report."""
     synced = next((r for r in tables["sync"] if r["group"] == row["group"]), None)
     stream = next((r for r in tables["streams"] if r["peer"] == row["holder"]), None)
     return GroupReport(
@@ -87,6 +88,7 @@ def _group(tables: Tables, row: GroupRow) -> GroupReport:
 
 
 def _policy(facts: NodeFacts) -> PolicyReport | None:
+    """Return the policy part of the node's report, or None if it has no policy."""
     policy = facts.policy
     if policy is None:
         return None
@@ -96,6 +98,7 @@ def _policy(facts: NodeFacts) -> PolicyReport | None:
 
 
 def _routes(host: HostFacts) -> RouteReport | None:
+    """Return the routes part of the node's report, or None if the routes are unknown."""
     if host.routes is None:
         return None
     digest = hashlib.sha256("\n".join(host.routes).encode()).hexdigest()[:16]
@@ -103,7 +106,7 @@ def _routes(host: HostFacts) -> RouteReport | None:
 
 
 def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
-    """`node` says so; of itself with age 0."""
+    """Return a report as a row of the table ``reports``. `node` is the node that was asked."""
     policy, routes, traffic = report.policy, report.routes, report.traffic
     lags = [group.lag for group in report.groups if group.lag is not None]
     return {
@@ -151,6 +154,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
 
 
 def _all_known(claims: list[bool | None]) -> bool | None:
+    """Return False if any value is False, None if any is None or there are none, else True."""
     if False in claims:
         return False
     return None if None in claims or not claims else True

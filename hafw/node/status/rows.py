@@ -1,7 +1,7 @@
-"""What `hafwctl status` says of a node: tables of rows from the facts gathered on it. Pure.
+"""Build a node's status tables and its report from the facts gathered on it. Pure.
 
-Nothing is carried over from an earlier look: what a daemon that is down would have said is None,
-and the kernel's deadlines stand beside what leased says, never instead of it.
+Nothing is carried over from an earlier call: the values of a daemon that is down are None. The
+kernel's deadlines are shown beside those of hafw-leased, never instead of them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ WHY_CHARS = 120
 
 
 def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
-    """All tables of one node."""
+    """Build all status tables of one node from its facts."""
     tables = _node_tables(config, facts)
     own, _ = _add_own_report(config, facts, tables)
     heard = sorted(facts.heard, key=lambda at: at.report.node)
@@ -85,7 +85,7 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
 
 
 def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:
-    """What the node says of itself to the others."""
+    """Build the report that the node sends to its peers."""
     return assess_node(config, facts)[0]
 
 
@@ -97,7 +97,11 @@ def assess_node(config: ClusterConfig, facts: NodeFacts) -> tuple[NodeReport, li
 def _add_own_report(
     config: ClusterConfig, facts: NodeFacts, tables: Tables
 ) -> tuple[NodeReport, list[ProblemRow]]:
-    """Made twice, for why it cannot forward is in it, and counts among the problems in it."""
+    """Add the node's own row to the table ``reports``, and return its report and problems.
+
+    The report is built twice: finding the problems needs its reasons for being unfit, and the
+    final report contains the problems.
+    """
     bare = own_report(config, facts, tables, [])
     tables["reports"] = [report_row(facts.node, bare, 0.0)]
     problems = find_problems(tables, alone=True)
@@ -106,6 +110,7 @@ def _add_own_report(
 
 
 def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
+    """Build the status tables that need no reports."""
     tables = empty_tables()
     node = config.nodes[facts.node]
     tables["groups"] = [_group_row(config, facts, name) for name in config.groups]
@@ -169,6 +174,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> Tables:
 
 
 def _group_row(config: ClusterConfig, facts: NodeFacts, name: str) -> GroupRow:
+    """Return a group's row of the table ``groups``, from hafw-leased and the gate."""
     group = config.groups[name]
     lease: GroupLeaseStatus | None = None
     if facts.leased is not None:
@@ -180,7 +186,7 @@ def _group_row(config: ClusterConfig, facts: NodeFacts, name: str) -> GroupRow:
     if lease is not None:
         role = "ACTIVE" if lease.active else "BACKUP"
     if facts.node not in group.order:
-        role = "-"  # The witness, or a gateway that is no candidate.
+        role = "-"  # The witness, or a gateway that is not a candidate.
     return {
         "node": facts.node,
         "group": name,
@@ -204,6 +210,7 @@ def _group_row(config: ClusterConfig, facts: NodeFacts, name: str) -> GroupRow:
 
 
 def _gate_state(announce_left_ms: float | None, accept_left_ms: float | None) -> GateState | None:
+    """Return the gate's state from the time left on its two deadlines, or None if unknown."""
     if announce_left_ms is None or accept_left_ms is None:
         return None
     if announce_left_ms > 0:
@@ -221,6 +228,7 @@ def add_leased(
     leased: LeasedStatus,
     raft: RaftStatus | None,
 ) -> None:
+    """Add the rows that come from the status of hafw-leased to the tables."""
     voters = leased.voters
     tables["lease"].append(
         {
@@ -317,6 +325,7 @@ def voter_conditions(config: ClusterConfig, leased: LeasedStatus) -> list[Condit
 
 
 def add_syncd(tables: Tables, config: ClusterConfig, node: str, syncd: SyncdStatus) -> None:
+    """Add the rows that come from the status of hafw-syncd to the tables."""
     names = {group.index: name for name, group in config.groups.items()}
     tables["sync"] = [
         _sync_row(node, names.get(group.group, str(group.group)), group, syncd.codec)
@@ -402,11 +411,12 @@ def add_common(
 
 
 def left_ms(deadline_ns: int, now_ns: int) -> float:
-    """Milliseconds until the deadline; 0 if it is past or was never set."""
+    """Return the milliseconds until a deadline, or 0 if it has passed or was never set."""
     return round(max(0, deadline_ns - now_ns) / 1e6, 1)
 
 
 def rounded(value: float | None) -> float | None:
+    """Round a value to three decimals, passing None through."""
     return None if value is None else round(value, 3)
 
 
@@ -414,7 +424,7 @@ def rounded(value: float | None) -> float | None:
 
 
 def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, BalanceReport]:
-    """By group."""
+    """Return the node's view of each balanced group, for its report."""
     statuses = {at.group: at for at in facts.syncd.balance} if facts.syncd else {}
     reports = {}
     for name, group in config.groups.items():
@@ -435,7 +445,10 @@ def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, Balanc
 def balance_rows(
     config: ClusterConfig, facts: NodeFacts, own: NodeReport, tables: Tables
 ) -> list[BalanceRow]:
-    """One for each candidate of each balanced group."""
+    """Return a row of the table ``balance`` for each candidate of each balanced group.
+
+    Only a group's director knows shares and flows, so the other nodes repeat its report.
+    """
     gone = {row["peer"] for row in tables["peers"] if not row["alive"]}
     current = {
         at.report.node: at
@@ -456,6 +469,7 @@ def balance_rows(
 def _balance_row(
     group: GroupRow, owner: str, weight: int, state: State, current: dict[str, HeardFacts]
 ) -> BalanceRow:
+    """Return the row of one candidate of a balanced group, from the `current` reports by node."""
     name, director = group["group"], None if group["holder"] == "-" else group["holder"]
     reports = {node: at.report.balance.get(name) for node, at in current.items()}
     directed, own = reports.get(director or ""), reports.get(owner)

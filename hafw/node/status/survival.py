@@ -1,10 +1,9 @@
-"""Would the cluster survive losing one node, one link or one segment now? Pure.
+"""Predict whether the cluster would survive losing one node, link or segment now. Pure.
 
-Asked of what one node's leased says, so it is that node's view: whom it hears, who of them votes,
-who could carry each group without losing flows. What keeps a node from forwarding it says itself,
-in its report, and how it differs from the holder is found by these. A loss is survived if somebody
-still forwards the group afterwards and no published flow is lost. More than one loss at a time is
-not asked.
+The prediction uses one node's view: which peers its hafw-leased reaches, which of them vote, and
+which could carry each group without losing flows. The peers' reports add why they are unfit and
+how they differ from the holder. A loss is survived if some node forwards the group afterwards and
+no published flow is lost. Simultaneous losses are not considered.
 """
 
 from __future__ import annotations
@@ -46,9 +45,14 @@ def survival_rows(
     unfit: Mapping[str, Sequence[Condition | str]] | None = None,
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
 ) -> list[SurvivalRow]:
-    """Rows ``node, group, kind, losing, survives, why``. `unfit`: why other nodes cannot forward,
-    as they report; `differ`: how a successor differs from the holder."""
-    view = _View(config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ)
+    """Return a row of the table ``survival`` for each group and each possible single loss.
+
+    `unfit` has the reasons why other nodes cannot forward. `differ` returns how a successor
+    differs from the holder.
+    """
+    view = _ClusterView(
+        config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ
+    )
     rows: list[SurvivalRow] = []
     for status in leased.groups:
         names = [name for name, group in config.groups.items() if group.index == status.group]
@@ -64,8 +68,8 @@ def survival_rows(
     return rows
 
 
-class _View:
-    """What one node knows."""
+class _ClusterView:
+    """One node's view of the cluster, from which the effect of each loss is predicted."""
 
     def __init__(
         self,
@@ -92,6 +96,7 @@ class _View:
     def losses(
         self, group: GroupConfig, status: GroupLeaseStatus
     ) -> Iterable[tuple[str, str, Verdict]]:
+        """Yield the kind, name and verdict of each node, link and segment that could be lost."""
         own = self._config.nodes[self._node]
         holder = self._config.node_name(status.holder_id) if status.holder_id else ""
         for name in self._config.nodes:
@@ -106,7 +111,8 @@ class _View:
     def _without_nodes(
         self, lost: set[str], group: GroupConfig, index: int, holder: str
     ) -> Verdict:
-        left = [name for name in self._members if name not in lost and self._voting(name)]
+        """Return whether the group would survive the loss of these nodes."""
+        left = [name for name in self._members if name not in lost and self._can_vote(name)]
         if len(left) < self._majority:
             there = ", ".join(left) or "nobody"
             return Verdict(False, f"no quorum: {there} of {len(self._members)} voters would vote")
@@ -117,7 +123,7 @@ class _View:
     def _successor(
         self, group: GroupConfig, index: int, holder: str, stays: Callable[[str], bool]
     ) -> Verdict:
-        """Who would take the group over."""
+        """Return whether a candidate for which `stays` is true could take the group over."""
         candidates = [name for name in group.order if stays(name)]
         for name in candidates:
             if self._synced(name, index) and name not in self._unfit:
@@ -128,13 +134,15 @@ class _View:
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return Verdict(True, f"{name} takes over{but}", differs=bool(what))
         for name in candidates:
-            if self._there(name) and name in self._unfit:
+            if self._is_available(name) and name in self._unfit:
                 return Verdict(
                     False, f"no fit successor: {name} cannot forward ({self._unfit[name]})"
                 )
         for name in candidates:
-            if self._there(name):
-                return Verdict(False, f"no synced successor: {name} is {self._why(name, index)}")
+            if self._is_available(name):
+                return Verdict(
+                    False, f"no synced successor: {name} is {self._why_not_synced(name, index)}"
+                )
         if not candidates:
             return Verdict(False, "no successor: the group has no other candidate")
         return Verdict(
@@ -145,7 +153,9 @@ class _View:
     # ---- links and segments -------------------------------------------------------------------
 
     def _without_path(self, path: str, group: GroupConfig, index: int, holder: str) -> Verdict:
-        """Whom would this node no more hear?"""
+        """Return whether the group would survive the loss of one of this node's heartbeat
+        paths.
+        """
         cut = {
             name
             for name, peer in self._peers.items()
@@ -172,7 +182,7 @@ class _View:
     def _without_segment(
         self, segment: str, group: GroupConfig, index: int, holder: str
     ) -> Verdict:
-        """The carrier of this node's device there."""
+        """Return whether the group would survive this node losing carrier on a segment."""
         heard = self._without_path(segment, group, index, holder)
         if not heard.survives or segment not in group.segments or holder != self._node:
             return heard
@@ -182,26 +192,31 @@ class _View:
     # ---- facts --------------------------------------------------------------------------------
 
     def _peer(self, name: str) -> PeerStatus | None:
+        """Return a peer's status if it is reachable and has proven its session, else None."""
         peer = self._peers.get(name)
         return peer if peer is not None and peer.alive and peer.proven else None
 
-    def _voting(self, name: str) -> bool:
+    def _can_vote(self, name: str) -> bool:
+        """Return True if a node is reachable and may vote."""
         if name == self._node:
             return self._votes
         peer = self._peer(name)
         return peer is not None and peer.votes
 
-    def _there(self, name: str) -> bool:
+    def _is_available(self, name: str) -> bool:
+        """Return True for this node, and for a reachable peer that could carry groups."""
         peer = self._peer(name)
         return name == self._node or (peer is not None and peer.able)
 
     def _synced(self, name: str, index: int) -> bool:
+        """Return True if a node is reachable and synced for the group with this index."""
         if name == self._node:
             return self._own[index].synced
         peer = self._peer(name)
         return peer is not None and peer.able and peer.synced.get(index, False)
 
-    def _why(self, name: str, index: int) -> str:
+    def _why_not_synced(self, name: str, index: int) -> str:
+        """Return the phrase that says why a node is not synced for a group."""
         peer = self._peer(name)
         reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
         return f"not synced ({reason or 'it gives no reason'})"

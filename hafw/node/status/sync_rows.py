@@ -1,4 +1,4 @@
-"""What `hafwctl sync` shows: rows from answers of syncd and from the status document. Pure."""
+"""Build the rows of `hafwctl sync` from hafw-syncd's answers and the status document. Pure."""
 
 from __future__ import annotations
 
@@ -63,11 +63,12 @@ VERIFY_KEYS = tuple(VerifyRow.__annotations__)
 
 
 def _names(config: ClusterConfig) -> dict[int, str]:
+    """Map group indexes to group names."""
     return {group.index: name for name, group in config.groups.items()}
 
 
 def verdicts(config: ClusterConfig, reply: VerifyReply) -> dict[str, Any]:
-    """For hafwd's API."""
+    """Encode hafw-syncd's answer to a verify request for hafwd's API, with group names."""
     names = _names(config)
     return {
         "groups": [
@@ -78,7 +79,7 @@ def verdicts(config: ClusterConfig, reply: VerifyReply) -> dict[str, Any]:
 
 
 def resynced(config: ClusterConfig, reply: ResyncReply) -> dict[str, Any]:
-    """For hafwd's API."""
+    """Encode hafw-syncd's answer to a resync request for hafwd's API, with group names."""
     names = _names(config)
     return {
         "groups": [names.get(group, str(group)) for group in reply.groups],

@@ -1,8 +1,8 @@
-"""Who is to get how many flows of a balanced group: what hafwd tells its hafw-syncd each second.
+"""Compute the weights of balanced groups, which hafwd sends to hafw-syncd every second.
 
-The weights are cluster.yaml's, or those that Raft agreed on. Left out is who is not online, and a
-peer that might not forward as this node does. Without a Raft leader what was agreed on last holds,
-also for the next hafwd: it is kept in a file.
+The weights come from cluster.yaml unless Raft has others. Nodes that are not online are excluded,
+and so are peers that might forward differently from this node. Without a Raft leader the last
+agreed state applies. It is kept in a file for the next hafwd.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ from hafw.node.status.report import NodeReport
 from hafw.node.status.report_rows import report_row
 
 DIFFERS_S = 15.0
-"""A peer keeps its flows for so long after its last report that was alike: people change one node
-after the other. Not if it lacks a route: flows would end there."""
+"""How long a peer that differs keeps its flows, because operators change one node after the other.
+A peer that lacks a route is excluded at once: its flows would be dropped.
+"""
 _FORWARDING = ("cluster.yaml", "policy", "routes", "MTU")
 _NOT_ONLINE = {"draining": "drained", "maintenance": "in maintenance", "left": "has left"}
 
 
 def weights_in_force(config: ClusterConfig, state: State, group: str) -> dict[str, int]:
-    """Of every candidate, by name."""
+    """Return each candidate's weight in a group: from Raft if set, else from cluster.yaml."""
     agreed, written = find_group(state, group), config.groups[group]
     over = (agreed.weights if agreed else None) or {}
     return {name: over.get(name, written.weight(name)) for name in written.order}
 
 
 def not_online(state: State, node: str) -> str:
-    """How, in words; empty if it is, or if nothing was ever agreed on."""
+    """Return why a node is not online, or "" if it is online or Raft has no members yet."""
     member = find_member(state, node)
     if member is None:
         return "is no member" if state.members else ""
@@ -46,7 +47,10 @@ def not_online(state: State, node: str) -> str:
 
 
 class WeightKeeper:
-    """Of one node. `unlike`: the peers that are left out because they differ, and in what."""
+    """The tracker of which gateways get flows of balanced groups, and with which weights.
+
+    `unlike` maps each peer that is excluded because its settings differ to the reason.
+    """
 
     def __init__(self, config: ClusterConfig, file: Path) -> None:
         self._config, self._file = config, file
@@ -59,27 +63,30 @@ class WeightKeeper:
         self._alike_at: dict[str, float] = {}
 
     def learn(self, raft: RaftStatus) -> None:
-        """May wait for the disk."""
+        """Adopt the members and groups of the Raft state and store them. May block on the disk."""
         state = decode_state(raft.state)
-        # A raftd that has just started goes through all that was ever agreed on.
+        # A hafw-raftd that has just started replays its whole log, so its state may be old.
         is_current = not raft.read_only and raft.applied >= raft.commit
         if state.members and (is_current or not self.state.members):
             self.state = State(members=state.members, groups=state.groups)
         if self.state != self._written:
-            with suppress(HafwError):  # `RaftRelay` has the alarm for this folder.
+            with suppress(HafwError):  # `RaftRelay` raises the alarm for this directory.
                 write_atomically(self._file, encode(self.state), mode=0o600)
                 self._written = self.state
 
     def compare(self, own: NodeReport, heard: list[HeardFacts], *, now: float) -> None:
-        """A peer of which there is no report stays what it was."""
+        """Update `unlike` by comparing each peer's report with this node's.
+
+        A peer without a report keeps its state.
+        """
         own_row = report_row(own.node, own, 0.0)
-        for said in heard:
-            peer = said.report.node
-            rows = [own_row, report_row(own.node, said.report, said.age_ms)]
+        for received in heard:
+            peer = received.report.node
+            rows = [own_row, report_row(own.node, received.report, received.age_ms)]
             found = [at for at in differences_of(rows, peer, own.node) if at.what in _FORWARDING]
             lasts = now - self._alike_at.get(peer, -math.inf) >= DIFFERS_S
             if not found:
-                self._alike_at[peer] = now - said.age_ms / 1e3
+                self._alike_at[peer] = now - received.age_ms / 1e3
                 self.unlike.pop(peer, None)
             elif lasts or any(at.loses for at in found):
                 self.unlike[peer] = f"differs in {', '.join(at.what for at in found)}"
@@ -87,7 +94,10 @@ class WeightKeeper:
     def messages(
         self, least_packets: int | None, flows_stay: Mapping[str, str] | None = None
     ) -> list[Weights]:
-        """`flows_stay`: the groups whose flows the policy keeps on the director, and why."""
+        """Return the `Weights` message for hafw-syncd for each balanced group.
+
+        `flows_stay` maps the groups whose flows the policy keeps on the director to the reason.
+        """
         return [
             Weights(
                 self._config.groups[group].index,
@@ -103,6 +113,7 @@ class WeightKeeper:
         ]
 
     def _why_not(self, group: str, policy_reason: str) -> dict[int, str]:
+        """Return why candidates of a group get no flows, by node id."""
         return {
             self._config.nodes[name].id: why
             for name in self._config.groups[group].order

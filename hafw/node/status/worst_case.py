@@ -1,8 +1,8 @@
-"""How long nobody forwards after a fault, at worst, by the rules of the lease. Pure.
+"""Compute the worst-case outage after each kind of fault from the rules of the lease. Pure.
 
-Each outage is a sum of terms, and each term names the rule that it comes from, so that a person
-can check it and sees what would shorten it. Round trips are from loop to loop: the lateness of the
-voter's loop is in them. What is not in the sums: more than one fault at a time, and the switch.
+Each outage is a sum of terms. Each term names the rule that it comes from, so that an operator can
+check it and see what would shorten it. Round trips are measured from loop to loop and include the
+delay of the voter's loop. Simultaneous faults and the switch's delay are not covered.
 """
 
 from __future__ import annotations
@@ -22,25 +22,33 @@ PROFILES = {
     "experimental": LeaseConfig(heartbeat_ms=5, lease_ms=20),
 }
 ASSUMED_MS = 1.0
-"""A round trip where none was measured."""
+"""The round trip that is assumed if none was measured."""
 
 
 class Measured(msgspec.Struct, frozen=True):
-    """`round_trip_ms` to the voters needed (p99 of the last minute, or assumed); `loop_ms`: how
-    late the worst of the lease loops wakes (p99; 0 if not measured)."""
+    """The measured delays that outages are computed from.
+
+    `round_trip_ms` is the p99 round trip to the voters needed, or an assumed value. `loop_ms` is
+    the p99 delay of the slowest lease loop, or 0 if it was not measured.
+    """
 
     round_trip_ms: float
     loop_ms: float = 0.0
 
 
 class Term(msgspec.Struct, frozen=True):
+    """One term in the sum of an outage: its duration and its reason."""
+
     ms: float
     why: str
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """`least_ms`: the same fault at its luckiest moment. `note` says what else to know. `until`:
-    what must happen before anybody forwards, if no timer brings that about; empty: none needed."""
+    """A kind of fault, and the terms that add up to its worst-case outage.
+
+    `least_ms` is the best case. `until` says what must happen before any node forwards again, and
+    is empty if the timers alone end the outage.
+    """
 
     fault: str
     terms: tuple[Term, ...]
@@ -50,11 +58,15 @@ class Fault(msgspec.Struct, frozen=True):
 
     @property
     def worst_ms(self) -> float:
+        """The worst-case outage."""
         return sum(term.ms for term in self.terms)
 
 
 class Votes(msgspec.Struct, frozen=True):
-    """The voters by name, and which of them vote now. `source`: the set in force, or a file."""
+    """The names of the voters, and which of them can vote now.
+
+    `source` says whether they come from the voter set in force or from cluster.yaml.
+    """
 
     members: tuple[str, ...]
     voting: frozenset[str]
@@ -62,16 +74,17 @@ class Votes(msgspec.Struct, frozen=True):
 
     @property
     def majority(self) -> int:
+        """The number of votes that a lease needs."""
         return len(self.members) // 2 + 1
 
     @property
     def spare(self) -> int:
-        """How many of those that vote may be lost."""
+        """The number of working voters that can be lost without losing the majority."""
         return len(self.voting) - self.majority
 
 
 class Relation(msgspec.Struct, frozen=True):
-    """`left_ms` has to be at most `right_ms`."""
+    """An inequality that the timers must satisfy: `left_ms` is at most `right_ms`."""
 
     relation: str
     left_ms: float
@@ -79,10 +92,12 @@ class Relation(msgspec.Struct, frozen=True):
 
     @property
     def holds(self) -> bool:
+        """True if the inequality is satisfied."""
         return self.left_ms <= self.right_ms
 
 
 def profile_of(lease: LeaseConfig) -> str:
+    """Return the name of the profile that has these lease timers, or ``own``."""
     for name, profile in PROFILES.items():
         if (profile.heartbeat_ms, profile.lease_ms) == (lease.heartbeat_ms, lease.lease_ms):
             return name
@@ -94,8 +109,11 @@ def votes_of(
     lease: Iterable[LeaseRow] = (),
     peers: Iterable[PeerRow] = (),
 ) -> Votes:
-    """From the rows of status' tables `lease` and `peers`: the newest set in force, as the node
-    tells that acts in it. Without any, what cluster.yaml would begin with, everybody voting."""
+    """Determine the voters, and which of them vote, from the status tables.
+
+    The node with the newest voter set is believed. Without any rows, the initial voters of
+    cluster.yaml are returned, all voting.
+    """
     known = [row for row in lease if row.get("voters") is not None]
     if not known:
         founders = tuple(map(config.node_name, config.voters.members))
@@ -114,8 +132,10 @@ def votes_of(
 def round_trip_needed(
     config: ClusterConfig, votes: Votes, measured: Mapping[str, Mapping[str, float]]
 ) -> float | None:
-    """The round trip to the voters that a gateway needs when any one other is lost: the worst case
-    over gateways and losses. `measured` is p99 by node and peer; None if it says too little."""
+    """Return the worst round trip that a gateway needs for a majority after losing one voter.
+
+    `measured` has the p99 by node and peer. Return None if there are too few measurements.
+    """
     needed = votes.majority - 1
     worst: float | None = None
     for node, heard in measured.items():
@@ -132,11 +152,12 @@ def round_trip_needed(
 
 
 def needed_ms(lease: LeaseConfig, measured: Measured) -> float:
-    """The shortest lease that a holder renews in time if one round trip is lost."""
+    """Return the shortest lease that a holder can renew in time if one round trip is lost."""
     return lease.heartbeat_ms + 2 * measured.round_trip_ms + measured.loop_ms
 
 
 def relations(config: ClusterConfig, measured: Measured) -> list[Relation]:
+    """Return the inequalities that the lease timers must satisfy, with their values."""
     lease = config.lease
     beats = 4 if config.quorum == "two-node" else 3
     return [
@@ -159,6 +180,7 @@ def relations(config: ClusterConfig, measured: Measured) -> list[Relation]:
 
 
 def _claim(measured: Measured) -> tuple[Term, ...]:
+    """Return the terms of the time that a node needs to acquire a free lease."""
     return (
         Term(2 * measured.round_trip_ms, "2 round trips: prepare, propose"),
         Term(measured.loop_ms, "the claimant's loop wakes late"),
@@ -166,6 +188,7 @@ def _claim(measured: Measured) -> tuple[Term, ...]:
 
 
 def _hand_over(config: ClusterConfig, measured: Measured) -> tuple[Term, ...]:
+    """Return the terms of the time that a planned hand-over takes."""
     return (
         Term(
             float(POSITION_BEATS * config.lease.heartbeat_ms),
@@ -178,8 +201,10 @@ def _hand_over(config: ClusterConfig, measured: Measured) -> tuple[Term, ...]:
 
 
 def _accept_left_ms(config: ClusterConfig, measured: Measured) -> float:
-    """For how long at least the holder takes in packets after it has begun to hand over: the rest
-    of its lease, which it renews no more."""
+    """Return the least time for which a holder accepts packets after starting a hand-over.
+
+    That is the rest of its lease, which it stops renewing.
+    """
     lease = config.lease
     return lease.lease_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
 
@@ -192,7 +217,7 @@ _PATH_LOST = Fault(
 )
 
 
-_APART = (
+_PARTITION = (
     Fault(
         "all links and segments between two nodes without a witness cut",
         (),
@@ -203,6 +228,7 @@ _APART = (
 
 
 def _during_a_load(late: Term, claim: tuple[Term, ...], fastest_ms: float, until: str) -> Fault:
+    """Return the outage if the ACTIVE node fails while it has the long lease of a policy load."""
     longest = LEASE_MS_MAX * (1 + DRIFT)
     return Fault(
         "power cut or freeze while the ACTIVE node loads a policy, or within a second after",
@@ -213,7 +239,10 @@ def _during_a_load(late: Term, claim: tuple[Term, ...], fastest_ms: float, until
     )
 
 
-def _deaf(lease: LeaseConfig, claim: tuple[Term, ...], trip_ms: float, until: str) -> Fault:
+def _receives_nothing(
+    lease: LeaseConfig, claim: tuple[Term, ...], trip_ms: float, until: str
+) -> Fault:
+    """Return the outage if the ACTIVE node can send heartbeats but receives none."""
     own_ms = lease.lease_ms * (1 - DRIFT)
     return Fault(
         "the ACTIVE node hears nobody, and is heard",
@@ -230,6 +259,7 @@ def _deaf(lease: LeaseConfig, claim: tuple[Term, ...], trip_ms: float, until: st
 
 
 def _cold_start(config: ClusterConfig, claim: tuple[Term, ...], fastest_ms: float) -> Fault:
+    """Return the time from a start of the whole cluster until a node is ACTIVE."""
     lease = config.lease
     better = max(len(group.order) for group in config.groups.values()) - 1
     return Fault(
@@ -251,7 +281,8 @@ def _cold_start(config: ClusterConfig, claim: tuple[Term, ...], fastest_ms: floa
     )
 
 
-def _until(config: ClusterConfig, votes: Votes) -> str:
+def _needed_to_recover(config: ClusterConfig, votes: Votes) -> str:
+    """Return what must happen to end an outage if no voter can be spared, or else ""."""
     if votes.spare > 0 or config.quorum == "two-node":
         return ""
     return (
@@ -261,13 +292,14 @@ def _until(config: ClusterConfig, votes: Votes) -> str:
 
 
 def _other_voter_lost(until: str) -> Fault:
+    """Return the outage if a BACKUP or the witness fails."""
     note = "the ACTIVE node cannot renew its lease" if until else "nothing moves"
     return Fault("a BACKUP or the witness lost", (), 0.0, note, until)
 
 
 def worst_cases(config: ClusterConfig, measured: Measured, votes: Votes) -> list[Fault]:
-    """One for each kind of fault, the common ones first."""
-    until = _until(config, votes)
+    """Return the worst-case outage for each kind of fault, the common faults first."""
+    until = _needed_to_recover(config, votes)
     lease, trip = config.lease, measured.round_trip_ms
     voters_hold = Term(
         lease.lease_ms * (1 + DRIFT), f"lease of {lease.lease_ms} ms + 1 % drift, as voters count"
@@ -296,7 +328,7 @@ def worst_cases(config: ClusterConfig, measured: Measured, votes: Votes) -> list
             "the node forwards until its gate shuts",
             until,
         ),
-        *(() if config.quorum == "two-node" else (_deaf(lease, claim, trip, until),)),
+        *(() if config.quorum == "two-node" else (_receives_nothing(lease, claim, trip, until),)),
         Fault(
             "a segment of the ACTIVE node loses its carrier",
             (Term(measured.loop_ms, "the ACTIVE node's loop wakes late"), *hand_over),
@@ -320,13 +352,13 @@ def worst_cases(config: ClusterConfig, measured: Measured, votes: Votes) -> list
         *(() if config.quorum == "two-node" else (_during_a_load(late, claim, fastest, until),)),
         _PATH_LOST,
         _other_voter_lost(until),
-        *(_APART if config.quorum == "two-node" else ()),
+        *(_PARTITION if config.quorum == "two-node" else ()),
         _cold_start(config, claim, fastest),
     ]
 
 
 def worst_round_trips(rows: Iterable[PeerRow]) -> dict[str, dict[str, float]]:
-    """p99 by node and peer, from the rows of status' table `peers`."""
+    """Return the p99 round trip by node and reachable peer, from the table ``peers``."""
     measured: dict[str, dict[str, float]] = {}
     for row in rows:
         p99_ms = row.get("rtt_p99_ms")

@@ -46,8 +46,8 @@ def metric_lines(facts):
 
 def outputs(nodes):
     status, watcher = document(nodes), Watcher()
-    watcher.look(document(healthy()), None)
-    events = watcher.look(status, None) + watcher.look(document(healthy()), None)
+    watcher.update(document(healthy()), None)
+    events = watcher.update(status, None) + watcher.update(document(healthy()), None)
     findings = told({**status, "problems": causes(status["problems"])}, ())
     sections = {
         "status of all nodes": glance(status, width=120, now=NOW).splitlines(),

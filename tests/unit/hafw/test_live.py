@@ -90,7 +90,7 @@ def test_every_page_fits_and_text_stays_text(size):
 def test_a_nodes_rate_is_by_its_own_clock_and_void_after_a_boot():
     seen, rates = Seen(NODES, alarmed()), []
     for said in ((10, 0, 0), (15, 50, 500), (15, 50, 500), (3, 1, 1)):
-        seen.take(document({"gw1": replace(facts("gw1"), traffic=TrafficReport(*said))}))
+        seen.update(document({"gw1": replace(facts("gw1"), traffic=TrafficReport(*said))}))
         rates.append(seen.rates.get("gw1"))
     assert rates == [None, (10, 800), (10, 800), None]
 
@@ -98,8 +98,9 @@ def test_a_nodes_rate_is_by_its_own_clock_and_void_after_a_boot():
 def test_keys():
     flows = counted({"10.0.0.1": 9000}, {"10.0.0.1": 9000, "10.0.1.1": 100})
     looking = SimpleNamespace(
-        seen=Seen(NODES, alarmed(), counted=flows), interval_s=3600, at_cluster=int, at_flows=int,
-        choose=lambda words: census.parse_choice(words, NODES),
+        seen=Seen(NODES, alarmed(), counted=flows), interval_s=3600, poll_status=int,
+        poll_flows=int,
+        set_filter=lambda words: census.parse_choice(words, NODES),
     )  # fmt: skip
 
     async def press():
@@ -119,13 +120,13 @@ def test_flows_are_read_anew_as_soon_as_a_group_has_moved():
     for row in moved["groups"]:
         row["holder"] = "gw2"
 
-    def at_flows():
+    def poll_flows():
         owners.put(seen.held["main"])
         walked.set()
 
     looking = SimpleNamespace(
-        seen=seen, interval_s=3600, at_flows=at_flows,
-        at_cluster=lambda: walked.wait(20) and seen.take(moved),
+        seen=seen, interval_s=3600, poll_flows=poll_flows,
+        poll_status=lambda: walked.wait(20) and seen.update(moved),
     )  # fmt: skip
 
     async def run():
@@ -140,7 +141,7 @@ def test_each_event_is_said_once():
     moves = [{"group": "main", "from": "gw1", "to": "gw2", "why": why} for why in "abc"]
 
     def said(status, history=None):
-        return [event["event"] for event in watcher.look(status, history)]
+        return [event["event"] for event in watcher.update(status, history)]
 
     assert said(alarmed(), moves[:1]) == ["active", "cluster"]
     assert said(alarmed("eth1 for 5 s")) == ["problem", "cluster"]
@@ -151,4 +152,4 @@ def test_each_event_is_said_once():
     cut = alarmed()
     cut["links"][0]["alive"] = False
     assert said(cut, moves) == said(alarmed(), moves) == ["link"]
-    assert [len(watcher.blind("why")) for _ in range(2)] == [1, 0]
+    assert [len(watcher.unavailable("why")) for _ in range(2)] == [1, 0]

@@ -248,8 +248,8 @@ def show_everywhere(config, node, seen):
     document = merge("lab", [tables])
     json.dumps(document, allow_nan=False)
     findings = [finding for _, finding in told(document, ())]
-    seen.take(document)
-    Watcher().look(document, None)
+    seen.update(document)
+    Watcher().update(document, None)
     texts = [
         glance(document, width=100, now=datetime.now(UTC)),
         _shown(document, "tsv", verbose=True).replace("\t", " "),
