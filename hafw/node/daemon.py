@@ -131,6 +131,7 @@ def _serve(
             log.error("unsafe_gate_always_passes", variable=UNSAFE_GATE)
 
         async def run() -> bool:
+            """Run the node until a signal stops it; return whether its children were stopped."""
             node = Node(
                 config, config_file, name, paths, parts, cpus, log,
                 unsafe_gate=unsafe, own=own, notifier=notifier,
@@ -141,6 +142,7 @@ def _serve(
             loop.add_signal_handler(signal.SIGUSR1, node.stop, False)
 
             def reload() -> None:
+                """Reload the policy for SIGHUP, and tell systemd when that begins and ends."""
                 notifier.reloading()
                 node.reload_policy(then=notifier.ready)
 

@@ -46,6 +46,7 @@ wait M from then on, so at boot it goes before the other children.
 
 class _Process(msgspec.Struct):
     """A running child that is watched by its pidfd. `popen` is None if it was adopted."""
+
     pid: int
     pidfd: int
     popen: subprocess.Popen[bytes] | None
@@ -163,6 +164,7 @@ class Processes:
         self._on_exit(name, f"{how}: {error_text}" if error_text else how)
 
     def _log_file(self, name: str) -> Path:
+        """Return the path in /run of a child's log."""
         return self._paths.run / f"{name}.log"
 
     def _log_size(self, name: str) -> int:

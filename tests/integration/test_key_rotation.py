@@ -189,7 +189,7 @@ def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
     )
     do(gw1, "begin")
     do(gw2, "accept", gw1)
-    with pytest.raises(RefusedError, match="gw3 is not heard"):
+    with pytest.raises(RefusedError, match="gw3 is unreachable"):
         do(gw1, "switch")
     for gateway in (gw1, gw2):
         do(gateway, "switch", without=["gw3"])
@@ -246,7 +246,7 @@ def test_the_command_shows_where_all_are(trio, tmp_path):
     refused = hafwctl(gw3, "rotate", "begin", code=1)
     assert refused.startswith("hafwctl: error: a rotation is under way: gw1 has key 1 (")
     refused = hafwctl(gw1, "rotate", "switch", "--without", "gw3", code=1)
-    assert refused.startswith("hafwctl: error: gw3 is heard, and would be cut off")
+    assert refused.startswith("hafwctl: error: gw3 is reachable, and would be cut off")
     wait_for("gw2 may abort", lambda: key_command(gw2, "rotate", "abort").returncode == 0)
     assert json.loads(hafwctl(gw2, "show", "--json"))[0]["state"] == "rest"
     # What two have begun when neither heard of the other's.

@@ -114,9 +114,9 @@ class Mover:
             if own is None or group is None:
                 continue
             self._note_return(name, now)
-            wish = self._due_move(group, own, self._candidates(leased, state, group, now), now)
-            if wish is not None and now >= self._pause.get(name, (0.0, 0.0))[0]:
-                moves.append(wish)
+            move = self._due_move(group, own, self._candidates(leased, state, group, now), now)
+            if move is not None and now >= self._pause.get(name, (0.0, 0.0))[0]:
+                moves.append(move)
         self._forget(held, now)
         return moves
 

@@ -156,12 +156,14 @@ class RaftRelay(Component):
             return  # A cluster that has never had a leader agrees on nothing.
         if self._sent != (raft.state, leased.session) or not self._file.exists():
             standing = standing_of(state)
-            heard = self._client.tell_standing(standing)
+            delivered = self._client.tell_standing(standing)
             await asyncio.to_thread(self._save_placement, standing)
-            self._sent = (raft.state, leased.session) if heard and not self._file_error else None
+            self._sent = (
+                (raft.state, leased.session) if delivered and not self._file_error else None
+            )
         await self._change_voters(leased, state, leads=raft.role == "leader" and raft.quorum)
-        for wish in self.mover.observe(leased, state, now=time.monotonic()):
-            await self._move(wish, state)
+        for move in self.mover.observe(leased, state, now=time.monotonic()):
+            await self._move(move, state)
 
     def conditions(self) -> list[Condition]:
         """Return the moves and voter changes that are stuck, and a failure to save the order."""
@@ -197,31 +199,31 @@ class RaftRelay(Component):
         else:
             self._written, self._file_error = standing, ""
 
-    async def _move(self, wish: Wish, state: State) -> None:
+    async def _move(self, move: Wish, state: State) -> None:
         """Ask hafw-leased to hand a group over, and record the result."""
-        if wish.target not in self._config.nodes:  # Any member can write names into the state.
-            reason = f"{wish.target} is not in this node's cluster.yaml"
-            self.mover.refused(wish.group, reason, now=time.monotonic())
+        if move.target not in self._config.nodes:  # Any member can write names into the state.
+            reason = f"{move.target} is not in this node's cluster.yaml"
+            self.mover.refused(move.group, reason, now=time.monotonic())
             return
-        group = self._config.groups[wish.group]
+        group = self._config.groups[move.group]
         request = MoveRequest(
-            group=group.index, target_id=self._config.nodes[wish.target].id, wait_s=0.0
+            group=group.index, target_id=self._config.nodes[move.target].id, wait_s=0.0
         )
         answer = await self._client.move_async(request)
-        facts = {"group": wish.group, "target": wish.target, "why": wish.why}
+        facts = {"group": move.group, "target": move.target, "why": move.why}
         if isinstance(answer, Unavailable) or not answer.moved:
             self.refused += 1
             released = not isinstance(answer, Unavailable) and answer.released
             now = time.monotonic()
-            self.mover.refused(wish.group, answer.reason, now=now, released=released)
+            self.mover.refused(move.group, answer.reason, now=now, released=released)
             self._log.warning("move_refused", reason=answer.reason, **facts)
             return
         self.moved += 1
-        self.mover.done(wish.group, now=time.monotonic())
+        self.mover.done(move.group, now=time.monotonic())
         self._log.info("moved", **facts)
         await self._raft.propose_async(
             planned_move(
                 self._config, state, answer,
-                group=wish.group, target=wish.target, why=wish.why,
+                group=move.group, target=move.target, why=move.why,
             )
         )  # fmt: skip

@@ -304,13 +304,13 @@ def _require_reachable(peers: Collection[Peer], without: Collection[str]) -> Non
     heard = [peer.name for peer in peers if peer.heard and peer.name in without]
     if heard:
         raise RefusedError(
-            f"{_names(heard)} is heard, and would be cut off: nothing was changed. --without is "
-            f"for a gateway that was not heard for {BEACON_MS_MAX / 1e3:g} s"
+            f"{_names(heard)} is reachable, and would be cut off: nothing was changed. --without "
+            f"is for a gateway that has been unreachable for {BEACON_MS_MAX / 1e3:g} s"
         )
     silent = [peer.name for peer in peers if not peer.heard and peer.name not in without]
     if silent:
         raise RefusedError(
-            f"{_names(silent)} is not heard, so nobody knows what keys it has: nothing was "
+            f"{_names(silent)} is unreachable, so its keys are not known: nothing was "
             f"changed. Start it, or leave it behind with --without {' --without '.join(silent)}: "
             "when it is back it is refused until it gets the new key by hafwctl key rotate accept "
             "on it"

@@ -162,7 +162,7 @@ def test_none_that_is_heard_is_left_behind():
         lambda: finish(sealing, [peer(both)], ["gw2"]),
         lambda: abort(sealing, [peer(both)], ["gw2"]),
     ):
-        assert "gw2 is heard, and would be cut off" in refusal(step)
+        assert "gw2 is reachable, and would be cut off" in refusal(step)
 
 
 @pytest.mark.parametrize(
@@ -209,7 +209,7 @@ def test_every_refusal_says_what_to_do():
     assert "another key 0" in refusal(lambda: accept(old, forged))
     assert "begin --node NODE, or accept" in refusal(lambda: switch(old, []))
     assert "next: finish" in refusal(lambda: switch(sealing, []))
-    assert "gw2 is not heard" in refusal(lambda: switch(both, [peer(both, heard=False)]))
+    assert "gw2 is unreachable" in refusal(lambda: switch(both, [peer(both, heard=False)]))
     assert "--without gw2" in refusal(lambda: finish(sealing, [peer(both, heard=False)]))
     assert "gw9 is no other gateway" in refusal(lambda: switch(both, [peer(both)], ["gw9"]))
     said = refusal(lambda: switch(both, [peer(old)]))

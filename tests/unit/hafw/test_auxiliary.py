@@ -1,0 +1,86 @@
+"""A hafw-acctd that an earlier hafwd left running is adopted, and stopped if it is outdated."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+
+import msgspec
+import pytest
+import structlog
+
+from hafw._compat.hafwd import AccountingKeeper
+from hafw.accounting.terms import REPORT_FILE, Report, config_id
+from hafw.config.accounting import AccountingConfig
+from hafw.config.cpus import plan_cpus, usable_cpus
+from hafw.config.load import load_cluster
+from hafw.config.model import CpuConfig
+from hafw.lab.recipe import default_config_file
+from hafw.node.auxiliary import AccountingDaemon
+from hafw.node.children import Children
+from hafw.node.supervisor import ChildState
+from hafw.paths import NodePaths
+
+CONFIG = load_cluster(default_config_file())
+CPUS = plan_cpus(CpuConfig(), usable_cpus())
+ACCTD = """
+import sys
+from hafw.instance import claim_instance
+from hafw.paths import NodePaths
+with claim_instance(NodePaths("gw1"), "acctd"):
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def acctd(tmp_path, monkeypatch):
+    """Yield a process that holds the lock of hafw-acctd."""
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    command = [sys.executable, "-c", ACCTD]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        yield process
+
+
+def write_report(config):
+    file = NodePaths("gw1").run / REPORT_FILE
+    file.write_bytes(msgspec.json.encode(Report(config=config, counters={"flows": 3})))
+    return file
+
+
+def test_it_is_stopped_for_good_if_accounting_was_taken_out(acctd):
+    report_file = write_report(config=1)
+
+    async def run():
+        children = Children(CONFIG, NodePaths("gw1"), CPUS, {}, structlog.get_logger())
+        await AccountingDaemon(CONFIG, NodePaths("gw1"), children, []).run()
+        supervising = asyncio.create_task(children.run())
+        while report_file.exists() or children.report("acctd").state is not ChildState.DOWN:
+            await asyncio.sleep(0.01)
+        supervising.cancel()
+        children.close()
+        return children.report("acctd")
+
+    report = asyncio.run(asyncio.wait_for(run(), 20))
+    assert (report.adopted, report.wanted, report.crashes) == (True, False, 0)
+    assert acctd.wait(10) == -signal.SIGTERM
+
+
+def test_the_released_class_adopts_a_current_one_and_stops_it(acctd, monkeypatch):
+    monkeypatch.setattr("hafw.kernel.sysctl.apply", lambda _: [])
+    config = CONFIG.model_copy(update={"accounting": AccountingConfig(folder="/var/log/flows")})
+    write_report(config_id(config))
+
+    async def run():
+        keeper = AccountingKeeper(config, NodePaths("gw1"), CPUS, [], structlog.get_logger())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(keeper.run(), 0.2)
+        assert acctd.poll() is None
+        assert (keeper.alarms(), keeper.counters()) == ([], {"accounting_flows": 3})
+        await asyncio.wait_for(keeper.stop(), 20)
+        keeper.close()
+
+    asyncio.run(run())
+    assert acctd.wait(10) == -signal.SIGTERM
