@@ -34,7 +34,7 @@ REPORT_OPTION = click.option(
     "page_file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE.html",
-    help="Write a page with timelines and what was lost, also if a drill fails.",
+    help="Write an HTML report with timelines and losses, even if a drill fails.",
 )
 
 
@@ -119,7 +119,7 @@ def run(
         ) as lab,
     ):  # fmt: skip
         report = run_drills(lab, plan, say, show, timeline=bool(page_file))
-        _write(report, json_file, page_file)
+        _write_reports(report, json_file, page_file)
         tell_gateways(lab, report, page_file)
         if not report.passed:
             click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
@@ -130,13 +130,15 @@ def run(
 
 @drill.command()
 @click.argument("names", metavar="[NAME]...", nargs=-1)
-@click.option("--gateways", type=click.IntRange(2, 3), help="Only with so many. [default: both]")
+@click.option(
+    "--gateways", type=click.IntRange(2, 3), help="Number of gateways. [default: 2 and 3]"
+)
 @click.option(
     "--flows",
     type=click.IntRange(1000, 50_000),
     default=10_000,
     show_default=True,
-    help="Of the load.",
+    help="Number of flows in the load.",
 )
 @click.option("--repeat", type=click.IntRange(1), default=1, help="Run everything N times.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
@@ -170,7 +172,7 @@ def balance(
         raise RefusedError(f"there is no drill {unknown[0]}; there are {', '.join(SCRIPTS)}")
     if Lab().exists():
         # Flows of earlier runs would count for the shares, and the weights would stay changed.
-        raise RefusedError("these drills build labs of their own; `hafwctl lab down` first")
+        raise RefusedError("these drills build their own labs; run `hafwctl lab down` first")
     check_writable(json_file)
     check_writable(page_file, "--report")
 
@@ -189,7 +191,7 @@ def balance(
         ):
             drills = drills_under(watch)
             reports.append(run_drills(lab, plan, say, show, drills, timeline=bool(page_file)))
-            _write(joined(reports), json_file, page_file)
+            _write_reports(joined(reports), json_file, page_file)
             if not reports[-1].passed:
                 click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
     click.echo(render_report(joined(reports)), nl=False)
@@ -197,7 +199,7 @@ def balance(
         sys.exit(1)
 
 
-def _write(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
+def _write_reports(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
     """Write the report as JSON and as an HTML page, to whichever files were requested."""
     from hafw.lab.drills.page import drill_page
     from hafw.lab.drills.report import to_json
@@ -215,14 +217,14 @@ def schedule() -> None:
 
 @schedule.command("add")
 @click.argument("when", nargs=-1, required=True)
-@click.option("--group", help="Needed if there are several.")
+@click.option("--group", help="The group to move. Required if there are several.")
 @click.option(
     "--stay", "stay_s", type=click.IntRange(1, 600), default=10, show_default=True,
-    metavar="SECONDS", help="How long the other gateway carries the group.",
+    metavar="SECONDS", help="How long the group stays on the other gateway.",
 )  # fmt: skip
 @click.option(
     "--late", "late_min", type=click.IntRange(1, 1440), default=15, show_default=True,
-    metavar="MINUTES", help="It does not begin later than this after WHEN.",
+    metavar="MINUTES", help="Skip the drill if it cannot start this soon after WHEN.",
 )  # fmt: skip
 @click.option(
     "--check", default="", metavar="COMMAND",
@@ -262,15 +264,15 @@ def add(
         raise RefusedError(f"{node} has never run on this machine: run this command there")
     entry = Entry(
         at, f"group {group} there and back", group=group, stay_s=stay_s, late_s=60 * late_min,
-        check=_command(check), report=str(page_file.resolve()) if page_file else "",
+        check=_parse_check_command(check), report=str(page_file.resolve()) if page_file else "",
     )  # fmt: skip
     diary = Diary(NodePaths(node))
     diary.plan(entry)
-    _tell_hafwd(node)
+    _notify_hafwd(node)
     click.echo(
-        f"{node} moves {entry.what} at {local(at)}, if all is well then\n"
+        f"{node} moves {entry.what} at {local(at)}, if the cluster is healthy then\n"
         f"the report will be {entry.report or diary.file(entry, 'html')}\n"
-        f"to take it back: hafwctl drill schedule cancel {entry.id}",
+        f"to cancel it: hafwctl drill schedule cancel {entry.id}",
         err=True,
     )
     click.echo(entry.id)
@@ -318,13 +320,13 @@ def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
         for entry in diary.entries("planned") + diary.entries("running"):
             if entry.id == wanted:
                 diary.cancel(entry)
-                _tell_hafwd(name)
+                _notify_hafwd(name)
                 click.echo(f"drill {wanted} is cancelled", err=True)
                 return
     raise RefusedError(f"no drill {wanted} is planned here; see: hafwctl drill schedule list")
 
 
-def _command(text: str) -> tuple[str, ...]:
+def _parse_check_command(text: str) -> tuple[str, ...]:
     """Split the --check command into arguments and make the program's path absolute.
 
     hafwd runs the command with a different PATH and working directory.
@@ -336,21 +338,23 @@ def _command(text: str) -> tuple[str, ...]:
     if not words:
         return ()
     if {"|", "||", "&&", ";", ">"}.intersection(words):
-        raise click.BadParameter("no shell reads it; write sh -c '...'", param_hint="--check")
+        raise click.BadParameter("it is not run by a shell; use sh -c '...'", param_hint="--check")
     if (program := shutil.which(words[0])) is None:
         raise click.BadParameter(f"there is no program {words[0]}", param_hint="--check")
     return (str(Path(program).absolute()), *words[1:])
 
 
-def _tell_hafwd(node: str) -> None:
+def _notify_hafwd(node: str) -> None:
     """Tell hafwd that the drill schedule changed, and print a warning if that fails."""
     from hafw.node.local import api
     from hafw.node.local.client import Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(node), api.DrillsChanged(), 10.0)
     if isinstance(reply, Unavailable) or not reply.ok:
-        why = reply.reason if isinstance(reply, Unavailable) else "hafwd is of an older release"
-        click.echo(f"hafwctl: {why}; no drill runs before: systemctl restart hafwd", err=True)
+        why = reply.reason if isinstance(reply, Unavailable) else "hafwd is an older release"
+        click.echo(
+            f"hafwctl: {why}; no drill will run until you run: systemctl restart hafwd", err=True
+        )
 
 
 for _benchmark in benchmarks.commands.values():

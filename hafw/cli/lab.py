@@ -94,7 +94,7 @@ def up(
         click.echo("the cluster is ready", err=True)
     if built and sys.stdout.isatty():
         click.echo(
-            "  hafwctl status                      what the cluster says\n"
+            "  hafwctl status                      show the cluster's state\n"
             "  hafwctl lab exec client -- bash     a shell on the LAN\n"
             "  hafwctl lab down                    remove everything"
         )
@@ -115,13 +115,17 @@ def _wait_ready(the_lab: Lab) -> None:
 @lab.command()
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option(
-    "--gateways", type=click.IntRange(2), default=3, show_default=True, help="Two to eight."
+    "--gateways", type=click.IntRange(2), default=3, show_default=True, help="Gateways, 2 to 8."
 )
 @click.option(
-    "--groups", type=click.IntRange(1), default=2, show_default=True, help="Up to eight."
+    "--groups", type=click.IntRange(1), default=2, show_default=True, help="Groups, at most 8."
 )
 @click.option(
-    "--segments", type=click.IntRange(2), default=2, show_default=True, help="Up to a hundred."
+    "--segments",
+    type=click.IntRange(2),
+    default=2,
+    show_default=True,
+    help="Segments, at most 100.",
 )
 def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
     """Write cluster.yaml and policy.yaml of a larger lab into FOLDER, for `lab up --config`.
@@ -138,7 +142,9 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
         kept = [file for file, text in drawn.items() if file.exists() and file.read_text() != text]
         if kept:
             names = " and ".join(map(str, kept))
-            raise RefusedError(f"{names}: there already, with other content; nothing was written")
+            raise RefusedError(
+                f"{names}: already present with different content; nothing was written"
+            )
         for file, text in drawn.items():
             file.write_text(text)
     except OSError as error:
@@ -156,7 +162,7 @@ def adopt() -> None:
     the_lab = _lab()
     the_lab.adopt()
     _wait_ready(the_lab)
-    click.echo("the cluster in containers is the lab, and ready", err=True)
+    click.echo("the containers are now the lab, and the cluster is ready", err=True)
 
 
 @lab.command()

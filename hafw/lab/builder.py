@@ -140,7 +140,7 @@ def _stop_labd() -> None:
         if time.monotonic() > deadline:
             number = signal.SIGKILL
         if time.monotonic() > deadline + 2:
-            raise StateError(f"labd (pid {pid}) does not end, not even by SIGKILL")
+            raise StateError(f"labd (pid {pid}) did not exit, even after SIGKILL")
         time.sleep(0.02)
 
 

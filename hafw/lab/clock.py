@@ -80,7 +80,7 @@ def _edit(node: str, offset_ns: int | None) -> tuple[int, int]:
     if not clock_environment(node):
         raise StateError(
             "this lab's nodes have no wall clock of their own: it was built without a C compiler "
-            "(apt install gcc libc6-dev, then build the lab anew)"
+            "(apt install gcc libc6-dev, then rebuild the lab)"
         )
     with _page_of(node).open("r+b") as file, mmap.mmap(file.fileno(), _PAGE.size) as page:
         if offset_ns is not None:

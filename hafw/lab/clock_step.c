@@ -1,11 +1,11 @@
-/* The wall clock of one node of the lab, which a drill may step: loaded into the node's processes
- * by labd (LD_PRELOAD), because no namespace covers CLOCK_REALTIME.
+/* A wall clock for one lab node, which a drill can step. labd loads this library into the node's
+ * processes with LD_PRELOAD, because no namespace covers CLOCK_REALTIME.
  *
- * HAFW_LAB_CLOCK names a file of 16 octets, shared by the node's processes and the drill: how far
- * the node's clock is from the machine's, in nanoseconds, and how often a process has asked for the
- * time. Every way of the C library to ask is covered; the kernel's own uses (times of files, ends of
- * absolute CLOCK_REALTIME waits) are not: a wait that ends by the wall clock is off by the whole
- * step for ever, which is worse than a real step. */
+ * HAFW_LAB_CLOCK names a file of 16 bytes that the node's processes share with the drill. It holds
+ * the offset from the machine's clock in nanoseconds, and a count of clock reads. All C library
+ * calls that read the clock are covered. The kernel's own uses (file times, absolute CLOCK_REALTIME
+ * timeouts) are not, so such a timeout stays off by the whole step, which is worse than a real
+ * step. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>

@@ -109,7 +109,9 @@ def exclusive(what: str) -> Iterator[None]:
         except BlockingIOError:
             holder = os.pread(fd, 100, 0).decode(errors="replace").strip() or "another process"
             os.close(fd)
-            raise RefusedError(f"cannot {what}: {holder} is at it; wait for its end") from None
+            raise RefusedError(
+                f"cannot {what}: {holder} is in progress; wait until it finishes"
+            ) from None
         with suppress(FileNotFoundError):
             if path.stat().st_ino == os.fstat(fd).st_ino:
                 break
@@ -139,9 +141,9 @@ def require_node_folders_free(nodes: list[str]) -> None:
         for folder in _node_folders(NodePaths(node)):
             if folder.exists() and not (folder / MARKER).exists() and any(folder.iterdir()):
                 raise RefusedError(
-                    f"{folder} exists and was not made by the lab: a node named {node} lives on "
-                    "this machine, or an earlier lab left it. Nothing was changed. If none "
-                    f"does: rm -r {folder}; else name the lab's nodes otherwise (--config)"
+                    f"{folder} exists and was not made by the lab: either a node named {node} is "
+                    "installed here, or an earlier lab left it. Nothing was changed. If it is a "
+                    f"leftover: rm -r {folder}; otherwise rename the lab's nodes (--config)"
                 )
 
 

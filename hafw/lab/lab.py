@@ -128,7 +128,7 @@ class Lab:
         if state is None and self.in_containers:
             return ["its containers are gone"]
         if state is None or not state.complete:
-            return ["the last `lab up` did not come to its end"]
+            return ["the last `lab up` did not complete"]
         try:
             found = topology.verify(self.topology, bridge_prefix=self._bridge_prefix)
         except ConfigError as error:

@@ -114,7 +114,7 @@ class _Node:
         self.next_start = now + self._backoff.after(now - self._started)
         return code
 
-    def forgive(self, now: float) -> None:
+    def reset_backoff(self, now: float) -> None:
         """Reset the restart delay, so that a held node starts as soon as it is released."""
         self._backoff = Backoff()
         self.next_start = now
@@ -145,11 +145,11 @@ class Labd:
         self._log.info("labd_started", nodes=[node.name for node in self._nodes])
         while not self._stopping:
             wait_s = self._step(time.monotonic())
-            self._bury_strangers()
+            self._reap_orphans()
             select.select([reader], [], [], wait_s)
             with contextlib.suppress(BlockingIOError):
                 os.read(reader, 4096)
-        self._end()
+        self._shut_down()
 
     def _stop(self, *_: object) -> None:
         """Handle a termination signal by asking the loop to exit."""
@@ -168,7 +168,7 @@ class Labd:
             if node.process is not None:
                 continue
             if node.held:
-                node.forgive(now)
+                node.reset_backoff(now)
                 wait_s = HOLD_POLL_S if wait_s is None else min(wait_s, HOLD_POLL_S)
                 continue
             if now >= node.next_start:
@@ -184,7 +184,7 @@ class Labd:
             wait_s = left_s if wait_s is None else min(wait_s, left_s)
         return wait_s
 
-    def _bury_strangers(self) -> None:
+    def _reap_orphans(self) -> None:
         """Reap exited orphan processes, which labd inherits as a container's init process."""
         own = {node.process.pid for node in self._nodes if node.process is not None}
         with contextlib.suppress(ChildProcessError):
@@ -193,7 +193,7 @@ class Labd:
                     break  # `_step` collects this exit status.
                 os.waitpid(dead.si_pid, 0)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Stop every hafwd with SIGTERM, then kill any hafwd or daemon that is still running."""
         alive = [node.process for node in self._nodes if node.process is not None]
         for process in alive:

@@ -44,7 +44,7 @@ def require_machine() -> None:
             "`ip netns exec`, `unshare -m` and services with PrivateMounts"
         )
     if lacking := missing_features("gateway"):
-        raise StateError(f"this machine cannot carry a gateway: {'; '.join(lacking)}")
+        raise StateError(f"this machine cannot run a gateway: {'; '.join(lacking)}")
 
 
 def low_conntrack_max() -> int | None:

@@ -72,7 +72,7 @@ def heal_commands(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _NftRequest:
     """A batch of nft commands for the worker thread, the ports it needs, and its future result."""
 
     commands: str
@@ -88,7 +88,7 @@ class Switch:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._requests: queue.SimpleQueue[_Request | None] | None = None
+        self._requests: queue.SimpleQueue[_NftRequest | None] | None = None
         self._thread: threading.Thread | None = None
         self._inode: int | None = None
 
@@ -138,12 +138,12 @@ class Switch:
                 self._inode = inode
             assert self._requests is not None
             future: Future[tuple[FaultTime, str]] = Future()
-            self._requests.put(_Request(commands, ports, future))
+            self._requests.put(_NftRequest(commands, ports, future))
         try:
             return future.result(timeout=ANSWER_WAIT_S)
         except TimeoutError:
             raise StateError(
-                f"nft in hafw-sw did not come to an end in {ANSWER_WAIT_S:g} s; it is not known "
+                f"nft in hafw-sw did not finish in {ANSWER_WAIT_S:g} s; it is not known "
                 "whether the fault is in force"
             ) from None
 
@@ -166,7 +166,7 @@ def _require_ports(ports: tuple[str, ...]) -> None:
             raise StateError(f"hafw-sw has no port {port}; nothing was changed") from None
 
 
-def _serve(requests: queue.SimpleQueue[_Request | None]) -> None:
+def _serve(requests: queue.SimpleQueue[_NftRequest | None]) -> None:
     """Execute queued nft requests in the switch's namespace until None is received."""
     nft: Nftables | None = None
     while (request := requests.get()) is not None:

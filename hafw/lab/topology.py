@@ -197,17 +197,17 @@ def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
             if link_name not in node.segments
         ]
         hosts.append(Host(name, tuple(ports)))
-    clients, servers, routes = _ends(config, file)
-    for number, name, segment, addresses, ways in (
+    clients, servers, routes = _client_and_server(config, file)
+    for number, name, segment, addresses, host_routes in (
         (0xC1, CLIENT, LAN, clients, routes),
         (0xC2, SERVER, WAN, servers, ()),
     ):
-        seat_port = port(name, number, DEVICE[segment], segment, addresses)
-        hosts.append(Host(name, (seat_port,), ways))
+        host_port = port(name, number, DEVICE[segment], segment, addresses)
+        hosts.append(Host(name, (host_port,), host_routes))
     return Topology(tuple(bridges), tuple(hosts))
 
 
-def _ends(
+def _client_and_server(
     config: ClusterConfig, file: str
 ) -> tuple[tuple[Interface, ...], tuple[Interface, ...], tuple[tuple[str, Address], ...]]:
     """Return the client's addresses, the server's addresses, and the client's routes."""
@@ -215,12 +215,12 @@ def _ends(
     texts = list(SERVER_ADDRESSES)
     for place in range(2, len(vips) + 1):
         texts += [f"198.51.100.{10 * place}/24", f"2001:db8:2::{10 * place}/64"]
-    clients = _seats(config, file, LAN, CLIENT_ADDRESSES)
-    servers = _seats(config, file, WAN, texts)
-    routes: list[tuple[str, Address]] = [("", vip) for vip in _one_a_family(vips[0])]
+    clients = _host_addresses(config, file, LAN, CLIENT_ADDRESSES)
+    servers = _host_addresses(config, file, WAN, texts)
+    routes: list[tuple[str, Address]] = [("", vip) for vip in _first_per_family(vips[0])]
     for place, others in enumerate(vips[1:], 1):
         ends = {end.version: str(end.ip) for end in servers[2 * place : 2 * place + 2]}
-        routes += [(ends[vip.version], vip) for vip in _one_a_family(others)]
+        routes += [(ends[vip.version], vip) for vip in _first_per_family(others)]
     for _, vip in routes:
         if not any(vip in seat.network for seat in clients):
             raise _problem(
@@ -231,7 +231,7 @@ def _ends(
     return clients, servers, tuple(routes)
 
 
-def _seats(
+def _host_addresses(
     config: ClusterConfig, file: str, segment: str, usual: Iterable[str]
 ) -> tuple[Interface, ...]:
     """Choose the addresses of the lab's client or server on a segment.
@@ -262,7 +262,7 @@ def _seats(
             if address is None:
                 raise _problem(
                     file, "groups", f"{network} has no address left for the lab's own host on "
-                    f"{segment}", "rehearse with a larger network",
+                    f"{segment}", "use a larger network",
                 )  # fmt: skip
             seat = ip_interface(f"{address}/{network.prefixlen}")
             taken.add(address)
@@ -270,7 +270,7 @@ def _seats(
     return tuple(found)
 
 
-def _one_a_family(vips: list[Address]) -> list[Address]:
+def _first_per_family(vips: list[Address]) -> list[Address]:
     """Return the first IPv4 and the first IPv6 address of the list, where present."""
     return [vip for _, vip in sorted({vip.version: vip for vip in reversed(vips)}.items())]
 

@@ -18,7 +18,7 @@ from hafw.report.page import Html, tag
 WIDTH, HEIGHT = 1000, 100
 """The size of each lane's coordinate system. In a long window a column covers several ms."""
 LAG_LEGEND = (
-    "Lag: datagrams of replication that the node knows of and has not applied, asked every 25 ms; "
+    "Lag: replication datagrams that the node knows of but has not applied, polled every 25 ms; "
     "shaded while it is not synced, and without a line while it does not answer."
 )
 Span = tuple[float, float]
@@ -94,7 +94,7 @@ def distribution(title: str, values_ms: Sequence[float]) -> Html:
         for name, share in shares.items()
         if "%" not in name or len(ordered) * (1 - share) > 0.99
     )
-    lane = window.lane("how often", f"0 to {most}", 56, count=bars)
+    lane = window.lane("count", f"0 to {most}", 56, count=bars)
     return _figure(title, f"{len(ordered)} measured: {words}", *lane, *window.axis())
 
 
@@ -132,7 +132,7 @@ class _Window:
         for node, spans in line.active.items():
             found += self.lane(f"{node} ACTIVE", "", 16, active=self.boxes(spans))
         for node, spans in line.heard.items():
-            found += self.lane(f"{node} ACTIVE", "as heard", 16, heard=self.boxes(spans))
+            found += self.lane(f"{node} ACTIVE", "as reported", 16, heard=self.boxes(spans))
         if both := self.boxes(both_active(line)):
             found += self.lane("TWO ACTIVE", "", 16, both=both)
         for node, lags in line.lag.items():
@@ -141,8 +141,8 @@ class _Window:
 
     def lane(self, name: str, scale: str, pixels: int, **shapes: str) -> list[Html]:
         """Render one labelled SVG lane with the given paths, grid lines and fault marks."""
-        grid = self._uprights(self._zero + tick * self._step for tick in self._ticks)
-        paths = {"grid": grid, **shapes, "mark": self._uprights(self._marks)}
+        grid = self._vertical_lines(self._zero + tick * self._step for tick in self._ticks)
+        paths = {"grid": grid, **shapes, "mark": self._vertical_lines(self._marks)}
         picture = tag(
             "svg", *(tag(f"path.{kind}", d=path) for kind, path in paths.items() if path),
             viewBox=f"0 0 {WIDTH} {HEIGHT}", preserveAspectRatio="none", height=pixels,
@@ -204,7 +204,7 @@ class _Window:
         scale = f"at most {top}" if path else "no answer"
         return self.lane(f"{node} lag", scale, 30, unsynced=unsynced, lag=path)
 
-    def _uprights(self, moments: Iterable[float]) -> str:
+    def _vertical_lines(self, moments: Iterable[float]) -> str:
         """Return an SVG path with a vertical line at each of the times."""
         return "".join(f"M{self._x(at):g} 0V{HEIGHT}" for at in moments)
 

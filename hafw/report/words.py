@@ -28,8 +28,8 @@ def parse_when(text: str, now: datetime) -> datetime:
         at = _moment(re.sub(r"(^|[ T])(\d:)", r"\g<1>0\2", text), now).astimezone(UTC)
     except (ValueError, OverflowError):
         raise ValueError(
-            f"{text!r} is no time; write '{now + timedelta(days=1):%Y-%m-%d} 03:00', 03:00, "
-            "+30m or now"
+            f"{text!r} is not a valid time; use '{now + timedelta(days=1):%Y-%m-%d} 03:00', "
+            "03:00, +30m or now"
         ) from None
     if at < now:
         raise ValueError(f"{local(at)} has passed: it is {local(now)}")

@@ -106,7 +106,7 @@ def test_somebody_elses_fault_is_refused_and_left_alone(lab):
     try:
         done = hafwctl("drill", "run", "freeze", wait_s=60)
         assert done.returncode == 1
-        assert "wit: frames are dropped by somebody's fault" in done.stderr
+        assert "wit: frames are dropped by an earlier fault" in done.stderr
         assert "Traceback" not in done.stderr
         assert lab.silenced() == {"wit"}
     finally:
@@ -133,12 +133,12 @@ def test_lax_tcp_on_one_gateway_is_read(lab, name):
     def write(value):
         call_in(namespace_of("gw2"), lambda: path.write_text(value))
 
-    sight = Sight(lab)
-    strict = {r.node: (r.tcp_loose, r.tcp_be_liberal) for r in sight.strict("before")}
+    observer = Sight(lab)
+    strict = {r.node: (r.tcp_loose, r.tcp_be_liberal) for r in observer.strict("before")}
     assert strict == {"gw1": (0, 0), "gw2": (0, 0)}
     write("1")
     try:
-        lax = {r.node: r.tcp_loose + r.tcp_be_liberal for r in sight.strict("after")}
+        lax = {r.node: r.tcp_loose + r.tcp_be_liberal for r in observer.strict("after")}
     finally:
         write("0")
     assert lax == {"gw1": 0, "gw2": 1}

@@ -75,7 +75,7 @@ def test_an_interrupted_drill_leaves_nothing(number, tmp_path):
     try:
         patience = Patience(WAIT_S)
         for line in process.stderr:
-            if "waiting until the cluster is whole again" in line:
+            if "waiting until the cluster has recovered" in line:
                 break
             assert not patience.is_over
         process.send_signal(number)

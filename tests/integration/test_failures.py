@@ -80,11 +80,11 @@ def nothing(*_, **__):
             id="nothing-lost", marks=pytest.mark.long,
         ),
         pytest.param(
-            "unfit-backup", "address", ("Faults", "run", ""), "it says why",
+            "unfit-backup", "address", ("Faults", "run", ""), "it reports the reason",
             id="nothing-lost-on-the-backup", marks=pytest.mark.long,
         ),
         pytest.param(
-            "differs", "sysctl", ("Faults", "run", ""), "says it",
+            "differs", "sysctl", ("Faults", "run", ""), "warns of it",
             id="nothing-differs", marks=pytest.mark.long,
         ),
         pytest.param(
@@ -120,7 +120,7 @@ def nothing(*_, **__):
             id="no-pause", marks=pytest.mark.long,
         ),
         pytest.param(
-            "cpu", "", ("MachineFaults", "starve", ""), "all of the busy loops ran",
+            "cpu", "", ("MachineFaults", "overload_cpus", ""), "all of the busy loops ran",
             id="no-busy-loops", marks=pytest.mark.long,
         ),
         pytest.param(

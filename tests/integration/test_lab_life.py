@@ -223,7 +223,7 @@ def test_a_second_up_at_the_same_time_is_refused(before):
     with files.exclusive("lab up"):
         told = hafwctl("lab", "up", "--bare")
         assert told.returncode == 1
-        assert f"cannot lab up: lab up (pid {os.getpid()}) is at it" in told.stderr
+        assert f"cannot lab up: lab up (pid {os.getpid()}) is in progress" in told.stderr
         assert "Traceback" not in told.stderr
     assert hafwctl("lab", "up", "--bare").returncode == 0
 

@@ -4,12 +4,11 @@ import pytest
 
 from cluster.gate.deadlines import GateReader
 from hafw.errors import StateError
-from hafw.lab.draw import draw
 from hafw.lab.judges.overlap import MoveWindow
 from hafw.lab.judges.processes import GateJudge
 from hafw.lab.lab import Lab
 from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
-from hafw.lab.recipe import default_config_file
+from hafw.lab.recipe import default_config_file, draw
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from tests.integration.commands import table, well
@@ -131,7 +130,7 @@ def test_a_dead_nodes_group_goes_to_its_next_and_the_other_stays(cluster):
         lab.heal("gw2")
         lab.wait_ready(30)
         lives_on(probes)
-        assert cluster.held(main="gw1", group2="gw3"), "no fail-back"
+        assert cluster.held(main="gw1", group2="gw3"), "no failback"
 
         moves.append(drained(cluster, "gw3"))
         assert cluster.held(main="gw1", group2="gw2")

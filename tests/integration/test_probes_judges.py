@@ -176,7 +176,7 @@ def test_processes_that_do_not_look_do_not_acquit(nodes, judge):
     assert found.dual_ms == 0
     assert not found.clean
     assert "no sample of the gates was taken for" in found.problem
-    assert "nobody looked at the devices for" in found.problem
+    assert "the interfaces were not checked for" in found.problem
     time.sleep(LOOK_S)
     assert verdict(judge).problem == "", "the gap was judged already"
 

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.lab.draw import draw
 from hafw.lab.namespaces import call_in
+from hafw.lab.recipe import draw
 from hafw.node.local.client import LocalClient
 from tests.integration.commands import hafwctl
 from tests.integration.own_lab import own_lab

@@ -22,7 +22,7 @@ class Operator:
         """To another release: drained by the old hafwctl, restarted, online by the new one."""
         conductor, lab = self._conductor, self._lab
         is_gateway = node in lab.gateways
-        if conductor.sight.holder().node == node:
+        if conductor.observer.holder().node == node:
             conductor.fault(f"drain of {node}", self._drain, takeover="must", commanded=True)
         elif is_gateway:
             self._drain(node)
@@ -34,7 +34,7 @@ class Operator:
             takeover="stays",
             hold_s=0.0,
         )
-        conductor.returned(lambda: all_new(before, lab.pids(node)))
+        conductor.await_recovery(lambda: all_new(before, lab.pids(node)))
         if is_gateway:
             lab.hafwctl(node, "node", "online", node)
 
@@ -53,13 +53,13 @@ def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
             lossless=True,
         ) as conductor,
     ):  # fmt: skip
-        if conductor.frame_judge:
-            leave_out_own_packets(conductor.frame_judge)
+        if conductor.frame_checker:
+            leave_out_own_packets(conductor.frame_checker)
         conductor.establish()
         operator = Operator(conductor)
         for release in releases:
-            active = conductor.sight.holder().node
-            for node in (*conductor.sight.others(active), active, "wit"):
+            active = conductor.observer.holder().node
+            for node in (*conductor.observer.others(active), active, "wit"):
                 operator.change_over(node, TODAY if release == "today" else lab.first)
         return conductor.finish("upgrade", "")
 

@@ -63,7 +63,7 @@ class Retransmissions:
         self.segments = 0
         self.repeated: list[str] = []
 
-    def see(self, frame: bytes) -> None:
+    def add_frame(self, frame: bytes) -> None:
         """Count a captured TCP frame and record it if it is a retransmission.
 
         The frame must have no IP options or extension headers.
@@ -139,7 +139,7 @@ def _frames(tap: socket.socket) -> Iterator[bytes]:
             yield tap.recv(_HEAD_BYTES)
 
 
-class _Capture:
+class _SwitchCapture:
     """The capture sockets at the client's and the server's ports, and their counters."""
 
     def __init__(self, gateways: Sequence[str]) -> None:
@@ -148,13 +148,13 @@ class _Capture:
         program = _by_family(_is_tcp(23), _is_tcp(20))
         self._ends = [_tap(port, program) for port in ("client-lan0", "server-wan0")]
 
-    def read_ends(self) -> None:
+    def read_endpoints(self) -> None:
         """Feed the frames captured from client and server to the retransmission detector."""
         for tap in self._ends:
             for frame in _frames(tap):
-                self._tcp.see(frame)
+                self._tcp.add_frame(frame)
 
-    def _look(self, flows: int) -> tuple[dict[int, str], set[str]]:
+    def _sample_gateways(self, flows: int) -> tuple[dict[int, str], set[str]]:
         """Capture at the gateways' ports until `flows` flows were seen, or until the timeout.
 
         Return the gateway of each flow, and the gateways that forwarded large segments.
@@ -176,7 +176,7 @@ class _Capture:
             end = time.monotonic() + LOOK_S
             while min(len(lan), len(wan)) < flows and time.monotonic() < end:
                 time.sleep(_READ_S)
-                self.read_ends()
+                self.read_endpoints()
                 bulk |= {gateway for tap, gateway in bulk_taps for _ in _frames(tap)}
                 for tap, gateway, seen in taps:
                     for frame in _frames(tap):
@@ -186,8 +186,8 @@ class _Capture:
 
     def take(self, flows: int) -> Captured:
         """Find the gateways of `flows` flows, return the report, and reset the counters."""
-        gateways, bulk = self._look(flows) if flows else ({}, set())
-        self.read_ends()
+        gateways, bulk = self._sample_gateways(flows) if flows else ({}, set())
+        self.read_endpoints()
         counts = [tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
         missed = sum(struct.unpack("=II", count)[1] for count in counts)
         captured = Captured(gateways, bulk, self._tcp.segments, self._tcp.repeated, missed)
@@ -197,11 +197,11 @@ class _Capture:
 
 def main() -> None:
     """Capture frames and answer each request on stdin with a report."""
-    capture = _Capture(sys.argv[1:])
+    capture = _SwitchCapture(sys.argv[1:])
     while True:
         # Poll the capture sockets: waking up for each frame would cost more than reading it.
         while not select.select([0], [], [], _READ_S)[0]:
-            capture.read_ends()
+            capture.read_endpoints()
         if not (line := os.read(0, 4096)):
             return
         write_line(capture.take(int(line)))

@@ -29,7 +29,7 @@ DETECTED_T = 1
 """Leases allowed for detecting a dead owner or link. By default four heartbeats are under one."""
 
 
-class _Stage:
+class _BalanceSteps:
     """The operations from which the drills for balanced groups are composed."""
 
     def __init__(self, conductor: Conductor, watch: Watch) -> None:
@@ -40,14 +40,14 @@ class _Stage:
     @property
     def director(self) -> str:
         """The gateway that currently holds the group."""
-        return self.conductor.sight.holder().node
+        return self.conductor.observer.holder().node
 
     @property
     def owners(self) -> list[str]:
         """The gateways other than the director."""
-        return self.conductor.sight.others(self.director)
+        return self.conductor.observer.others(self.director)
 
-    def do(self, what: str, act: Callable[[], object]) -> None:
+    def run_step(self, what: str, act: Callable[[], object]) -> None:
         """Run a harmless action as a drill step, and require that the director stays the same."""
 
         def timed(_director: str) -> int:
@@ -57,16 +57,16 @@ class _Stage:
 
         self.conductor.fault(what, timed, takeover="stays", hold_s=0.0)
 
-    def account(self, outage_t: int = 0) -> Account:
+    def check_losses(self, outage_t: int = 0) -> Account:
         """End the load's accounting period, check it for losses, and return its totals.
 
         `outage_t` is the allowed outage in leases; with 0, no packet may be lost.
         """
-        account = self.watch.close_account()
+        check_losses = self.watch.take_totals()
         outage_ms = outage_t * self.lab.config.lease.lease_ms
-        for claim in account.claims(outage_ms, self.conductor.fault_ns):
+        for claim in check_losses.claims(outage_ms, self.conductor.fault_ns):
             self.conductor.require(*claim)
-        return account
+        return check_losses
 
     def settle(self, weights: dict[str, int]) -> None:
         """Wait until the flows are distributed by `weights`, and require that nothing was lost.
@@ -75,11 +75,11 @@ class _Stage:
         """
         words, holds = self.watch.await_shares(weights)
         self.conductor.require(words, holds)
-        self.account()
+        self.check_losses()
         if not holds:
             raise StateError("the flows are not where the next step needs them")
 
-    def weigh(self, director: int, *owners: int) -> None:
+    def apply_weights(self, director: int, *owners: int) -> None:
         """Set the weights of the director and the owners, and wait until the flows follow them."""
         weights = dict(zip([self.director, *self.owners], [director, *owners], strict=False))
         self._set(weights)
@@ -88,7 +88,7 @@ class _Stage:
     def _set(self, weights: dict[str, int]) -> None:
         """Run `hafwctl group weights` as a drill step."""
         words = [f"{name}={weight}" for name, weight in weights.items()]
-        self.do(f"weights {' '.join(words)}", lambda: _set_weights(words))
+        self.run_step(f"weights {' '.join(words)}", lambda: _set_weights(words))
 
     def bring_back(self, node: str) -> None:
         """Power-cycle a silenced node, and wait until the flows are evenly distributed again."""
@@ -96,15 +96,15 @@ class _Stage:
         self._set(self.even)
         self.settle(self.even | {node: 0})
         self.faults.heal(node)
-        self.do(f"start of {node}", lambda: self.faults.start(node))
-        self.conductor.returned()
+        self.run_step(f"start of {node}", lambda: self.faults.start(node))
+        self.conductor.await_recovery()
         self.settle(self.even)
 
     def restart(self, node: str) -> None:
         """Restart all daemons of a node, and wait until the cluster has recovered."""
         old = self.lab.pids(node)
-        self.do(f"restart of {node}", lambda: self.faults.restart(node))
-        self.conductor.returned(lambda: all_new(old, self.lab.pids(node)))
+        self.run_step(f"restart of {node}", lambda: self.faults.restart(node))
+        self.conductor.await_recovery(lambda: all_new(old, self.lab.pids(node)))
 
     def drain(self, node: str, *, restart: bool) -> None:
         """Drain a node, optionally restart it, and set it online, checking the shares each
@@ -115,12 +115,12 @@ class _Stage:
             if node == self.director:
                 moves.drain_active(self.conductor, node)
             else:
-                self.do(f"drain of {node}", lambda: agree("draining"))
+                self.run_step(f"drain of {node}", lambda: agree("draining"))
             self.settle(self.even | {node: 0})
             if restart:
                 self.restart(node)
         finally:
-            self.do(f"{node} online", lambda: agree("online"))
+            self.run_step(f"{node} online", lambda: agree("online"))
         self.settle(self.even)
 
 
@@ -132,66 +132,66 @@ def _set_weights(words: list[str]) -> None:
         raise StateError(f"hafwctl group weights: {done.stderr.strip()}")
 
 
-def _shares(stage: _Stage) -> None:
+def _shares(steps: _BalanceSteps) -> None:
     """Run the drill that checks that uneven weights give matching shares of the flows."""
-    stage.weigh(20, 50, 30)
+    steps.apply_weights(20, 50, 30)
 
 
-def _weights(stage: _Stage) -> None:
+def _weights(steps: _BalanceSteps) -> None:
     """Run the drill that lowers the director's weight from 100 to 50 to 0."""
     for director in (100, 50, 0):
-        stage.weigh(director, 100 - director, 100 - director)
+        steps.apply_weights(director, 100 - director, 100 - director)
 
 
-def _owner_cut(stage: _Stage) -> None:
+def _owner_cut(steps: _BalanceSteps) -> None:
     """Run the drill that cuts the power of an owner and then brings it back."""
-    owner = min(stage.watch.bulk)
-    stage.conductor.fault(
+    owner = min(steps.watch.bulk)
+    steps.conductor.fault(
         f"power cut of owner {owner}",
-        lambda _director: stage.faults.silence(owner),
+        lambda _director: steps.faults.silence(owner),
         takeover="never",
         within_t=DETECTED_T,
     )
-    stage.conductor.require("the cut hit flows", bool(stage.account(DETECTED_T).lost_ns))
-    stage.bring_back(owner)
+    steps.conductor.require("the cut hit flows", bool(steps.check_losses(DETECTED_T).lost_ns))
+    steps.bring_back(owner)
 
 
-def _director_cut(stage: _Stage) -> None:
+def _director_cut(steps: _BalanceSteps) -> None:
     """Run the drill that cuts the power of the director and then brings it back."""
-    director = stage.director
-    stage.conductor.fault(f"power cut of director {director}", stage.faults.silence, "must")
-    stage.account(TAKEN_T)
-    stage.bring_back(director)
+    director = steps.director
+    steps.conductor.fault(f"power cut of director {director}", steps.faults.silence, "must")
+    steps.check_losses(TAKEN_T)
+    steps.bring_back(director)
 
 
-def _link_cut(stage: _Stage) -> None:
+def _link_cut(steps: _BalanceSteps) -> None:
     """Run the drill that cuts and restores each of the director's links in turn."""
-    director, lost = stage.director, 0
-    weights = stage.even | {director: 0}
-    for name, link in stage.lab.config.nodes[director].links.items():
-        cut = partial(stage.faults.cut, devices=[link.device])
-        stage.conductor.fault(f"{name} of {director} cut", cut, "never", within_t=DETECTED_T)
-        lost += len(stage.account(DETECTED_T).lost_ns)
-        stage.settle(weights)
-        stage.do(f"{name} back", lambda: stage.faults.heal(director))
-        stage.conductor.returned()
-        stage.settle(weights)
-    stage.conductor.require("a cut hit flows", lost > 0)
+    director, lost = steps.director, 0
+    weights = steps.even | {director: 0}
+    for name, link in steps.lab.config.nodes[director].links.items():
+        cut = partial(steps.faults.cut, devices=[link.device])
+        steps.conductor.fault(f"{name} of {director} cut", cut, "never", within_t=DETECTED_T)
+        lost += len(steps.check_losses(DETECTED_T).lost_ns)
+        steps.settle(weights)
+        steps.run_step(f"{name} back", lambda: steps.faults.heal(director))
+        steps.conductor.await_recovery()
+        steps.settle(weights)
+    steps.conductor.require("a cut hit flows", lost > 0)
 
 
-def _drain(stage: _Stage) -> None:
+def _drain(steps: _BalanceSteps) -> None:
     """Run the drill that drains an owner and then the director."""
-    for node in (stage.owners[0], stage.director):
-        stage.drain(node, restart=False)
+    for node in (steps.owners[0], steps.director):
+        steps.drain(node, restart=False)
 
 
-def _rolling_restart(stage: _Stage) -> None:
+def _rolling_restart(steps: _BalanceSteps) -> None:
     """Run the drill that drains and restarts each gateway in turn, then restarts the witnesses."""
-    for node in (*stage.owners, stage.director):
-        stage.drain(node, restart=True)
-    for witness in sorted(stage.lab.config.nodes.keys() - stage.even.keys()):
-        stage.restart(witness)
-        stage.settle(stage.even)
+    for node in (*steps.owners, steps.director):
+        steps.drain(node, restart=True)
+    for witness in sorted(steps.lab.config.nodes.keys() - steps.even.keys()):
+        steps.restart(witness)
+        steps.settle(steps.even)
 
 
 SCRIPTS = {
@@ -210,9 +210,9 @@ def drills_under(watch: Watch) -> dict[str, Drill]:
     """Return the drills for balanced groups by name, each using the given load monitor."""
 
     def play(name: str, conductor: Conductor, _variant: str) -> None:
-        stage = _Stage(conductor, watch)
-        stage.weigh(0 if name in _CUTS else EVEN, EVEN, EVEN)
-        SCRIPTS[name](stage)
+        steps = _BalanceSteps(conductor, watch)
+        steps.apply_weights(0 if name in _CUTS else EVEN, EVEN, EVEN)
+        SCRIPTS[name](steps)
 
     return {
         name: Drill(name, partial(play, name), (), lossless=name not in _CUTS) for name in SCRIPTS

@@ -55,19 +55,21 @@ class Account:
         outage_ms = (max(self.lost_ns, default=fault_ns) - fault_ns) / 1e6
         lost = f"{len(self.lost_ns)} datagrams lost until {outage_ms:.0f} ms after it"
         words = f"no flow lost, no byte wrong in {self.exchanges} exchanges"
-        claims = [(words + _but(self.lost_flows), self.exchanges > 0 and not self.lost_flows)]
+        claims = [
+            (words + _violations(self.lost_flows), self.exchanges > 0 and not self.lost_flows)
+        ]
         if outage_ms_max:
             words = f"outage <= {outage_ms_max:g} ms ({lost}, {len(self.repeated)} retransmitted)"
             return [*claims, (words, outage_ms <= outage_ms_max)]
         if self.lost_ns:
             claims.append((f"every datagram is answered ({lost})", False))
         if self.missed:
-            claims.append((f"the capture is whole ({self.missed} frames missed)", False))
-        words = f"no retransmission in {self.segments} segments{_but(self.repeated)}"
+            claims.append((f"the capture is complete ({self.missed} frames missed)", False))
+        words = f"no retransmission in {self.segments} segments{_violations(self.repeated)}"
         return [*claims, (words, self.segments > 0 and not self.repeated)]
 
 
-def _but(cases: Sequence[str]) -> str:
+def _violations(cases: Sequence[str]) -> str:
     """Format the number of violations and the first few as a suffix; "" if there are none."""
     return f" (but {len(cases)}: {', '.join(cases[:SHOWN_MAX])})" if cases else ""
 
@@ -99,17 +101,17 @@ class Watch:
 
     def __init__(self, load: LineProcess, capture: LineProcess, flows: int) -> None:
         self._load, self._capture, self._flows = load, capture, flows
-        self._account = Account()
+        self._totals = Account()
         self.bulk: set[str] = set()
         """The gateways that forwarded streams when the shares were last checked."""
 
-    def _look(self, flows: int) -> Captured:
+    def _sample(self, flows: int) -> Captured:
         """Request a capture report covering `flows` flows, and add its counters to the totals."""
         answer = self._capture.ask(b"%d" % flows, timeout_s=ASK_S)
         captured = msgspec.json.decode(answer, type=Captured)
-        self._account.segments += captured.segments
-        self._account.repeated += captured.repeated
-        self._account.missed += captured.missed
+        self._totals.segments += captured.segments
+        self._totals.repeated += captured.repeated
+        self._totals.missed += captured.missed
         return captured
 
     def await_shares(self, weights: Mapping[str, int]) -> Claim:
@@ -117,35 +119,35 @@ class Watch:
         result.
         """
         end = time.monotonic() + SETTLE_BOUND_S
-        after = self._look(self._flows)
+        after = self._sample(self._flows)
         while True:
-            before, after = after, self._look(self._flows)
+            before, after = after, self._sample(self._flows)
             words, holds = judge_shares(before.gateways, after.gateways, weights, self._flows)
             holds = holds and bool(after.bulk) and all(weights[name] for name in after.bulk)
             if holds or time.monotonic() > end:
                 self.bulk = after.bulk
                 return f"{words}, streams by {' '.join(sorted(after.bulk)) or 'nobody'}", holds
 
-    def close_account(self) -> Account:
+    def take_totals(self) -> Account:
         """Wait until every flow has a fresh answer or is lost, then return and reset the
         totals.
         """
-        since_ns, account = now_ns(), self._account
+        since_ns, totals = now_ns(), self._totals
         turns: list[int] = []
         while True:
             answer = self._load.ask(b"%d" % since_ns, timeout_s=ASK_S)
             report = msgspec.json.decode(answer, type=LoadReport)
-            account.exchanges += report.exchanges
-            account.lost_ns += report.lost_ns
+            totals.exchanges += report.exchanges
+            totals.lost_ns += report.lost_ns
             turns.append(report.turns)
             were_asked = sum(turns[1:]) >= TURNS_MIN * self._flows
             if not report.silent or (were_asked and now_ns() - since_ns > ALIVE_BOUND_S * 1e9):
                 break
             time.sleep(POLL_S)
-        account.lost_flows = report.broken + [f"{name}: no answer" for name in report.silent]
-        self._look(0)
-        self._account = Account()
-        return account
+        totals.lost_flows = report.broken + [f"{name}: no answer" for name in report.silent]
+        self._sample(0)
+        self._totals = Account()
+        return totals
 
 
 @contextmanager

@@ -861,7 +861,7 @@ def _measure_lab_cuts(lab: Lab, flows: int, cuts: int, say: Progress) -> list[Fi
         try:
             conductor.establish()
             say(f"power cut: {flows:,} flows into the ACTIVE node")
-            _load_active_node(lab, conductor.sight.holder().node, flows)
+            _load_active_node(lab, conductor.observer.holder().node, flows)
             for number in range(1, cuts + 1):
                 say(f"power cut {number} of {cuts} with {flows:,} replicas")
                 _cut_and_heal(conductor)
@@ -893,7 +893,7 @@ def _cut_and_heal(conductor: Conductor) -> None:
     # The returned node reports itself as synced until it learns that it has lost the group.
     time.sleep(REJOIN_S)
     conductor.lab.wait_ready(REPLICATED_S)
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def _load_active_node(lab: Lab, active: str, flows: int) -> None:

@@ -451,7 +451,7 @@ class HafwCluster:
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        self._sight = Sight(lab)
+        self._observer = Sight(lab)
         self._gate_checker = GateJudge(lab.config_file, DRILL_GROUP)
 
     def close(self) -> None:
@@ -460,18 +460,18 @@ class HafwCluster:
 
     def holders(self) -> list[str]:
         """Return the gateways whose gates are open."""
-        return self._sight.open_gateways()
+        return self._observer.open_gateways()
 
     def health_problem(self) -> str:
         """Describe why the cluster is not ready and synced, or return "" if it is."""
-        found = not_ready(self.lab.config, with_sync=True) or self._sight.mute_voters()
+        found = not_ready(self.lab.config, with_sync=True) or self._observer.nonvoting_nodes()
         return "; ".join(found)
 
     def take_findings(self) -> ClusterFindings:
         """Return the takeovers and split-brain time that the gates showed since the last call."""
         record = self._gate_checker.take()
         gates = record.verdict(())
-        lax = [r for r in self._sight.strict("now") if r.tcp_loose or r.tcp_be_liberal]
+        lax = [r for r in self._observer.strict("now") if r.tcp_loose or r.tcp_be_liberal]
         spans = [
             open_spans(record.changes(node), record.deadlines.end_ns, "announce")[1]
             for node in self.lab.gateways

@@ -4,7 +4,7 @@
         conductor.establish()
         conductor.fault("silence gw1", act, takeover="must")
         ...                                # bring the node back
-        conductor.returned()
+        conductor.await_recovery()
         result = conductor.finish("power-cut", "heal")
 
 A failed step is recorded and the drill continues, because what follows a failure is also
@@ -89,10 +89,10 @@ class Conductor:
         every packet, and `timeline` adds a timeline to the result.
         """
         self.lab = lab
-        self.sight = Sight(lab)
+        self.observer = Sight(lab)
         self.faults = Faults(lab)
         self.machine = MachineFaults(lab)
-        self._say = say
+        self._progress = say
         self._frames, self._lossless, self._with_timeline = frames, lossless, timeline
         self._addresses = tuple(a for a in lab_addresses(lab.config) if a.family in families)
         self._plan = plan_probes(self._addresses, octets_s=octets_s, kinds=kinds)
@@ -112,15 +112,15 @@ class Conductor:
     def __enter__(self) -> Self:
         try:
             # Registered first, so that faults are undone after probes and checkers have stopped.
-            self._stack.callback(self.faults.mend)
-            self._stack.callback(self.machine.mend)
+            self._stack.callback(self.faults.undo_all)
+            self._stack.callback(self.machine.undo_all)
             config_file = self.lab.config_file
-            self.gate_judge = GateJudge(config_file, DRILL_GROUP)
-            self._stack.callback(self.gate_judge.close)
-            self.frame_judge: FrameJudge | None = None
+            self.gate_checker = GateJudge(config_file, DRILL_GROUP)
+            self._stack.callback(self.gate_checker.close)
+            self.frame_checker: FrameJudge | None = None
             if self._frames:
-                self.frame_judge = FrameJudge(config_file, self._addresses)
-                self._stack.callback(self.frame_judge.close)
+                self.frame_checker = FrameJudge(config_file, self._addresses)
+                self._stack.callback(self.frame_checker.close)
             self.probes = ProbeSet(self._spawn, self._addresses, self._plan)
             self._stack.callback(self.probes.close)
             watched = self.lab.gateways if self._with_timeline else ()
@@ -157,10 +157,10 @@ class Conductor:
 
         Raises StateError naming the flows that were not established.
         """
-        self._say("starting probes")
-        self._strict += self.sight.strict("at the beginning")
+        self._progress("starting probes")
+        self._strict += self.observer.strict("at the beginning")
         self.probes.start()
-        active = self.sight.holder().node
+        active = self.observer.holder().node
         # Without the gate both gateways forward, and some flows are never established.
         state = self.lab.state()
         most_s = ESTABLISH_BOUND_S if state and "gate" in state.without else WAIT_S_MAX
@@ -180,7 +180,7 @@ class Conductor:
 
     def _all_established(self, active: str) -> bool:
         """Return True if every probe flow is established in the ACTIVE node's conntrack table."""
-        table = self.sight.conntrack(active)
+        table = self.observer.conntrack(active)
         seen_ns = now_ns()
         flows = self.probes.snapshot().flows
         for probe in self._plan:
@@ -194,11 +194,11 @@ class Conductor:
                 self._established_ns[probe.spec.flow] = seen_ns
         return len(self._established_ns) == len(self._plan)
 
-    def _look_before_first_fault(self, active: str) -> None:
+    def _take_baseline(self, active: str) -> None:
         """Record which flows have a replica on a peer, and take the baseline probe snapshot."""
         replicas: set[Tuple] = set()
-        for peer in self.sight.others(active):
-            replicas |= self.sight.conntrack(peer).keys()
+        for peer in self.observer.others(active):
+            replicas |= self.observer.conntrack(peer).keys()
         self._replicas = {flow: key in replicas for flow, key in self._tuples.items()}
         self._first = self.probes.snapshot()
 
@@ -224,11 +224,11 @@ class Conductor:
         observe if no failover is expected, and `bound_s` how long to wait for one. `before`
         overrides the node that counts as ACTIVE beforehand.
         """
-        self._strict += self.sight.strict(f"before {what}")
-        before = before or self.sight.holder()
+        self._strict += self.observer.strict(f"before {what}")
+        before = before or self.observer.holder()
         if self._first is None and self._tuples:
-            self._look_before_first_fault(before.node)
-        self._say(what)
+            self._take_baseline(before.node)
+        self._progress(what)
         fault_ns = act(before.node)
         step = Step(what, fault_ns, before, before, takeover, commanded=commanded)
         if before != NO_NODE:
@@ -238,7 +238,7 @@ class Conductor:
         stays = takeover in ("stays", "never")
         if stays:
             time.sleep(max(hold_s - (now_ns() - fault_ns) / 1e9, 0.0))
-        elif not wait_until(bound_s, lambda: self._is_carried(step)):
+        elif not wait_until(bound_s, lambda: self._has_failed_over(step)):
             who = "nobody else was ACTIVE" if takeover == "must" else "no new epoch began"
             step.problems.append(f"{who} within {bound_s:g} s")
         elif commanded:
@@ -246,19 +246,19 @@ class Conductor:
             self._moves.append(MoveWindow(fault_ns, now_ns() + lease_ns, lease_ns))
         self._note_holder(step)
         self._check_alive(0.0 if stays else (now_ns() - fault_ns) / 1e9)
-        self._strict += self.sight.strict(f"after {what}")
+        self._strict += self.observer.strict(f"after {what}")
 
-    def _is_carried(self, step: Step) -> bool:
+    def _has_failed_over(self, step: Step) -> bool:
         """Return True once the failover or the new epoch that the step expects has happened."""
-        open_now = self.sight.open_gateways()
+        open_now = self.observer.open_gateways()
         if step.takeover == "must":
             return any(node != step.before.node for node in open_now)
-        return any(self.sight.epoch(node) > step.before.epoch for node in open_now)
+        return any(self.observer.epoch(node) > step.before.epoch for node in open_now)
 
     def _note_holder(self, step: Step) -> None:
         """Store the currently ACTIVE node and its epoch as the step's outcome."""
-        for node in self.sight.open_gateways():
-            epoch = self.sight.epoch(node)
+        for node in self.observer.open_gateways():
+            epoch = self.observer.epoch(node)
             if epoch >= step.after.epoch:
                 step.after = Holder(node, epoch)
 
@@ -298,7 +298,7 @@ class Conductor:
         if claim:
             step.notes.append(what)
         else:
-            step.problems.append(f"not so: {what}")
+            step.problems.append(f"requirement not met: {what}")
 
     def await_claim(self, what: str, bound_s: float, claim: Callable[[], bool]) -> None:
         """Wait until `claim` is true and note the delay, or record a problem after `bound_s`."""
@@ -306,45 +306,46 @@ class Conductor:
         if wait_until(bound_s, claim, poll_s=POLL_S):
             step.notes.append(f"{what} {(now_ns() - step.fault_ns) / 1e9:.1f} s after it")
         else:
-            step.problems.append(f"not so within {bound_s:g} s: {what}")
+            step.problems.append(f"requirement not met within {bound_s:g} s: {what}")
 
     def expect_replica(self, when: str) -> None:
         """Start a new ping flow and require that it is replicated to every other gateway."""
-        active = self.sight.holder().node
-        old = self.sight.conntrack(active).keys()
+        active = self.observer.holder().node
+        old = self.observer.conntrack(active).keys()
         place = self._addresses[0]
         words = ["ping", "-q", "-c", str(PINGS), "-i", str(PING_S), "-W", "1", place.server]
         self.lab.spawn("client", words, stdout=subprocess.DEVNULL).wait(PINGS + 1)
         fresh = {
             key
-            for key, entry in self.sight.conntrack(active).items()
+            for key, entry in self.observer.conntrack(active).items()
             if key.proto == IPPROTO_ICMP and is_established(entry)
         } - old
         held = bool(fresh) and wait_until(
             REPLICA_BOUND_S,
             lambda: all(
-                fresh <= self.sight.conntrack(peer).keys() for peer in self.sight.others(active)
+                fresh <= self.observer.conntrack(peer).keys()
+                for peer in self.observer.others(active)
             ),
             poll_s=POLL_S,
         )
         self.require(f"a flow that began {when} has its replica", held)
 
-    def wait_whole(self, bound_s: float) -> None:
+    def wait_ready_and_voting(self, bound_s: float) -> None:
         """Wait until the cluster is ready and every voter may vote. Raises StateError on
         timeout.
         """
         self.lab.wait_ready(bound_s)
-        if not wait_until(bound_s, lambda: not self.sight.mute_voters(), poll_s=POLL_S):
-            raise StateError("; ".join(self.sight.mute_voters()))
+        if not wait_until(bound_s, lambda: not self.observer.nonvoting_nodes(), poll_s=POLL_S):
+            raise StateError("; ".join(self.observer.nonvoting_nodes()))
 
-    def returned(self, also: Callable[[], bool] = lambda: True) -> None:
+    def await_recovery(self, also: Callable[[], bool] = lambda: True) -> None:
         """Wait for the cluster to recover from the latest fault, and check the flows again.
 
         The cluster has recovered when it is ready, every voter may vote, and `also` returns True.
         A timeout is recorded as a problem of the latest step.
         """
         step = self._steps[-1]
-        self._say("waiting until the cluster is whole again")
+        self._progress("waiting until the cluster has recovered")
         began = time.monotonic()
         if not wait_until(READY_BOUND_S, also, poll_s=POLL_S):
             step.problems.append(f"the killed process did not return within {READY_BOUND_S:g} s")
@@ -352,12 +353,14 @@ class Conductor:
             self.lab.wait_ready(READY_BOUND_S)
         except StateError as error:
             step.problems.append(str(error))
-        if not wait_until(READY_BOUND_S, lambda: not self.sight.mute_voters(), poll_s=POLL_S):
-            step.problems.append("; ".join(self.sight.mute_voters()))
+        if not wait_until(
+            READY_BOUND_S, lambda: not self.observer.nonvoting_nodes(), poll_s=POLL_S
+        ):
+            step.problems.append("; ".join(self.observer.nonvoting_nodes()))
         step.ready_s = time.monotonic() - began
         self._note_holder(step)
         self._check_alive()
-        self._strict += self.sight.strict(f"after the return from {step.what}")
+        self._strict += self.observer.strict(f"after the return from {step.what}")
 
     def wait_streams(self, octets: int) -> None:
         """Wait until every surviving stream has carried `octets` more correct bytes."""
@@ -372,7 +375,7 @@ class Conductor:
             flows = self.probes.snapshot().flows
             return all(flows[f].octets - before.flows[f].octets >= octets for f in streams)
 
-        self._say(f"waiting for {octets / 1e6:.0f} MB per stream")
+        self._progress(f"waiting for {octets / 1e6:.0f} MB per stream")
         if not wait_until(STREAM_BOUND_S, carried, poll_s=POLL_S):
             self._problems.append(
                 f"a stream did not carry {octets / 1e6:.0f} MB within {STREAM_BOUND_S:g} s"
@@ -385,12 +388,12 @@ class Conductor:
 
         `problem` is the reason why the drill was aborted, if it was.
         """
-        self._strict += self.sight.strict("at the end")
-        record = self.gate_judge.take()
+        self._strict += self.observer.strict("at the end")
+        record = self.gate_checker.take()
         last = self.probes.final()
         if self._lossless:
             self._problems += packets_lost(self._plan, last.flows, self._steps)
-        self._problems += [f"a stranger spoke to {words}" for words in last.strangers]
+        self._problems += [f"unexpected traffic at {words}" for words in last.strangers]
         windows = fault_windows([step.fault_ns for step in self._steps], last.taken_ns)
         opened = [probe for probe in self._plan if probe.spec.flow in last.flows]
         steps = [
@@ -405,9 +408,9 @@ class Conductor:
             for step, window in zip(self._steps, windows, strict=True)
         ]
         frames = None
-        if self.frame_judge:
+        if self.frame_checker:
             faults_ns = [step.fault_ns for step in self._steps]
-            frames = self.frame_judge.verdict(self._moves, faults_ns, dark_ns=dark_ns(steps))
+            frames = self.frame_checker.verdict(self._moves, faults_ns, dark_ns=dark_ns(steps))
         result = DrillResult(
             drill=drill,
             variant=variant,

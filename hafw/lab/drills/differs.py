@@ -1,7 +1,7 @@
-"""Drills in which the BACKUP is no longer set up like the ACTIVE node. Shell.
+"""Drills in which the BACKUP's setup differs from the ACTIVE node's.
 
-Nothing may move for it, and the ACTIVE node, asked alone as on a real machine, must say it, also
-to who wants to move the group there.
+The group must not move. The ACTIVE node, queried alone as on a real machine, must report the
+difference in its status and before a planned move.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ from hafw.node.status.model import Document
 from hafw.node.status.verdict import newest_reports
 
 SAID_S = 20.0
-"""hafwd looks at routes and sysctls every five seconds, and its report is on its way for a second
-or so; the rest is for a busy machine."""
+"""How long to wait for the warning.
+
+hafwd checks routes and sysctls every five seconds, and its report takes about a second to arrive.
+The rest is a margin for a busy machine.
+"""
 ASK_S = 0.25
 POLICY_S = 120.0
 POLICY = "policy"
@@ -32,8 +35,11 @@ POLICY = "policy"
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """`words` for people, the commands that make it on the BACKUP and end it, and the code that
-    status gives it."""
+    """One way to make the BACKUP's setup differ from the ACTIVE node's.
+
+    `words` describes it, `make` and `mend` are the commands that cause and undo it, and `said` is
+    the condition code that the status must show.
+    """
 
     words: str
     make: str
@@ -65,10 +71,10 @@ DIFFERENCES = {
 
 
 def differs(conductor: Conductor, variant: str) -> None:
-    """Once made, seen, and mended."""
+    """Make the BACKUP's setup differ, require that the ACTIVE node warns of it, and undo it."""
     found, faults = DIFFERENCES[variant], conductor.faults
-    active = conductor.sight.holder().node
-    [backup] = conductor.sight.others(active)
+    active = conductor.observer.holder().node
+    [backup] = conductor.observer.others(active)
     four, six = lab_addresses(conductor.lab.config)
 
     def fill(text: str) -> str:
@@ -81,28 +87,29 @@ def differs(conductor: Conductor, variant: str) -> None:
 
     conductor.fault(f"{found.words}, on {backup}", make, takeover="never")
     conductor.await_claim(
-        f"status of {active} says it",
+        f"the status of {active} warns of it",
         SAID_S,
         lambda: any(row["code"] == found.said for row in _status(conductor, active)["problems"]),
     )
     reports = newest_reports(_status(conductor, active))
     told = differences_of(reports, backup, active)  # What `hafwctl group move` says, then it asks.
-    conductor.require("a planned move there says it before it asks", len(told) == 1)
+    conductor.require("a planned move there warns before it asks", len(told) == 1)
     if variant == POLICY:
         _load(conductor, backup, other=False)
     else:
         faults.run(backup, fill(found.mend))
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def _status(conductor: Conductor, node: str) -> Document:
-    time.sleep(ASK_S)  # Asking costs that hafwd some milliseconds each time.
+    """Return the cluster's status as reported by this one node."""
+    time.sleep(ASK_S)  # Each query costs hafwd a few milliseconds.
     lab = conductor.lab
     return merge(lab.config.name, [collect_status(lab.config, node, lab.paths(node))])
 
 
 def _load(conductor: Conductor, node: str, *, other: bool) -> int:
-    """The lab's policy, or one that says the same in other words. CLOCK_BOOTTIME ns before."""
+    """Load the lab's policy on a node, or a reworded copy if `other`. Return the start time."""
     before_ns = now_ns()
     file = conductor.lab.config_file.with_name("policy.yaml")
     if other:

@@ -127,7 +127,7 @@ class Sight:
         heard = {link.name for link in links if link.alive}
         return bool(heard) and path not in heard
 
-    def heard_over(self, node: str, peer: str) -> set[str]:
+    def reachable_over(self, node: str, peer: str) -> set[str]:
         """Return the links and segments over which a node receives a peer's heartbeats."""
         answer = self._leased(node)
         if answer is None:
@@ -143,7 +143,7 @@ class Sight:
         peers = answer.peers if answer else []
         return next((p.rtt_ms or 0.0 for p in peers if p.node_id == peer_id), 0.0)
 
-    def stands_in(self, node: str, peer: str) -> str:
+    def detour_segment(self, node: str, peer: str) -> str:
         """Return the segment over which two nodes replicate in place of their links, or "".
 
         Both nodes must report the same segment.
@@ -182,7 +182,7 @@ class Sight:
         answer = self._leased(node)
         return answer is not None and answer.may_vote
 
-    def mute_voters(self) -> list[str]:
+    def nonvoting_nodes(self) -> list[str]:
         """Describe each node whose hafw-leased does not answer or may not vote yet."""
         found = []
         for node in self._lab.config.nodes:
@@ -353,8 +353,8 @@ class Faults:
     def run(self, node: str, command: str) -> int:
         """Run a command in a node's namespace. Raises StateError if it fails."""
         before_ns = now_ns()
-        typed = self._lab.spawn(node, command.split(), stdout=subprocess.DEVNULL)
-        if typed.wait(COMMAND_S):
+        process = self._lab.spawn(node, command.split(), stdout=subprocess.DEVNULL)
+        if process.wait(COMMAND_S):
             raise StateError(f"{command} failed on {node}")
         return before_ns
 
@@ -382,7 +382,7 @@ class Faults:
             raise RefusedError(f"move from {holder} to {target} refused: {answer.reason}")
         return before_ns
 
-    def mend(self) -> None:
+    def undo_all(self) -> None:
         """Undo all injected faults. Safe to call at any time, even without a lab."""
         self.thaw()
         for wire in self._slow.values():
@@ -402,11 +402,11 @@ def _set_port(port: str, *, up: bool) -> None:
     """Set a switch port up or down, which gives or removes carrier at its other end."""
 
     def change() -> None:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as asking:
-            answer = fcntl.ioctl(asking, _SIOCGIFFLAGS, _IFREQ.pack(port.encode(), 0))
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+            answer = fcntl.ioctl(sock, _SIOCGIFFLAGS, _IFREQ.pack(port.encode(), 0))
             flags = _IFREQ.unpack(answer)[1]
             wanted = flags | _IFF_UP if up else flags & ~_IFF_UP
-            fcntl.ioctl(asking, _SIOCSIFFLAGS, _IFREQ.pack(port.encode(), wanted))
+            fcntl.ioctl(sock, _SIOCSIFFLAGS, _IFREQ.pack(port.encode(), wanted))
 
     try:
         call_in(namespace_of(SWITCH), change)

@@ -24,7 +24,7 @@ RESTART_BOUND_S = 20.0
 def carrier(conductor: Conductor, variant: str) -> None:
     """Unplug the ACTIVE node's cable to segment `variant`; require a failover and no failback."""
     lab, faults = conductor.lab, conductor.faults
-    active = conductor.sight.holder().node
+    active = conductor.observer.holder().node
     device = lab.config.nodes[active].segments[variant].device
     conductor.fault(
         f"carrier loss of {device} on {active}",
@@ -34,10 +34,10 @@ def carrier(conductor: Conductor, variant: str) -> None:
         commanded=True,
     )
     time.sleep(OUT_S)
-    taker = conductor.sight.holder().node
+    new_holder = conductor.observer.holder().node
     faults.plug_in(active, device)
-    conductor.returned()
-    conductor.require("no fail-back", conductor.sight.holder().node == taker)
+    conductor.await_recovery()
+    conductor.require("no failback", conductor.observer.holder().node == new_holder)
 
 
 def segment(conductor: Conductor, variant: str) -> None:
@@ -46,19 +46,19 @@ def segment(conductor: Conductor, variant: str) -> None:
     Variant `checked` relies on an upstream check. Variant `unchecked` moves the group by command,
     as an operator would.
     """
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
     checked = "lan" in lab.config.groups[DRILL_GROUP].upstream
     if variant == "checked" and not checked:
-        _check_upstream(conductor)
+        _enable_upstream_check(conductor)
     elif variant == "unchecked" and checked:
         raise StateError("this lab has an upstream check of lan: --variant checked")
     conductor.establish()
-    active = sight.holder().node
-    (other,) = sight.others(active)
+    active = observer.holder().node
+    (other,) = observer.others(active)
     device = lab.config.nodes[active].segments["lan"].device
 
     def shown() -> bool:
-        return all(sight.path_is_silent(node, "lan") for node in (active, other))
+        return all(observer.path_is_silent(node, "lan") for node in (active, other))
 
     def move(_active: str) -> int:
         before_ns = faults.cut(active, [device])
@@ -75,9 +75,9 @@ def segment(conductor: Conductor, variant: str) -> None:
             commanded=True,
             within_t=UPSTREAM_T,
         )
-        failing = sight.leased_conditions(active, UPSTREAM_CHECK_FAILS.code)
+        failing = observer.leased_conditions(active, UPSTREAM_CHECK_FAILS.code)
         conductor.require(
-            "an alarm says why", any(at.fields["segment"] == "lan" for at in failing)
+            "an alarm gives the reason", any(at.fields["segment"] == "lan" for at in failing)
         )
         time.sleep(OUT_S)
     else:
@@ -85,38 +85,38 @@ def segment(conductor: Conductor, variant: str) -> None:
             f"lan of {active} dead, moved by command", move, "must", commanded=True,
             within_t=COMMAND_T,
         )  # fmt: skip
-    taker = sight.holder().node
+    new_holder = observer.holder().node
     faults.heal(active)
-    conductor.returned()
-    conductor.require("no fail-back", sight.holder().node == taker)
+    conductor.await_recovery()
+    conductor.require("no failback", observer.holder().node == new_holder)
 
 
-def _check_upstream(conductor: Conductor) -> None:
+def _enable_upstream_check(conductor: Conductor) -> None:
     """Configure an upstream check of the LAN and restart the gateways one at a time."""
-    lab, sight = conductor.lab, conductor.sight
-    active = sight.holder().node
+    lab, observer = conductor.lab, conductor.observer
+    active = observer.holder().node
     conductor.machine.check_upstream("lan", conductor.client_address)
-    for node in [*sight.others(active), active]:
+    for node in [*observer.others(active), active]:
         old = lab.pids(node)["hafwd"]
         conductor.faults.restart(node)
 
-        def anew(node: str = node, old: int = old) -> bool:
+        def restarted(node: str = node, old: int = old) -> bool:
             return lab.pids(node).get("hafwd") not in (None, old)
 
-        if not wait_until(RESTART_BOUND_S, anew):
-            raise StateError(f"hafwd of {node} did not start anew")
-        conductor.wait_whole(RESTART_BOUND_S)
+        if not wait_until(RESTART_BOUND_S, restarted):
+            raise StateError(f"hafwd of {node} did not restart")
+        conductor.wait_ready_and_voting(RESTART_BOUND_S)
 
 
 def sync_link(conductor: Conductor, variant: str) -> None:
     """Cut the ACTIVE node's sync link `variant`; require no failover and working replication."""
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
-    active = sight.holder().node
-    (backup,) = sight.others(active)
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    active = observer.holder().node
+    (backup,) = observer.others(active)
     device = lab.config.nodes[active].links[variant].device
 
     def heard() -> list[set[str]]:
-        return [sight.heard_over(active, backup), sight.heard_over(backup, active)]
+        return [observer.reachable_over(active, backup), observer.reachable_over(backup, active)]
 
     before = heard()
     conductor.fault(
@@ -129,27 +129,29 @@ def sync_link(conductor: Conductor, variant: str) -> None:
     )
     conductor.expect_replica(f"while {variant} is cut")
     faults.heal(active)
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def sync_links(conductor: Conductor, variant: str) -> None:
     """Cut all sync links of one gateway, and require that replication continues over a segment."""
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
-    active = sight.holder().node
-    node = active if variant == "active" else sight.others(active)[0]
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    active = observer.holder().node
+    node = active if variant == "active" else observer.others(active)[0]
     devices = [link.device for link in lab.config.nodes[node].links.values()]
     conductor.fault(
         f"all sync links of {node} cut", lambda _: faults.cut(node, devices), takeover="never"
     )
-    (backup,) = sight.others(active)
-    conductor.require("deltas run over a segment", bool(sight.stands_in(active, backup)))
-    conductor.require("the BACKUP is synced", sight.is_synced(backup))
+    (backup,) = observer.others(active)
+    conductor.require("deltas run over a segment", bool(observer.detour_segment(active, backup)))
+    conductor.require("the BACKUP is synced", observer.is_synced(backup))
     conductor.expect_replica("while all sync links are cut")
     faults.heal(node)
     conductor.await_claim(
-        "deltas run over links again", SHOWN_BOUND_S, lambda: not sight.stands_in(active, backup)
+        "deltas run over links again",
+        SHOWN_BOUND_S,
+        lambda: not observer.detour_segment(active, backup),
     )
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def sync_links_power(conductor: Conductor, _variant: str) -> None:
@@ -157,13 +159,13 @@ def sync_links_power(conductor: Conductor, _variant: str) -> None:
 
     The flows survive only if they were replicated over a segment.
     """
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
-    active = sight.holder().node
-    (backup,) = sight.others(active)
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    active = observer.holder().node
+    (backup,) = observer.others(active)
     faults.cut(active, [link.device for link in lab.config.nodes[active].links.values()])
-    over = wait_until(SHOWN_BOUND_S, lambda: bool(sight.stands_in(active, backup)))
+    over = wait_until(SHOWN_BOUND_S, lambda: bool(observer.detour_segment(active, backup)))
     conductor.establish()
-    synced = sight.is_synced(backup)
+    synced = observer.is_synced(backup)
     conductor.fault(
         f"power cut of {active}, its sync links cut before the flows began",
         faults.silence,
@@ -173,31 +175,33 @@ def sync_links_power(conductor: Conductor, _variant: str) -> None:
     conductor.require("the BACKUP was synced", synced)
     time.sleep(OUT_S)
     faults.heal(active)
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def one_way(conductor: Conductor, variant: str) -> None:
     """Drop a gateway's traffic in one direction; require a failover only if it was ACTIVE."""
-    sight, faults = conductor.sight, conductor.faults
+    observer, faults = conductor.observer, conductor.faults
     way, _, role = variant.partition("-")
     direction: Direction = "from" if way == "from" else "to"
-    active = sight.holder().node
-    node = active if role == "active" else sight.others(active)[0]
+    active = observer.holder().node
+    node = active if role == "active" else observer.others(active)[0]
     conductor.fault(
         f"silence {direction} {node} ({role.upper()})",
         lambda _: faults.silence(node, direction),
         takeover="must" if role == "active" else "never",
     )
-    (other,) = sight.others(node)
+    (other,) = observer.others(node)
     deaf, heard = (other, node) if way == "from" else (node, other)
     conductor.await_claim(
         f"{deaf} does not hear {heard}, which hears it",
         SHOWN_BOUND_S,
-        lambda: not sight.heard_over(deaf, heard) and bool(sight.heard_over(heard, deaf)),
+        lambda: (
+            not observer.reachable_over(deaf, heard) and bool(observer.reachable_over(heard, deaf))
+        ),
     )
     time.sleep(OUT_S)
     faults.heal(node)
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def witness(conductor: Conductor, variant: str) -> None:
@@ -211,7 +215,7 @@ def witness(conductor: Conductor, variant: str) -> None:
         raise StateError("this lab has no witness")
 
     def require_silence() -> None:
-        heard = [node for node in lab.gateways if conductor.sight.heard_over(node, name)]
+        heard = [node for node in lab.gateways if conductor.observer.reachable_over(node, name)]
         conductor.require(f"no gateway hears {name}", not heard)
 
     if variant == "gone":
@@ -233,13 +237,13 @@ def witness(conductor: Conductor, variant: str) -> None:
             lambda _: faults.slow_down(name, SLOW_MS),
             takeover="never",
         )
-        active = conductor.sight.holder().node
+        active = conductor.observer.holder().node
         conductor.require(
             f"{name} is heard, {2 * SLOW_MS:g} ms late",
-            conductor.sight.rtt_ms(active, name) >= 2 * SLOW_MS,
+            conductor.observer.rtt_ms(active, name) >= 2 * SLOW_MS,
         )
         conductor.fault(f"power cut of {active}", faults.silence, takeover="must")
         time.sleep(OUT_S)
         faults.heal(active)
         faults.speed_up(name)
-    conductor.returned()
+    conductor.await_recovery()

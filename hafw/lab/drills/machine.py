@@ -26,11 +26,14 @@ def cpu(conductor: Conductor, _variant: str) -> None:
     """Overload all CPUs with busy loops, and require that the group does not move."""
     machine = conductor.machine
     conductor.fault(
-        "two busy loops a core", lambda _: machine.starve(), takeover="never", hold_s=STARVE_S
+        "two busy loops a core",
+        lambda _: machine.overload_cpus(),
+        takeover="never",
+        hold_s=STARVE_S,
     )
-    conductor.require("all of the busy loops ran", machine.is_starving())
-    machine.feed()
-    conductor.returned()
+    conductor.require("all of the busy loops ran", machine.is_overloaded())
+    machine.stop_overload()
+    conductor.await_recovery()
 
 
 def disk(conductor: Conductor, _variant: str) -> None:
@@ -38,10 +41,10 @@ def disk(conductor: Conductor, _variant: str) -> None:
 
     The restarted daemon must refuse to vote while the disk is full, and report why.
     """
-    lab, sight, machine = conductor.lab, conductor.sight, conductor.machine
-    active = sight.holder().node
+    lab, observer, machine = conductor.lab, conductor.observer, conductor.machine
+    active = observer.holder().node
     machine.shrink_disk(active)
-    conductor.wait_whole(SMALL_DISK_BOUND_S)
+    conductor.wait_ready_and_voting(SMALL_DISK_BOUND_S)
     conductor.fault(f"full disk on {active}", machine.fill_disk, takeover="never", hold_s=FULL_S)
     old = lab.pids(active).get("leased")
     conductor.fault(
@@ -58,11 +61,11 @@ def disk(conductor: Conductor, _variant: str) -> None:
     time.sleep(VOTE_BOUND_S / 2)
     conductor.require(
         f"{active} does not vote while its disk is full, and says why",
-        bool(sight.leased_conditions(active, ERA_FILE_UNWRITABLE.code))
-        and not sight.may_vote(active),
+        bool(observer.leased_conditions(active, ERA_FILE_UNWRITABLE.code))
+        and not observer.may_vote(active),
     )
     machine.free_disks()
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def clock(conductor: Conductor, variant: str) -> None:
@@ -86,11 +89,11 @@ def clock(conductor: Conductor, variant: str) -> None:
     )
     for node in gateways:
         conductor.require(
-            f"{node} looked at its wall clock meanwhile, {step_s:+d} s off",
+            f"{node} read its wall clock meanwhile, {step_s:+d} s off",
             machine.clock_reads(node) > before[node] and machine.clock_off_s(node) == step_s,
         )
         machine.step_clock(node, 0)
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def cold_start(conductor: Conductor, _variant: str) -> None:
@@ -111,34 +114,34 @@ def cold_start(conductor: Conductor, _variant: str) -> None:
         before=NO_NODE,
         bound_s=COLD_BOUND_S,
     )
-    conductor.returned(lambda: all(all_new(old[node], lab.pids(node)) for node in nodes))
+    conductor.await_recovery(lambda: all(all_new(old[node], lab.pids(node)) for node in nodes))
     conductor.establish()
 
 
 def comes_back(conductor: Conductor, _variant: str) -> None:
     """Power the BACKUP off and on, and require that the group does not move."""
-    sight, faults = conductor.sight, conductor.faults
-    (backup,) = sight.others(sight.holder().node)
+    observer, faults = conductor.observer, conductor.faults
+    (backup,) = observer.others(observer.holder().node)
     conductor.fault(f"{backup} switched off", lambda _: faults.power_off(backup), takeover="never")
     conductor.require(f"nothing runs on {backup}", not conductor.lab.all_pids(backup))
     conductor.fault(f"{backup} switched on", lambda _: faults.start(backup), takeover="never")
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def restart_all(conductor: Conductor, _variant: str) -> None:
     """Restart the daemons of each node in turn, and require that the ACTIVE node hands over."""
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
     for node in lab.config.nodes:
         old = lab.pids(node)
-        was_active = sight.holder().node == node
+        was_active = observer.holder().node == node
         conductor.fault(
             f"restart of {node}",
             lambda _active, node=node: faults.restart(node),  # type: ignore[misc]
             takeover="must" if was_active else "stays",
             commanded=was_active,
         )
-        holder = sight.holder().node
+        holder = observer.holder().node
         if node in lab.gateways:
             conductor.require(f"{holder} holds the group, not {node}", holder != node)
-        conductor.require(f"{holder} is synced", sight.is_synced(holder))
-        conductor.returned(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
+        conductor.require(f"{holder} is synced", observer.is_synced(holder))
+        conductor.await_recovery(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]

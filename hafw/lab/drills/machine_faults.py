@@ -48,7 +48,7 @@ class MachineFaults:
 
     # ---- CPU --------------------------------------------------------------------------------
 
-    def starve(self) -> int:
+    def overload_cpus(self) -> int:
         """Start two busy loops per CPU at normal priority. Return the time just before."""
         before_ns = now_ns()
         for _ in range(LOOPS_A_CPU * len(os.sched_getaffinity(0))):
@@ -59,12 +59,12 @@ class MachineFaults:
             )
         return before_ns
 
-    def is_starving(self) -> bool:
+    def is_overloaded(self) -> bool:
         """Return True if all busy loops are still running."""
         running = sum(loop.poll() is None for loop in self._loops)
         return running == LOOPS_A_CPU * len(os.sched_getaffinity(0))
 
-    def feed(self) -> None:
+    def stop_overload(self) -> None:
         """Stop the busy loops that overload the CPUs."""
         for loop in self._loops:
             loop.kill()
@@ -78,31 +78,31 @@ class MachineFaults:
 
         This restarts hafw-raftd. No daemon of the node may be starting at the time.
         """
-        folder = NodePaths(node).lib
-        if os.path.ismount(folder):
+        directory = NodePaths(node).lib
+        if os.path.ismount(directory):
             return
         pid = self._lab.pids(node).get("raftd")
         if pid is None:
             raise StateError(f"hafw-raftd is not running on {node}, so its disk is left alone")
         os.kill(pid, signal.SIGSTOP)  # It must not commit anything to the old disk.
-        below = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        below = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            mount_tmpfs(folder, DISK_BYTES)
-            _copy(Path(f"/proc/self/fd/{below}"), folder)
+            mount_tmpfs(directory, DISK_BYTES)
+            _copy(Path(f"/proc/self/fd/{below}"), directory)
         finally:
             os.close(below)
             os.kill(pid, signal.SIGKILL)
 
     def fill_disk(self, node: str) -> int:
         """Fill the node's small state disk completely. Return the time just after."""
-        folder = NodePaths(node).lib
-        if not os.path.ismount(folder):
+        directory = NodePaths(node).lib
+        if not os.path.ismount(directory):
             raise StateError(f"{node} has no small disk that could be filled")
         self._filled.add(node)
-        with (folder / _FILLER).open("wb", buffering=0) as file, suppress(OSError):
+        with (directory / _FILLER).open("wb", buffering=0) as file, suppress(OSError):
             while file.write(bytes(4096)):
                 pass
-        if left := os.statvfs(folder).f_bfree:
+        if left := os.statvfs(directory).f_bfree:
             raise StateError(f"the disk of {node} is not full: {left} blocks are left")
         return now_ns()
 
@@ -153,15 +153,15 @@ class MachineFaults:
             if pid is not None:  # A dead hafwd reads the restored file when it starts.
                 faults.restart(node)
 
-        def anew() -> bool:
+        def restarted() -> bool:
             return all(self._lab.pids(node).get("hafwd") not in (None, old[node]) for node in old)
 
-        if not wait_until(RESTART_BOUND_S, anew):
-            raise StateError(f"hafwd did not start anew within {RESTART_BOUND_S:g} s")
+        if not wait_until(RESTART_BOUND_S, restarted):
+            raise StateError(f"hafwd did not restart within {RESTART_BOUND_S:g} s")
 
-    def mend(self) -> None:
+    def undo_all(self) -> None:
         """Undo all injected faults and changes. Safe to call at any time, even without a lab."""
-        self.feed()
+        self.stop_overload()
         if not self._lab.exists():
             return
         if self._config_text:

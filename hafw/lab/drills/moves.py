@@ -34,7 +34,7 @@ def planned_move(conductor: Conductor, _variant: str) -> None:
     for _ in range(2):
         _move(conductor)
         time.sleep(BETWEEN_S)
-        conductor.returned()
+        conductor.await_recovery()
 
 
 def there_and_back(conductor: Conductor, _variant: str) -> None:
@@ -44,12 +44,12 @@ def there_and_back(conductor: Conductor, _variant: str) -> None:
     for _ in range(MOVES):
         _move(conductor)
         conductor.wait_streams(octets)
-        conductor.returned()
+        conductor.await_recovery()
 
 
 def _move(conductor: Conductor) -> None:
     """Move the group from the ACTIVE node to another gateway, as one drill step."""
-    target = conductor.sight.others(conductor.sight.holder().node)[0]
+    target = conductor.observer.others(conductor.observer.holder().node)[0]
     conductor.fault(
         f"move to {target}",
         lambda active: conductor.faults.move(active, target),
@@ -61,20 +61,20 @@ def _move(conductor: Conductor) -> None:
 def drain(conductor: Conductor, _variant: str) -> None:
     """Drain the ACTIVE node and set it online again, twice, so that the group moves each time."""
     for _ in range(2):
-        node = conductor.sight.holder().node
+        node = conductor.observer.holder().node
         drain_active(conductor, node)
         time.sleep(BETWEEN_S)
         agree(conductor, node, "online")
-        conductor.returned()
+        conductor.await_recovery()
 
 
 def rolling_restart(conductor: Conductor, _variant: str) -> None:
     """Drain, restart and set online each gateway in turn, then restart the witnesses."""
-    lab, sight, faults = conductor.lab, conductor.sight, conductor.faults
-    gateways = [*sight.others(sight.holder().node), sight.holder().node]
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    gateways = [*observer.others(observer.holder().node), observer.holder().node]
     witnesses = [name for name in lab.config.nodes if name not in gateways]
     for node in [*gateways, *witnesses]:
-        if sight.holder().node == node:
+        if observer.holder().node == node:
             drain_active(conductor, node)
         elif node in gateways:
             agree(conductor, node, "draining")
@@ -86,7 +86,7 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
             # No extra observation is needed: the node takes seconds to come back.
             hold_s=0.0,
         )
-        conductor.returned(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
+        conductor.await_recovery(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
         if node in gateways:
             agree(conductor, node, "online")
 

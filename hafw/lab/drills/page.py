@@ -12,13 +12,13 @@ from hafw.report.page import Html, figures, page, reasons, table, tag, verdict
 REASONS_MAX = 3
 """The most failure reasons per drill at the top of the page. The drill's section lists all."""
 SUMMARY_LEGEND = (
-    "Outage, packets and unanswered are of the UDP probes; TCP stands still until its next "
+    "Outage, packets and unanswered refer to the UDP probes; TCP stalls until its next "
     "retransmission. Dual: two nodes were ACTIVE, by (a) their gates and (b) forwarded frames."
 )
-PROBE_LEGEND = "Before, after: right answers (of streams: bytes) before the first fault and since."
+PROBE_LEGEND = "Before, after: correct answers (streams: bytes) before and since the first fault."
 LEGEND = (
-    "In the timelines a dashed line is a fault. Answers: of all UDP probes together, each of "
-    f"which asks once a millisecond. ACTIVE: the node's gate was open. {charts.LAG_LEGEND}"
+    "In the timelines a dashed line is a fault. Answers: the total of all UDP probes, each of "
+    f"which sends once a millisecond. ACTIVE: the node's gate was open. {charts.LAG_LEGEND}"
 )
 
 
@@ -31,7 +31,7 @@ def _parts(report: DrillReport) -> Iterator[Html]:
     """Yield the body of the page: summary, distributions, and a section for each drill."""
     steps = [step for result in report.drills for step in result.steps]
     without = f" UNSAFE: without {', '.join(report.without)}." if report.without else ""
-    again = f" {report.unjudged} had no verdict and were made again." if report.unjudged else ""
+    again = f" {report.unjudged} had no verdict and were repeated." if report.unjudged else ""
     yield tag(
         "p",
         f"{report.started.replace('T', ' ').replace('+00:00', ' UTC')}, {report.seconds:.0f} s in "
@@ -99,7 +99,7 @@ def _distributions(results: Sequence[DrillResult], steps: Sequence[StepResult]) 
     ]
     yield charts.distribution("Outage of each fault", [step.outage_ms for step in steps])
     yield charts.distribution("From the fault until another node was ACTIVE", taken)
-    yield charts.distribution("Longest stall of each TCP flow that lived", tcp)
+    yield charts.distribution("Longest stall of each surviving TCP flow", tcp)
 
 
 def _drill(result: DrillResult, which: str) -> Iterator[Html]:

@@ -28,7 +28,7 @@ def power_cut(conductor: Conductor, variant: str) -> None:
         cut.append(active)
         return faults.silence(active)
 
-    active = conductor.sight.holder().node
+    active = conductor.observer.holder().node
     conductor.fault(f"power cut of {active}", act, takeover="must")
     if variant == "restart":
         faults.power_off(cut[0])
@@ -37,19 +37,19 @@ def power_cut(conductor: Conductor, variant: str) -> None:
     else:
         time.sleep(BACK_AFTER_S)
         faults.heal(cut[0])
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def freeze(conductor: Conductor, _variant: str) -> None:
     """Stop all processes of the ACTIVE node, require a failover, then resume them."""
-    active = conductor.sight.holder().node
+    active = conductor.observer.holder().node
     conductor.fault(f"SIGSTOP of all of {active}", conductor.faults.freeze, takeover="must")
     time.sleep(THAW_AFTER_S)
     # If the resumed node opens its gate even briefly, that counts as a move.
     conductor.fault(
         f"SIGCONT of all of {active}", lambda _: conductor.faults.thaw(), takeover="never"
     )
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def kill(conductor: Conductor, _variant: str) -> None:
@@ -59,7 +59,7 @@ def kill(conductor: Conductor, _variant: str) -> None:
     hafw-syncd on that node requests a new epoch, and a restarted voter may make one necessary, but
     in these two cases the group must stay on its node.
     """
-    lab, sight = conductor.lab, conductor.sight
+    lab, observer = conductor.lab, conductor.observer
     witnesses = [n for n, node in lab.config.nodes.items() if node.role == "witness"]
     daemons = ["leased", "syncd", "raftd", "hafwd"]
     if not lab.config.sync.enabled:
@@ -78,12 +78,12 @@ def kill(conductor: Conductor, _variant: str) -> None:
             lambda _active: conductor.faults.kill(node, daemon),
             takeover=takeover,
         )
-        conductor.returned(lambda: lab.pids(node).get(daemon) not in (None, old))
+        conductor.await_recovery(lambda: lab.pids(node).get(daemon) not in (None, old))
 
     for daemon in daemons:
-        kill_one("ACTIVE", lambda: sight.holder().node, daemon)
+        kill_one("ACTIVE", lambda: observer.holder().node, daemon)
     for daemon in daemons:
-        kill_one("BACKUP", lambda: sight.others(sight.holder().node)[0], daemon)
+        kill_one("BACKUP", lambda: observer.others(observer.holder().node)[0], daemon)
     for witness in witnesses:
         for daemon in ("leased", "raftd", "hafwd"):
             kill_one("witness", lambda witness=witness: witness, daemon)  # type: ignore[misc]
@@ -99,33 +99,33 @@ def raft(conductor: Conductor, variant: str) -> None:
 
 def _raft_leader(conductor: Conductor) -> None:
     """Kill the Raft leader, and require a new leader and no failover."""
-    sight = conductor.sight
-    leader, term = sight.raft_leader()
+    observer = conductor.observer
+    leader, term = observer.raft_leader()
     conductor.fault(
         f"SIGKILL of raftd on {leader} (Raft leader)",
         lambda _active: conductor.faults.kill(leader, "raftd"),
         takeover="never",
     )
     conductor.await_claim(
-        "another Raft leader", LEADER_BOUND_S, lambda: sight.raft_leader()[1] > term
+        "another Raft leader", LEADER_BOUND_S, lambda: observer.raft_leader()[1] > term
     )
-    conductor.returned()
+    conductor.await_recovery()
 
 
 def _raft_quorum(conductor: Conductor) -> None:
     """Stop hafw-raftd on all but the ACTIVE node, and require that failover still works."""
-    sight, faults = conductor.sight, conductor.faults
-    active = sight.holder().node
+    observer, faults = conductor.observer, conductor.faults
+    active = observer.holder().node
     mute = [node for node in conductor.lab.config.nodes if node != active]
 
     def stop(_active: str) -> int:
         moments = [faults.stop(node, "raftd") for node in mute]
-        wait_until(LEADER_BOUND_S, lambda: sight.raft_read_only(active))
+        wait_until(LEADER_BOUND_S, lambda: observer.raft_read_only(active))
         return min(moments)
 
     conductor.fault(f"SIGSTOP of raftd on {', '.join(mute)}", stop, takeover="never")
     conductor.await_claim(
-        f"Raft is read-only on {active}", LEADER_BOUND_S, lambda: sight.raft_read_only(active)
+        f"Raft is read-only on {active}", LEADER_BOUND_S, lambda: observer.raft_read_only(active)
     )
     conductor.fault(
         f"SIGKILL of leased on {active}, without Raft",
@@ -133,4 +133,4 @@ def _raft_quorum(conductor: Conductor) -> None:
         takeover="must",
     )
     faults.thaw()
-    conductor.returned()
+    conductor.await_recovery()

@@ -137,13 +137,13 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
     if not result.probes:
         reasons.append("no probe was running")
     if result.gate is None:
-        reasons.append("judge (a) gave no verdict")
+        reasons.append("checker (a) gave no verdict")
     elif result.gate.problem:
-        reasons.append(f"judge (a) could not judge: {result.gate.problem}")
+        reasons.append(f"checker (a) could not decide: {result.gate.problem}")
     if result.gate is not None and result.gate.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.gate.dual_ms)} by the gates' deadlines")
     if result.frames is not None and result.frames.problem:
-        reasons.append(f"judge (b) could not judge: {result.frames.problem}")
+        reasons.append(f"checker (b) could not decide: {result.frames.problem}")
     if result.frames is not None and result.frames.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.frames.dual_ms)} by forwarded frames")
     reasons += [
@@ -153,7 +153,7 @@ def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResul
         if reading.tcp_loose or reading.tcp_be_liberal
     ]
     if not result.strict:
-        reasons.append("nobody looked whether TCP is strict")
+        reasons.append("strict TCP tracking was not checked")
     return msgspec.structs.replace(result, passed=not reasons, reasons=reasons)
 
 
@@ -174,13 +174,13 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
     """
     found = []
     for words, took_ms, within_ms in (
-        ("packets were held up", step.outage_ms, step.within_ms),
+        ("traffic was interrupted", step.outage_ms, step.within_ms),
         ("nobody took over", step.takeover_ms, step.taken_within_ms),
     ):
         if took_ms is None or within_ms is None:
             continue
         if took_ms > within_ms + min(late_ms, within_ms):
-            found.append(f"{words} for {took_ms:.0f} ms, where {within_ms:.0f} are the most")
+            found.append(f"{words} for {took_ms:.0f} ms, the limit is {within_ms:.0f} ms")
     return found
 
 
@@ -252,8 +252,8 @@ def render_report(report: DrillReport) -> str:
     )
     if report.unjudged:
         lines.append(
-            f"{report.unjudged} more had no verdict, because this machine stood still for half a "
-            "lease; they were made again"
+            f"{report.unjudged} more had no verdict, because this machine stalled for half a "
+            "lease; they were repeated"
         )
     return "\n".join(lines) + "\n"
 

@@ -56,12 +56,12 @@ def lab_for_drills(
     try:
         if silenced := lab.silenced():
             raise RefusedError(
-                f"{', '.join(sorted(silenced))}: frames are dropped by somebody's fault in the "
+                f"{', '.join(sorted(silenced))}: frames are dropped by an earlier fault in the "
                 "lab that is up; `hafwctl lab down` first"
             )
         say("waiting until the cluster is ready")
         lab.wait_ready(READY_BOUND_S)
-        with _only_drill():
+        with _drill_lock():
             yield lab
     finally:
         if built and not keep:
@@ -71,7 +71,7 @@ def lab_for_drills(
 
 
 @contextmanager
-def _only_drill() -> Iterator[None]:
+def _drill_lock() -> Iterator[None]:
     """Hold the lock that allows one drill at a time. Raises RefusedError if it is taken."""
     fd = os.open(lab_folder() / "drill.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -79,7 +79,7 @@ def _only_drill() -> Iterator[None]:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise RefusedError(
-                "a drill is running in this lab already; wait for its end"
+                "a drill is running in this lab already; wait until it finishes"
             ) from None
         yield
     finally:
@@ -88,12 +88,12 @@ def _only_drill() -> Iterator[None]:
 
 def save_logs(lab: Lab) -> Path:
     """Copy the logs of the lab and its nodes to a new temporary directory, and return it."""
-    folder = Path(tempfile.mkdtemp(prefix="hafw-drill-logs-"))
+    directory = Path(tempfile.mkdtemp(prefix="hafw-drill-logs-"))
     for source in (lab_folder(), *(NodePaths(node).run for node in lab.config.nodes)):
         for log in sorted(source.glob("*.log")):
             with suppress(OSError):  # A powered-off node has no run directory.
-                shutil.copyfile(log, folder / f"{source.name}.{log.name}")
-    return folder
+                shutil.copyfile(log, directory / f"{source.name}.{log.name}")
+    return directory
 
 
 def run_drills(
@@ -178,7 +178,7 @@ def run_judged(
     result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
     if unjudged(result):
-        say("no verdict: this machine stood still; once more")
+        say("no verdict: this machine stalled; repeating the drill")
         yield run_drill(lab, drill, variant, say, drills, timeline)
 
 
@@ -209,7 +209,7 @@ def run_drill(
                     conductor.establish()
                 wanted.script(conductor, variant)
             except HafwError as error:
-                problem = f"the drill could not go on: {error}"
+                problem = f"the drill was aborted: {error}"
             return conductor.finish(drill, variant, problem)
     except HafwError as error:
         return judge_failed(drill, variant, time.monotonic() - began, str(error))

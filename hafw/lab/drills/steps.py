@@ -109,7 +109,7 @@ def step_result(
         outage_ms=outage_ms,
         ready_s=step.ready_s,
         problem="; ".join(
-            [*step.problems, *_moved(step, taken_over=took_ms is not None, given=given)]
+            [*step.problems, *_move_problems(step, taken_over=took_ms is not None, given=given)]
         ),
         note="; ".join(step.notes),
         within_ms=step.within_ms,
@@ -118,10 +118,10 @@ def step_result(
     )
 
 
-def _moved(step: Step, *, taken_over: bool, given: bool) -> list[str]:
+def _move_problems(step: Step, *, taken_over: bool, given: bool) -> list[str]:
     """Return the problems if the group did not move, or did not stay, as the step required."""
     if step.commanded and not given:
-        return [f"{step.before.node} did not give its lease up"]
+        return [f"{step.before.node} did not release its lease"]
     if step.takeover == "anew" and step.after.epoch <= step.before.epoch:
         return ["nobody is ACTIVE in a new epoch"]
     if step.takeover not in ("stays", "never"):
@@ -167,7 +167,7 @@ def probe_result(
         wrong=last.wrong,
         established_s=established_s,
         replica=replica,
-        lost=lost or _ended(last),
+        lost=lost or _final_error(last),
     )
 
 
@@ -208,7 +208,7 @@ def worst_udp_ms(
     return max(gaps, default=0) / 1e6
 
 
-def _ended(report: FlowReport) -> str:
+def _final_error(report: FlowReport) -> str:
     """Return why a flow is broken at the end of the drill, or "" if it is intact."""
     if report.wrong:
         return f"{report.wrong} wrong: {report.wrong_why}"

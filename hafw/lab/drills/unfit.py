@@ -130,8 +130,8 @@ class _Commands:
 
     def gateways(self) -> list[str]:
         """Return the names of all gateways, the ACTIVE one first."""
-        active = self._conductor.sight.holder().node
-        return [active, *self._conductor.sight.others(active)]
+        active = self._conductor.observer.holder().node
+        return [active, *self._conductor.observer.others(active)]
 
     @contextmanager
     def routes(self) -> Iterator[None]:
@@ -154,7 +154,7 @@ def unfit(conductor: Conductor, variant: str) -> None:
     loss = LOSSES[variant]
     commands = _Commands(conductor, loss)
     with commands.routes():
-        active = conductor.sight.holder().node
+        active = conductor.observer.holder().node
         conductor.fault(
             f"{loss.words}, on {active}",
             lambda node: commands.run(loss.lose, node),
@@ -163,10 +163,10 @@ def unfit(conductor: Conductor, variant: str) -> None:
             commanded=True,
         )
         time.sleep(OUT_S)
-        taker = conductor.sight.holder().node
+        new_holder = conductor.observer.holder().node
         commands.run(loss.mend, active)
-        conductor.returned()
-        conductor.require("no fail-back", conductor.sight.holder().node == taker)
+        conductor.await_recovery()
+        conductor.require("no failback", conductor.observer.holder().node == new_holder)
 
 
 def unfit_backup(conductor: Conductor, variant: str) -> None:
@@ -174,7 +174,7 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
 
     Its hafwd is stopped so that it cannot repair the fault, unless hafwd is needed to detect it.
     """
-    loss, sight, faults = LOSSES[variant], conductor.sight, conductor.faults
+    loss, observer, faults = LOSSES[variant], conductor.observer, conductor.faults
     commands = _Commands(conductor, loss)
     with commands.routes():
         active, backup = commands.gateways()
@@ -185,8 +185,8 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
             lambda _: commands.run(loss.lose, backup),
             takeover="never",
         )
-        reasons = partial(sight.leased_conditions, backup, loss.said)
-        conductor.await_claim("it says why", SAID_S, lambda: bool(reasons()))
+        reasons = partial(observer.leased_conditions, backup, loss.said)
+        conductor.await_claim("it reports the reason", SAID_S, lambda: bool(reasons()))
         refusal = ""
         try:
             faults.move(active, backup)
@@ -196,4 +196,4 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
         conductor.require("a move there is refused with the reason", named)
         commands.run(loss.mend, backup)
         faults.thaw()
-        conductor.returned()
+        conductor.await_recovery()

@@ -103,7 +103,7 @@ def _drop_answers(ports: list[str]) -> None:
             "priority 0; }\n"
             # The answer's target hardware address begins 18 bytes into the ARP packet.
             f"add rule {TABLE} answers ether type arp @nh,144,16 {MARK:#x} drop\n",
-            "the answers to a judge in the switch",
+            "dropping the replies to the ARP checker",
         )
 
 

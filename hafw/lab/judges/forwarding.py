@@ -64,12 +64,12 @@ def build_frame(
     virtual_mac: bytes, source: str, server: str, payload: bytes, sport: int = SPORT
 ) -> bytes:
     """Build an Ethernet frame with an IPv4 or IPv6 UDP datagram from a LAN host to the server."""
-    begin, covered = _beginning(virtual_mac, source, server, len(payload), sport)
+    begin, covered = _frame_header(virtual_mac, source, server, len(payload), sport)
     return begin + (checksum(covered + payload) or 0xFFFF).to_bytes(2) + payload
 
 
 @cache
-def _beginning(
+def _frame_header(
     virtual_mac: bytes, source: str, server: str, payload_bytes: int, sport: int
 ) -> tuple[bytes, bytes]:
     """Return the frame's headers up to the UDP checksum, and their partial checksum."""
@@ -116,19 +116,19 @@ class Injector(Numbering):
         self._routes = list(zip(clients, servers, strict=True))
         super().__init__(loop, config, switch, "wan", _FILTER)
         home = switch.removesuffix("sw")
-        self._says = [
+        self._vip_targets = [
             (_FAMILY[vip.version], from_vip(str(vip)), (server, MARKED_PORT))
             for server in servers
             for vip in group.vips["wan"]
             if vip.version == ip_address(server).version
         ]
-        self._speakers = [call_in(home + name, _speakers) for name in self.gateways]
+        self._vip_sockets = [call_in(home + name, _vip_sockets) for name in self.gateways]
 
     def tick(self, now: int) -> None:
         """Inject the next frames, and periodically send a datagram from each gateway's VIP."""
         super().tick(now)
         if self.seq % SPEAK_TICKS == 0:
-            self._speak(self.seq // SPEAK_TICKS, now)
+            self._send_from_vip(self.seq // SPEAK_TICKS, now)
 
     def frames(self, seq: int, now: int) -> list[bytes]:
         """Return one UDP frame with this sequence number for each gateway."""
@@ -142,15 +142,15 @@ class Injector(Numbering):
         """Pack the payload of a test frame for gateway `number`."""
         return _PAYLOAD.pack(_MAGIC, self._run, number, 0, seq, now)
 
-    def _speak(self, turn: int, now: int) -> None:
+    def _send_from_vip(self, turn: int, now: int) -> None:
         """Try to send the same numbered datagram from every gateway, with the WAN VIP as
         source.
         """
-        family, source, server = self._says[turn % len(self._says)]
-        for number, speakers in enumerate(self._speakers):
+        family, source, server = self._vip_targets[turn % len(self._vip_targets)]
+        for number, sockets in enumerate(self._vip_sockets):
             payload = self._payload(number, SPOKEN + turn, now)
             with suppress(OSError):  # The gate drops it, or the node does not have the VIP.
-                speakers[family].sendmsg([payload], source, 0, server)
+                sockets[family].sendmsg([payload], source, 0, server)
 
     def on_frame(self, frame: bytes, number: int, stamp_ns: int) -> None:
         """Record a test frame that came out of gateway `number`; count it if it was sent
@@ -166,12 +166,12 @@ class Injector(Numbering):
             self.strayed += 1
 
 
-def _speakers() -> dict[int, socket.socket]:
+def _vip_sockets() -> dict[int, socket.socket]:
     """Open a non-blocking UDP socket for each address family in the current namespace."""
-    speakers = {int(f): socket.socket(f, socket.SOCK_DGRAM) for f in _FAMILY.values()}
-    for speaker in speakers.values():
-        speaker.setblocking(False)
-    return speakers
+    sockets = {int(f): socket.socket(f, socket.SOCK_DGRAM) for f in _FAMILY.values()}
+    for sock in sockets.values():
+        sock.setblocking(False)
+    return sockets
 
 
 def from_vip(vip: str) -> list[tuple[int, int, bytes]]:

@@ -179,7 +179,7 @@ class DeviceWatch(threading.Thread):
         self._was_open: set[str] = set()
         self.reason = ""
         self.looks = 0
-        self._looked_ns = now_ns()
+        self._checked_ns = now_ns()
         self._gap_ns_max = 0
 
     def run(self) -> None:
@@ -193,7 +193,7 @@ class DeviceWatch(threading.Thread):
         probe = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         last_ns = now_ns()
         while True:
-            self._look(probe, last_ns)
+            self._check(probe, last_ns)
             last_ns = now_ns()
             time.sleep(DEVICES_S)
 
@@ -202,14 +202,14 @@ class DeviceWatch(threading.Thread):
         gap.
         """
         with self._lock:
-            gap_ns = max(self._gap_ns_max, now_ns() - self._looked_ns)
+            gap_ns = max(self._gap_ns_max, now_ns() - self._checked_ns)
             self._gap_ns_max = 0
             taken = self._spans
             self._spans = {name: [] for name in self._groups}
             looks, self.looks = self.looks, 0
             return taken, self.reason, looks, gap_ns
 
-    def _look(self, probe: socket.socket, last_ns: int) -> None:
+    def _check(self, probe: socket.socket, last_ns: int) -> None:
         """Check each group's interfaces once, and record a span for those that are unguarded."""
         for name, group in self._groups.items():
             why = ""
@@ -230,8 +230,8 @@ class DeviceWatch(threading.Thread):
         with self._lock:
             self.looks += 1
             now = now_ns()
-            self._gap_ns_max = max(self._gap_ns_max, now - self._looked_ns)
-            self._looked_ns = now
+            self._gap_ns_max = max(self._gap_ns_max, now - self._checked_ns)
+            self._checked_ns = now
 
     def _unguarded(self, probe: socket.socket, group_index: int, device: str) -> str:
         """Return why an interface is up without its gate, or "" if it is guarded or down.

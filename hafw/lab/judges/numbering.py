@@ -95,8 +95,8 @@ class Numbering:
         for number, name in enumerate(self.gateways):
             port, seen = (port_of(config, name, segment) for segment in ("lan", back))
             self._senders.append(call_in(switch, partial(_open_sender, port)))
-            catcher = call_in(switch, partial(_open_catcher, seen, program))
-            loop.watch(catcher.fileno(), partial(self._read, catcher, number))
+            capture = call_in(switch, partial(_open_capture, seen, program))
+            loop.watch(capture.fileno(), partial(self._read, capture, number))
         self.seq = 0
         self.reset()
         loop.every_tick(self.tick)
@@ -152,11 +152,11 @@ class Numbering:
         self.seq += 1
         self._injected += 1
 
-    def _read(self, catcher: socket.socket, number: int, _mask: int) -> None:
+    def _read(self, capture: socket.socket, number: int, _mask: int) -> None:
         """Pass the frames queued on a gateway's capture socket to `on_frame`."""
         for _ in range(_READ_BURST):
             try:
-                frame, ancillary, _, _ = catcher.recvmsg(2048, 64)
+                frame, ancillary, _, _ = capture.recvmsg(2048, 64)
             except OSError:
                 return
             self.on_frame(frame, number, _stamp_ns(ancillary))
@@ -191,7 +191,7 @@ def _open_sender(port: str) -> socket.socket:
     return sock
 
 
-def _open_catcher(port: str, program: bytes) -> socket.socket:
+def _open_capture(port: str, program: bytes) -> socket.socket:
     """Open a socket that captures, with timestamps, the filtered frames entering a port."""
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     attach_filter(sock, program)

@@ -224,8 +224,8 @@ def judge_gates(
         outside = _outside(doubt, moves)
         if field == "accept":
             doubt = outside
-            proved, pardoned_ns = _pardon(proved, moves)
-            allowed_ns += pardoned_ns
+            proved, subtracted_ns = _subtract_move_allowance(proved, moves)
+            allowed_ns += subtracted_ns
         dual += proved
         possible_ns = max(possible_ns, _length(doubt))
         possible_ns_max = max(possible_ns_max, *(_length([span]) for span in outside), 0)
@@ -243,12 +243,13 @@ def judge_gates(
         possible_max_ms=possible_ns_max / _MS,
         look_gap_max_ms=look_gap_ns / _MS,
         spans=merged[:SPANS_SHOWN_MAX],
-        problem=problem or _blindness(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
+        problem=problem
+        or _coverage_problem(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
         stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
     )
 
 
-def _blindness(
+def _coverage_problem(
     gaps: Sequence[int], look_gap_ns: int, possible_ns: int, lease_ns: int, gap_ns_max: int
 ) -> str:
     """Return why the gate checker observed too little for a verdict, or "". `gaps` is sorted."""
@@ -256,7 +257,7 @@ def _blindness(
         return NO_SAMPLE
     bounds = (
         (NO_SAMPLE, gaps[-1], gap_ns_max),
-        ("nobody looked at the devices", look_gap_ns, LOOK_GAP_NS_MAX),
+        ("the interfaces were not checked", look_gap_ns, LOOK_GAP_NS_MAX),
         ("an overlap is possible and not proved", possible_ns, doubt_ns_max(lease_ns)),
     )
     return "; ".join(
@@ -300,7 +301,7 @@ def judge_frames(
         for frame in frames
         if frame.seq not in excused
     ]
-    dual, allowed_ns = _pardon(_merge(spans), moves)
+    dual, allowed_ns = _subtract_move_allowance(_merge(spans), moves)
     wanted = injected - dark_ns // interval_ns
     share = sum(forwarded.values()) / wanted if wanted > 0 else 0.0
     if not problem and share < share_min:
@@ -348,9 +349,11 @@ def _deadline(change: Change, field: Field) -> int:
     return change.announce_ns if field == "announce" else change.accept_ns
 
 
-def _pardon(spans: list[Span], moves: Sequence[MoveWindow]) -> tuple[list[Span], int]:
+def _subtract_move_allowance(
+    spans: list[Span], moves: Sequence[MoveWindow]
+) -> tuple[list[Span], int]:
     """Subtract up to one lease of overlap per planned move. Return the rest and the amount."""
-    pardoned_ns = 0
+    subtracted_ns = 0
     left = spans
     for move in moves:
         budget_ns = move.lease_ns
@@ -362,14 +365,14 @@ def _pardon(spans: list[Span], moves: Sequence[MoveWindow]) -> tuple[list[Span],
                 rest.append(span)
                 continue
             budget_ns -= taken
-            pardoned_ns += taken
+            subtracted_ns += taken
             rest += [
                 piece
                 for piece in (Span(span.start_ns, start), Span(start + taken, span.end_ns))
                 if piece.end_ns > piece.start_ns
             ]
         left = rest
-    return left, pardoned_ns
+    return left, subtracted_ns
 
 
 def _outside(spans: list[Span], moves: Sequence[MoveWindow | Span]) -> list[Span]:

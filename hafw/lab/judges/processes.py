@@ -62,11 +62,11 @@ class GateRecord(msgspec.Struct, frozen=True):
             look_gap_ns=self.devices.gap_ns_max,
             lease_ns=self.lease_ns,
             dark=dark,
-            problem="" if self.devices.looks else "nobody looked at the devices",
+            problem="" if self.devices.looks else "the interfaces were not checked",
         )
 
 
-class _Judge:
+class _Checker:
     """A base class for checkers: child processes that record observations until queried.
 
     Each command is a module name and its arguments; `--config` is added.
@@ -100,7 +100,7 @@ class _Judge:
             child.close()
 
 
-class GateJudge(_Judge):
+class GateJudge(_Checker):
     """The checker that detects split brain by sampling every gateway's gate state in the
     kernel.
     """
@@ -123,7 +123,7 @@ class GateJudge(_Judge):
         )
 
 
-class _NumberJudge(_Judge):
+class _InjectingChecker(_Checker):
     """A base class for checkers whose child injects numbered frames into every gateway."""
 
     def take(self) -> FrameRecord:
@@ -161,7 +161,7 @@ class _NumberJudge(_Judge):
         )
 
 
-class FrameJudge(_NumberJudge):
+class FrameJudge(_InjectingChecker):
     """The checker that detects split brain by injecting frames and seeing who forwards them."""
 
     def __init__(
@@ -173,7 +173,7 @@ class FrameJudge(_NumberJudge):
         super().__init__(config_file, ("hafw.lab.judges.forwarding", *arguments))
 
 
-class AnswerJudge(_NumberJudge):
+class AnswerJudge(_InjectingChecker):
     """The checker that detects split brain by seeing who answers ARP requests for the LAN's VIP.
 
     It works with any system of virtual addresses, not only hafw.

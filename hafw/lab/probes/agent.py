@@ -96,12 +96,12 @@ class Agent:
         *lines, self._buffer = (self._buffer + octets).split(b"\n")
         for line in lines:
             try:
-                answer = self._carry_out(self._decoder.decode(line))
+                answer = self._execute(self._decoder.decode(line))
             except (OSError, ValueError, msgspec.DecodeError) as error:
                 answer = Answer(error=f"{error}")
             write_line(answer, self._writer)
 
-    def _carry_out(self, request: Request) -> Answer:
+    def _execute(self, request: Request) -> Answer:
         """Execute one request and return its reply."""
         match request.op:
             case "serve":

@@ -89,7 +89,7 @@ class DatagramFlow(BaseFlow):
         now = now_ns()
         frame = self._unwrap(octets)
         if frame is None or frame.flow != self.spec.flow or frame.seq >= self._sent:
-            self._record.mark_wrong(f"an answer of {len(octets)} bytes that nobody asked for")
+            self._record.mark_wrong(f"an unexpected answer of {len(octets)} bytes")
         elif self._answered[frame.seq]:
             self._record.mark_wrong(f"answer {frame.seq} came twice")
         else:

@@ -46,12 +46,12 @@ class DatagramServer:
         self._socket.setblocking(False)
         self._socket.bind((address, port))
         self._records: dict[int, Record] = {}
-        self._strangers = Record(RESOLUTION_NS)
+        self._unknown = Record(RESOLUTION_NS)
         loop.watch(self._socket.fileno(), self._on_event)
 
     def reports(self) -> list[FlowReport]:
         """Return one report per flow seen. Flow 0 collects datagrams that belong to no flow."""
-        records = {0: self._strangers, **self._records}
+        records = {0: self._unknown, **self._records}
         return [_report(flow, record, "open") for flow, record in records.items()]
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class DatagramServer:
         """
         frame = decode_frame(REQUEST, octets)
         if frame is None:
-            self._strangers.mark_wrong(f"{len(octets)} bytes from {peer[0]} are no request")
+            self._unknown.mark_wrong(f"{len(octets)} bytes from {peer[0]} are not a request")
             return
         record = self._records.get(frame.flow)
         if record is None:
@@ -144,7 +144,7 @@ class Accepted:
             self._hello = decode_hello(self._buffer)
             self._buffer = b""
             if self._hello is None:
-                self._wrong("the first bytes are no hello")
+                self._wrong("the first bytes are not a hello")
                 return
             self._begin(self._hello)
         if octets and self._hello.kind is HelloKind.ECHO:

@@ -58,7 +58,7 @@ class TcpFlow(BaseFlow):
 
     def on_octets(self, octets: bytes) -> None:
         """Handle received bytes. By default any data is unexpected and is recorded as an error."""
-        self._record.mark_wrong(f"{len(octets)} bytes that nobody asked for")
+        self._record.mark_wrong(f"{len(octets)} unexpected bytes")
 
     def on_writable(self) -> None:
         """Write more data when the socket has room. Only upload streams implement this."""

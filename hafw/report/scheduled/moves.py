@@ -11,10 +11,13 @@ import os
 import signal
 import subprocess
 import tempfile
+import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
+from cluster.gate.deadlines import GateReader
 from cluster.raft.state import decode_state
 from hafw.config.model import ClusterConfig
 from hafw.config.modelling import GIVEN
@@ -27,10 +30,9 @@ from hafw.node.local.raft import RaftClient
 from hafw.node.status.asking import collect_status
 from hafw.node.status.document import Document, merge
 from hafw.paths import NodePaths
-from hafw.report.charts import Timeline
+from hafw.report.charts import Span, Timeline
 from hafw.report.diary import Entry
-from hafw.report.lag import ms_since
-from hafw.report.scheduled.watch import watched
+from hafw.report.lag import ms_since, watched_lag
 
 WELL_S = 60.0
 """How long the node may take to be synced again, and the cluster to be healthy."""
@@ -39,6 +41,8 @@ PASSING_S = 10.0
 CHECK_S = 10.0
 MARGIN_S = 1.0
 """How long the timeline extends before the first move and after the last."""
+EACH_S = 0.005
+"""The interval at which the timeline samples the gate and the forwarding counters."""
 
 
 class ThereAndBack:
@@ -67,12 +71,14 @@ class ThereAndBack:
         require_candidate(self._config, self._node, name)
         group = self._config.groups[name]
         self._index = group.index
-        if unwell := self._unwell(PASSING_S):
-            raise RefusedError(f"the cluster is not well: {first_few(unwell, 4)}")
+        if problems := self._health_problems(PASSING_S):
+            raise RefusedError(f"the cluster is not healthy: {first_few(problems, 4)}")
         self._home, self._away = self._holder(), self._node
         if self._home == self._node:
             self._away = next(node for node in group.order if node != self._node)
-        if problem := self._ask(self._away, 0.0, dry_run=True) or self._look("before"):
+        if problem := self._request_move(self._away, 0.0, dry_run=True) or self._check_and_verify(
+            "before"
+        ):
             raise RefusedError(problem)
 
     def run(self) -> None:
@@ -85,8 +91,8 @@ class ThereAndBack:
             if self._holder() != self._home:
                 self._move(self._home, WELL_S)
             time.sleep(MARGIN_S)
-        self.problems += [f"afterwards: {text}" for text in self._unwell(WELL_S)]
-        self._note(self._look("afterwards"))
+        self.problems += [f"afterwards: {text}" for text in self._health_problems(WELL_S)]
+        self._note(self._check_and_verify("afterwards"))
         if (holder := self._holder()) != self._home:
             back = f"hafwctl group move {self._entry.group} {self._home}"
             self._note(f"the group is left on {holder}; to bring it back: {back}")
@@ -99,7 +105,7 @@ class ThereAndBack:
         while self._holder() == self._away and (left_s := end - time.monotonic()) > 0:
             time.sleep(min(left_s, 0.5))
         if self._holder() == self._away:
-            self._note(self._compare(when))
+            self._note(self._verify_flows(when))
         else:
             self._note(f"the group did not stay on {self._away}; why: hafwctl status -v")
 
@@ -118,13 +124,13 @@ class ThereAndBack:
         """Move the group to `target` and record the attempt. Return True on success."""
         assert self.timeline is not None
         at_ms = ms_since(self._began_ns)
-        problem = self._ask(target, wait_s)
+        problem = self._request_move(target, wait_s)
         self.timeline.marks.append(at_ms)
         what = f"move to {target}{' (not made)' if problem else ''}"
         self.moves.append((what, ms_since(self._began_ns) - at_ms))
         return not self._note(problem)
 
-    def _ask(self, target: str, wait_s: float, *, dry_run: bool = False) -> str:
+    def _request_move(self, target: str, wait_s: float, *, dry_run: bool = False) -> str:
         """Request a move of the group, and return why it was refused, or "" on success."""
         request = api.Move(self._entry.group, target, wait_s, dry_run=dry_run)
         try:
@@ -133,9 +139,9 @@ class ThereAndBack:
             reason = str(error)
         return f"no move to {target}: {reason}" if reason else ""
 
-    def _look(self, when: str) -> str:
+    def _check_and_verify(self, when: str) -> str:
         """Run the user's check and verify the flows. Return the first problem, or ""."""
-        return self._check(when) or self._compare(when)
+        return self._check(when) or self._verify_flows(when)
 
     def _check(self, when: str) -> str:
         """Run the user's check command, if there is one. Return the problem, or ""."""
@@ -145,7 +151,7 @@ class ThereAndBack:
         self.found.append((when, "your check", problem or "passed"))
         return problem and f"the check failed {when}: {problem}"
 
-    def _compare(self, when: str) -> str:
+    def _verify_flows(self, when: str) -> str:
         """Verify this node's flows like `hafwctl sync verify`. Return the problem, or "".
 
         Stale entries are normal after a move and are ignored.
@@ -169,7 +175,7 @@ class ThereAndBack:
         ids = [group.holder_id for group in groups if group.group == self._index]
         return next((name for name, at in self._config.nodes.items() if at.id in ids), "no node")
 
-    def _unwell(self, within_s: float) -> list[str]:
+    def _health_problems(self, within_s: float) -> list[str]:
         """Wait up to `within_s` for the cluster to be healthy, and return the remaining
         problems.
         """
@@ -208,7 +214,7 @@ def objections(document: Document) -> list[str]:
     found = [f"{row['scope']}: {row['problem']}" for row in document["problems"]]
     found += [f"{node}: {at}" for node, at in states.items() if at in ("draining", "maintenance")]
     if any(row["confirm_left_s"] for row in document["policy"]):
-        found.append("a policy waits to be confirmed")
+        found.append("a policy is awaiting confirmation")
     return found
 
 
@@ -236,7 +242,61 @@ def run_check(command: Sequence[str]) -> str:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
         output.seek(max(output.seek(0, os.SEEK_END) - 200, 0))
-        said = "".join(
+        tail = "".join(
             c if c.isprintable() else " " for c in output.read().decode(errors="replace")
         )
-    return f"exit code {code}: {' '.join(said.split())}".removesuffix(": ") if code else ""
+    return f"exit code {code}: {' '.join(tail.split())}".removesuffix(": ") if code else ""
+
+
+@contextmanager
+def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iterator[Timeline]:
+    """Record this gateway's forwarding rate, gate state and replication lag during the block.
+
+    The yielded timeline is complete after the block, except for its marks. Raises HafwError if the
+    node has no gate.
+    """
+    spans: list[Span] = []
+    line = Timeline(f"packets through {node}", [], [], {node: spans}, {})
+    over = threading.Event()
+
+    def sample(gate: GateReader) -> None:
+        before, was_open = _forwarded(), False
+        while not over.wait(EACH_S):
+            is_open = gate.read(group).announce_ns > time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            at_ms, count = ms_since(began_ns), _forwarded()
+            passed = max(int(at_ms) - len(line.counts), 1)
+            line.counts.extend([(count - before) / passed] * passed)
+            if is_open:
+                spans.append((spans.pop()[0] if was_open else at_ms, at_ms))
+            before, was_open = count, is_open
+
+    with (
+        closing(GateReader.open(NodePaths(node))) as gate,
+        watched_lag([node], group, began_ns) as lag,
+    ):
+        thread = threading.Thread(target=sample, args=(gate,), daemon=True)
+        thread.start()
+        try:
+            yield line
+        finally:
+            over.set()
+            thread.join()
+    line.lag.update(lag)
+    others = {at.id: name for name, at in config.nodes.items() if name != node}
+    ends = [*(seen.at_ms for seen in lag[node][1:]), len(line.counts)]
+    for seen, end in zip(lag[node], ends, strict=False):
+        if seen.holder_id in others:
+            # The node's own open gate overrides what it last heard about the holder.
+            until = min([end, *(start for start, stop in spans if stop > seen.at_ms)])
+            if until > seen.at_ms:
+                line.heard.setdefault(others[seen.holder_id], []).append((seen.at_ms, until))
+
+
+def _forwarded() -> int:
+    """Return the number of IPv4 and IPv6 packets that the kernel has forwarded so far."""
+    names, values = map(str.split, Path("/proc/net/snmp").read_text().splitlines()[:2])
+    count = int(values[names.index("ForwDatagrams")])
+    with suppress(FileNotFoundError):  # IPv6 is switched off.
+        words = Path("/proc/net/snmp6").read_text().split()
+        count += int(words[words.index("Ip6OutForwDatagrams") + 1])
+    return count

@@ -86,7 +86,7 @@ def _run(drill: ThereAndBack) -> State:
     try:
         drill.run()
     except HafwError as error:
-        drill.problems.append(f"the drill could not go on: {error}")
+        drill.problems.append(f"the drill was aborted: {error}")
     return "failed" if drill.problems else "passed"
 
 
@@ -116,20 +116,22 @@ def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
     yield reasons(drill.problems)
     if entry.state in ("refused", "missed"):
         yield tag("p", "Nothing was moved. For another date: hafwctl drill schedule add")
-    yield table(("when", "looked at", "found"), drill.found)
+    yield table(("when", "checked", "result"), drill.found)
     if drill.timeline is None:
         return
     tried = f"Your check: {shlex.join(entry.check)}"
-    yield tag("p", tried if entry.check else "Without --check nobody tried if traffic passes.")
+    yield tag(
+        "p", tried if entry.check else "Traffic was not tested, because --check was not given."
+    )
     yield tag("h2", "Timeline")
     yield charts.whole(drill.timeline)
     for at_ms, (what, took_ms) in zip(drill.timeline.marks, drill.moves, strict=True):
         yield charts.around(drill.timeline, at_ms, took_ms, what, f"answered in {took_ms:.0f} ms")
     yield tag(
         "p",
-        f"A dashed line is the request for a move. All is seen from {node}: what it forwarded "
-        "and its gate every 5 ms; of another node only what it has heard, and that comes late: "
-        f"a gap before it is no outage. {charts.LAG_LEGEND}",
+        f"A dashed line is the request for a move. Everything is seen from {node}: its traffic "
+        "and its gate are sampled every 5 ms. The other node's state is reported with a delay, so "
+        f"a gap before its bar is not an outage. {charts.LAG_LEGEND}",
     )
 
 

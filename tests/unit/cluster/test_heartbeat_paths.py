@@ -8,7 +8,7 @@ from cluster.lease.wire import Beat, GroupBeat
 from cluster.leased.heartbeat_paths import PathPlan, Turns, plan_paths, rounds
 from cluster.leased.meters import FirstCopy, LinkMeter
 from hafw.config.load import load_cluster
-from hafw.lab.draw import draw
+from hafw.lab.recipe import draw
 from tests.unit.cluster.lease_bench import HEARTBEAT, VOTED, Bench, T
 
 

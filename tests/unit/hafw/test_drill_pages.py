@@ -117,7 +117,8 @@ def schedule(words):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("add soon", "+30m"), ("add 25:00", "is no time"), ("add 2999-01-01", "is no time"),
+        ("add soon", "+30m"), ("add 25:00", "is not a valid time"),
+        ("add 2999-01-01", "is not a valid time"),
         ("add 2001-01-01 03:00", "has passed"), ("add now --group x", "there are main"),
         ("add now --node wit", "on gw1 or gw2"), ("add now --node gw2", "run this command there"),
         ("add now --check no-such", "no program"), ("add now --check 'true | true'", "sh -c"),

@@ -65,7 +65,7 @@ def test_a_commanded_step_in_which_the_lease_ran_out_is_told():
         step_result(step, (10, 50), began_ns=0, taken_ns=40, outage_ms=1.0, given=given)
         for given in (True, False)
     ]
-    assert [r.problem for r in results] == ["", "gw1 did not give its lease up"]
+    assert [r.problem for r in results] == ["", "gw1 did not release its lease"]
 
 
 def test_a_lease_is_given_up_if_the_gate_is_shut_before_its_deadline():

@@ -257,7 +257,7 @@ def test_small_doubts_do_not_add_up_to_blindness():
 def test_nobody_looking_at_the_devices_for_half_a_second_blinds(over_ns):
     found = judged_gates([], [], look_gap_ns=LOOK_GAP_NS_MAX + over_ns)
     assert found.clean is (over_ns == 0)
-    assert ("nobody looked at the devices" in found.problem) is bool(over_ns)
+    assert ("the interfaces were not checked" in found.problem) is bool(over_ns)
 
 
 def test_resolution_is_reported():

@@ -78,7 +78,7 @@ def test_bytes_that_were_sent_before_are_found(family, starts, repeated):
     ip = {4: struct.pack("!12xH2xH16x", 0x0800, 50), 6: struct.pack("!12xH4xH34x", 0x86DD, 30)}
     found = Retransmissions()
     for seq in starts:
-        found.see(ip[family] + struct.pack("!HHI4xBB16x", 1, 2, seq, 0x50, 0x10))
+        found.add_frame(ip[family] + struct.pack("!HHI4xBB16x", 1, 2, seq, 0x50, 0x10))
     assert found.segments == len(starts)
     assert found.repeated == [f"IPv{family} port 1 to 2"] * repeated
 

@@ -7,7 +7,7 @@ from hafw.cli.main import cli
 from hafw.config.load import load_cluster
 from hafw.errors import RefusedError
 from hafw.lab import topology
-from hafw.lab.draw import GATEWAYS_MAX, GROUPS_MAX, SEGMENTS_MAX, draw
+from hafw.lab.recipe import GATEWAYS_MAX, GROUPS_MAX, SEGMENTS_MAX, draw
 
 
 @pytest.mark.parametrize("gateways", range(2, GATEWAYS_MAX + 1))
@@ -65,7 +65,9 @@ def test_what_somebody_edited_is_not_drawn_over(tmp_path):
     (folder / "policy.yaml").write_text("mine\n")
     drawn = (folder / "cluster.yaml").read_text()
     refused = CliRunner().invoke(cli, ["lab", "draw", str(folder), "--gateways", "4"])
-    words = f"{folder}/cluster.yaml and {folder}/policy.yaml: there already, with other content"
+    words = (
+        f"{folder}/cluster.yaml and {folder}/policy.yaml: already present with different content"
+    )
     assert words in str(refused.exception)
     assert (folder / "policy.yaml").read_text() == "mine\n"
     assert (folder / "cluster.yaml").read_text() == drawn

@@ -4,10 +4,9 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError, StateError
-from hafw.lab.draw import draw
 from hafw.lab.files import LabState
 from hafw.lab.labd import BACKOFF_S_MAX, Backoff
-from hafw.lab.recipe import default_config_file, render_config, with_upstream
+from hafw.lab.recipe import default_config_file, draw, render_config, with_upstream
 from hafw.lab.switch import fault_commands, heal_commands
 from hafw.lab.topology import plan, port_name
 

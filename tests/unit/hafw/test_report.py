@@ -50,20 +50,22 @@ BAD = [
     ({"steps": [changed(STEP, problem="nobody was ACTIVE within 10 s")]},
      "power cut of gw1: nobody was ACTIVE"),
     ({"steps": [changed(STEP, within_ms=90.0)], "agent_late_ms": 8.0},
-     "too long: power cut of gw1: packets were held up for 98 ms, where 90 are the most"),
-    ({"steps": [changed(STEP, taken_within_ms=90.0)]}, "nobody took over for 97 ms, where 90 are"),
+     "too long: power cut of gw1: traffic was interrupted for 98 ms, the limit is 90 ms"),
+    ({"steps": [changed(STEP, taken_within_ms=90.0)]},
+     "nobody took over for 97 ms, the limit is 90"),
     ({"steps": [changed(STEP, outage_ms=900.0, within_ms=400.0)], "agent_late_ms": 5000.0},
-     "held up for 900 ms, where 400 are the most"),
+     "interrupted for 900 ms, the limit is 400 ms"),
     ({"gate": changed(GATE, dual_ms=0.004, spans=[Span(1, 2)])},
      "dual-ACTIVE for 0.004 ms by the gates' deadlines"),
-    ({"gate": changed(GATE, problem="nobody looked")}, "judge (a) could not judge: nobody looked"),
-    ({"gate": None}, "judge (a) gave no verdict"),
+    ({"gate": changed(GATE, problem="nobody looked")},
+     "checker (a) could not decide: nobody looked"),
+    ({"gate": None}, "checker (a) gave no verdict"),
     ({"frames": changed(FRAMES, dual_ms=1.0)}, "dual-ACTIVE for 1 ms by forwarded frames"),
-    ({"frames": changed(FRAMES, problem="blind")}, "judge (b) could not judge: blind"),
+    ({"frames": changed(FRAMES, problem="blind")}, "checker (b) could not decide: blind"),
     ({"strict": [STRICT, StrictReading("at the end", "gw2", 1, 0)]},
      "TCP is not strict on gw2 (at the end): tcp_loose=1 tcp_be_liberal=0"),
     ({"strict": [StrictReading("at the end", "gw2", 0, 1)]}, "tcp_be_liberal=1"),
-    ({"strict": []}, "nobody looked whether TCP is strict"),
+    ({"strict": []}, "strict TCP tracking was not checked"),
 ]  # fmt: skip
 
 
@@ -91,8 +93,8 @@ def test_a_blind_judge_still_tells_what_it_saw():
 
 
 def test_what_the_conductor_could_not_do_fails_a_drill():
-    result = judge_drill(GOOD, ["the drill could not go on: gw1 vanished"])
-    assert result.reasons == ["the drill could not go on: gw1 vanished"]
+    result = judge_drill(GOOD, ["the drill was aborted: gw1 vanished"])
+    assert result.reasons == ["the drill was aborted: gw1 vanished"]
     assert not judge_failed("freeze", "", 1.0, "no lab").passed
 
 
