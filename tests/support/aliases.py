@@ -108,7 +108,10 @@ class Tree:
             module = self.renames.get(module, module)
         if name in self.offered.get(module, ()):
             return module, name
-        return (self.homes[name][0], name) if len(self.homes[name]) == 1 else None
+        # The module may only have imported the name from the module that defined it.
+        places = {new for old, new in self.renames.items() if old.endswith(f":{name}")}
+        places |= {self.renames.get(f"{h}:{name}", f"{h}:{name}") for h in self.homes[name]}
+        return tuple(places.pop().split(":")) if len(places) == 1 else None
 
 
 def generate(renames):
