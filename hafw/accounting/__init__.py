@@ -1,5 +1,5 @@
-"""hafw-acctd: records of flows that end and of logged packets.
+"""hafw-acctd, which records finished flows and logged packets.
 
-`flows` and `packets` read the kernel's messages, which `listening` gets; `names` knows their
-rules. `files` and `ipfix` write. `terms` is what hafwd and the policy know of it.
+`sockets` receives the kernel's messages, `flows` and `packets` decode them, and `names` finds
+their rules. `files` and `ipfix` write the records. `contract` is shared with hafwd and the policy.
 """

@@ -1,6 +1,7 @@
-"""hafw-acctd: from the kernel's queues to files and collectors. Shell.
+"""The main loop of hafw-acctd, which moves records from the kernel to files and collectors. Shell.
 
-It asks no other daemon and none waits for it: which groups the node holds is read from the gate.
+It depends on no other daemon, and none depends on it. It learns from the gate which groups this
+node holds.
 """
 
 from __future__ import annotations
@@ -22,8 +23,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.accounting import terms
 from hafw.accounting.files import VERSION, LineFile
 from hafw.accounting.flows import FlowReader, as_text
-from hafw.accounting.interfaces import Interfaces
-from hafw.accounting.ipfix import Exporter, data_sets
+from hafw.accounting.ipfix import EgressInterfaces, Exporter, data_sets
 from hafw.accounting.listening import SLICE, Ends, LogGroup, take_counts
 from hafw.accounting.names import RuleNames
 from hafw.accounting.packets import read_packet
@@ -41,7 +41,7 @@ from hafw.root_helper import AsRoot, start_helper
 
 TICK_S = 1.0
 GATHER_S = 0.005
-"""After a turn that found little: so it is not woken for each flow."""
+"""The pause after the queues are drained, so that the daemon does not wake for every flow."""
 ALARM_S = 60.0
 NICE = 10
 COUNTERS = (
@@ -51,18 +51,23 @@ COUNTERS = (
 
 
 @cache
-def _device(index: int) -> str:
+def _interface_name(index: int) -> str:
+    """Return the name of an interface, or its index as text if it does not exist."""
     with suppress(OSError):
         return os.fsencode(socket.if_indextoname(index)).decode(errors="replace")
     return str(index)
 
 
 class Acctd:
+    """The accounting daemon, which writes flow and packet records to files and IPFIX
+    collectors.
+    """
+
     def __init__(self, cluster: ClusterConfig, paths: NodePaths) -> None:
         if (config := cluster.accounting) is None:
             raise RefusedError("cluster.yaml has no section `accounting`")
         node = paths.node
-        self._ends = Ends() if config.flows else None
+        self._destroy_events = Ends() if config.flows else None
         self._cluster, self._config, self._paths = cluster, config, paths
         self._log = configure_logs(terms.DAEMON, node)
         before = terms.read_report(paths)
@@ -72,7 +77,7 @@ class Acctd:
         self._names = RuleNames(paths.run / "acctd.names")
         self._reader = FlowReader(config, node, self._names.of_mark, self._counters)
         self._reader.parts.last_pass = before.last_pass
-        self._interfaces = Interfaces()
+        self._interfaces = EgressInterfaces()
         self._exporters = [Exporter(one, cluster.nodes[node].id) for one in config.ipfix]
         self._files = {
             kind: LineFile(
@@ -86,18 +91,18 @@ class Acctd:
         for file in self._files.values():
             file.notice("start", version=VERSION, gap_ms=gap_ms)
         self._groups: dict[int, LogGroup] = {}
-        # The gate's map can only be mapped by whoever may write it, so it stays in the helper.
+        # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
         self._read_gate, self._open_gate = AsRoot(self._open_groups), AsRoot(self._reopen_gate)
         self._store_report = AsRoot(self._write_report)
         self._interim: Iterator[list[bytes]] | None = None
         self._interim_at = time.monotonic() + (config.interim_s or 0)
-        self._lately: dict[Condition, float] = {}
-        """Alarms of what has happened, and until when they are shown."""
+        self._recent_alarms: dict[Condition, float] = {}
+        """Alarms about past events, each with the time until which it is shown."""
         self._stopping = False
 
     def run(self, own: Instance) -> None:
-        """Until SIGTERM."""
+        """Process records until SIGTERM or SIGINT, then write the counts of the open flows."""
         signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -107,53 +112,62 @@ class Acctd:
             if time.monotonic() >= tick_at:
                 tick_at = time.monotonic() + TICK_S
                 self._tick(own)
-            if not self._turn():
+            if not self._process_batch():
                 time.sleep(GATHER_S)
-                heard = [
-                    one.socket.fileno() for one in (self._ends, *self._groups.values()) if one
+                descriptors = [
+                    one.socket.fileno()
+                    for one in (self._destroy_events, *self._groups.values())
+                    if one
                 ]
-                select.select([signals, *heard], [], [], max(0.0, tick_at - time.monotonic()))
-        # The machine may be going down, and the counts of its entries with it.
+                select.select(
+                    [signals, *descriptors], [], [], max(0.0, tick_at - time.monotonic())
+                )
+        # The host may be shutting down, which would lose the counters of its conntrack entries.
         self._begin_interim(0)
         until = time.monotonic() + terms.STOP_S
-        while (more := self._turn()) and time.monotonic() < until:
+        while (more := self._process_batch()) and time.monotonic() < until:
             pass
         for file in self._files.values():
             file.notice("stop", complete=not more)
         self._tick(own)
 
     def _stop(self, *_: object) -> None:
+        """Handle a termination signal by asking the main loop to stop."""
         self._stopping = True
 
-    def _turn(self) -> bool:
-        """Whether more waits. Ends come first."""
+    def _process_batch(self) -> bool:
+        """Write one batch of records, finished flows first. Return True if more may be waiting."""
         now_ns = time.time_ns()
-        ended = self._ends.read() if self._ends else []
-        # Without replicas each entry is a flow of its own.
+        ended = self._destroy_events.read() if self._destroy_events else []
+        # Without replication, every entry is a flow of its own.
         held = self._held_by_gate() if ended and self._cluster.sync.enabled else range(16)
-        self._names.look(now_ns=now_ns)
-        self._write(ended, held)
+        self._names.refresh(now_ns=now_ns)
+        self._write_flows(ended, held)
         if len(ended) == SLICE:
             return True
         more = False
         for number, group in self._groups.items():
             read = partial(read_packet, self._paths.node, number, now_ns=now_ns)
-            if packets := [read(said, self._names.of_prefix, _device) for said in group.read()]:
+            if packets := [
+                read(attributes, self._names.of_prefix, _interface_name)
+                for attributes in group.read()
+            ]:
                 self._counters["packets"] += len(packets)
                 self._counters["packets_left_out"] += self._files["packets"].write(packets)
                 more = True
         try:
             if self._interim is not None:
-                self._write(next(self._interim), None)
+                self._write_flows(next(self._interim), None)
                 return True
         except StopIteration:
             self._reader.parts.end_pass()
         except OSError as error:
-            self._alarm(services.ACCOUNTING_DUMP_FAILED(error=str(error)))
+            self._raise_alarm(services.ACCOUNTING_DUMP_FAILED(error=str(error)))
         self._interim = None
         return more
 
     def _held_by_gate(self) -> Container[int]:
+        """Ask the root helper for the indexes of the groups that this node holds."""
         try:
             return set(self._read_gate())
         except OSError:  # The root helper has ended, and the daemon is stopping.
@@ -165,15 +179,20 @@ class Acctd:
         return bytes(index for index in indexes if self._gate and self._gate.left_s(index))
 
     def _reopen_gate(self) -> None:
+        """Open the gate's map again, because it may have been replaced."""
         old, self._gate = self._gate, GateReader.open(self._paths)
         if old is not None:
             old.close()
 
     def _write_report(self, report: terms.Report) -> None:
+        """Write the status report that hafwd reads."""
         content = msgspec.json.encode(report)
         write_atomically(self._paths.run / terms.REPORT_FILE, content, mode=0o600)
 
-    def _write(self, messages: list[bytes], held: Container[int] | None) -> None:
+    def _write_flows(self, messages: list[bytes], held: Container[int] | None) -> None:
+        """Convert conntrack messages to flow records, and send them to the collectors and the
+        file.
+        """
         if flows := self._reader.records(messages, held, now_ns=time.time_ns()):
             for biflow in {exporter.biflow for exporter in self._exporters}:
                 for data_set, records in data_sets(flows, self._interfaces.towards, biflow=biflow):
@@ -184,18 +203,23 @@ class Acctd:
                 self._counters["file_left_out"] += self._files["flows"].write(as_text(flows))
 
     def _begin_interim(self, age_s: int) -> None:
-        if self._ends:
+        """Start a pass that writes interim records for open flows older than `age_s`."""
+        if self._destroy_events:
             now_ns = time.time_ns()
             before_ns = now_ns - age_s * 10**9
             self._reader.parts.begin_pass(now_ns=now_ns, before_ns=before_ns)
             self._interim = take_counts(partial(self._reader.has_news, before_ns=before_ns))
 
-    def _alarm(self, condition: Condition) -> None:
-        self._lately[condition] = time.monotonic() + ALARM_S
+    def _raise_alarm(self, condition: Condition) -> None:
+        """Show an alarm in the status report for the next `ALARM_S` seconds."""
+        self._recent_alarms[condition] = time.monotonic() + ALARM_S
 
     def _tick(self, own: Instance) -> None:
+        """Do the work of each second: reconcile, start a due interim pass, flush files, and
+        report.
+        """
         now, each_s = time.monotonic(), self._config.interim_s
-        alarms = list(self._mend(own))
+        alarms = list(self._reconcile(own))
         if each_s and self._interim is None and now >= self._interim_at:
             self._interim_at = now + each_s
             self._begin_interim(each_s)
@@ -204,7 +228,7 @@ class Acctd:
             file.close()
         alarms += [one.problem for one in self._files.values() if one.problem]
         alarms += [one.problem for one in self._exporters if one.problem]
-        alarms += [alarm for alarm, until in self._lately.items() if now < until]
+        alarms += [alarm for alarm, until in self._recent_alarms.items() if now < until]
         report = self._report
         if alarms != report.conditions:
             self._log.warning("accounting_alarms_changed", alarms=sentences(alarms))
@@ -216,8 +240,11 @@ class Acctd:
             self._store_report(report)
 
     def _count_losses(self) -> None:
+        """Add newly dropped records to the counters, and raise an alarm if a kernel queue
+        overran.
+        """
         self._counters["ipfix_left_out"] += sum(one.tick() for one in self._exporters)
-        flows = self._ends.take_lost() if self._ends else 0
+        flows = self._destroy_events.take_lost() if self._destroy_events else 0
         packets = sum(group.take_lost() for group in self._groups.values())
         for kind, counter, lost in (
             ("flows", "left_out", flows),
@@ -225,23 +252,27 @@ class Acctd:
         ):
             if lost:
                 self._counters[counter] += lost
-                self._alarm(
+                self._raise_alarm(
                     services.ACCOUNTING_OVERRUN(what=kind, counter=f"accounting_{counter}")
                 )
                 if kind in self._files:
                     self._files[kind].left_out(lost, "queue")
 
-    def _mend(self, own: Instance) -> Iterator[Condition]:
-        """What others may have changed; says what cannot be had."""
-        _device.cache_clear()
-        self._interfaces.forget()
+    def _reconcile(self, own: Instance) -> Iterator[Condition]:
+        """Restore the state that others may have changed, and yield a condition for each failure.
+
+        This covers the caches, the gate's map, the instance lock, the sysctls and the NFLOG
+        groups.
+        """
+        _interface_name.cache_clear()
+        self._interfaces.clear_cache()
         with suppress(HafwError, OSError):
             self._open_gate()
         with suppress(StateError, OSError):
             if not own.in_place():
                 own.renew()
         try:
-            sysctl.apply(terms.SYSCTLS if self._ends else ())
+            sysctl.apply(terms.SYSCTLS if self._destroy_events else ())
         except KernelError as error:
             yield services.ACCOUNTING_SYSCTL_FAILED(error=str(error))
         for number in sorted(set(self._config.log_groups) - set(self._groups)):
@@ -252,6 +283,7 @@ class Acctd:
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    """Start hafw-acctd for a node: open its sockets, lower its priority, drop root, and run."""
     paths = NodePaths(name)
     with claim_instance(paths, terms.DAEMON) as own:
         try:
@@ -259,7 +291,8 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
         except OSError as error:
             raise KernelError(error.errno or 0, "a socket", "conntrack's events") from None
         os.nice(NICE)
-        # With a session of its own it may be a group of its own for the scheduler: sched(7).
+        # A session leader may have its own scheduler autogroup, with a separate nice value:
+        # sched(7).
         with suppress(OSError):
             if os.getsid(0) == os.getpid():
                 Path("/proc/self/autogroup").write_text(str(NICE))

@@ -1,17 +1,17 @@
-"""Conntrack's messages as records. Pure.
+"""Decoding of conntrack messages into flow records. Pure.
 
-Theory of operation: an entry counts the packets that met it, and a packet meets one entry of the
-cluster. So each entry that ends with packets gives a record, on whatever node and for whatever
-reason, and sums of packets and bytes are right. The *flow* ends once, and that record has
-``flows`` 1, with packets or without:
+A conntrack entry counts the packets that matched it, and each packet matches one entry in the
+cluster. Every entry that ends with packets therefore yields a record, on any node and for any
+reason, and the sums of packets and bytes are correct. The *flow* ends only once. That record has
+``flows`` 1, even if it has no packets:
 
-============================================= ==========================================
-an entry ends                                 the flow ends with it
-============================================= ==========================================
-that never had a replica                      yes
-by hafw-syncd (a replica, or to be made anew) no
-else                                          if this node holds the flow's group
-============================================= ==========================================
+================================================== ====================================
+The entry that ends                                Does the flow end with it?
+================================================== ====================================
+never had a replica                                yes
+was deleted by hafw-syncd (replica, or re-created) no
+any other                                          if this node holds the flow's group
+================================================== ====================================
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ ATTRIBUTES_AT = netlink.HEADER_BYTES + netlink.NFGENMSG_BYTES
 _Path = tuple[int, ...]
 
 
-def _under(nest: _Path, *kinds: int) -> list[_Path]:
+def _nested_paths(nest: _Path, *kinds: int) -> list[_Path]:
     """Return the paths of these attributes within a nested attribute."""
     return [(*nest, kind) for kind in kinds]
 
@@ -57,35 +57,39 @@ _REPLY_PROTO = uapi.CTA_TUPLE_REPLY, uapi.CTA_TUPLE_PROTO
 _ICMP_IDS = uapi.CTA_PROTO_ICMP_ID, uapi.CTA_PROTO_ICMPV6_ID
 _ICMP_CODES = uapi.CTA_PROTO_ICMP_CODE, uapi.CTA_PROTO_ICMPV6_CODE
 _VALUES: dict[str, Sequence[_Path]] = {
-    "src": _under(_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
-    "dst": _under(_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
-    "nat_src": _under(_REPLY_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
-    "nat_dst": _under(_REPLY_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
-    "protocol": _under(_PROTO, uapi.CTA_PROTO_NUM),
+    "src": _nested_paths(_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
+    "dst": _nested_paths(_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
+    "nat_src": _nested_paths(_REPLY_IP, uapi.CTA_IP_V4_DST, uapi.CTA_IP_V6_DST),
+    "nat_dst": _nested_paths(_REPLY_IP, uapi.CTA_IP_V4_SRC, uapi.CTA_IP_V6_SRC),
+    "protocol": _nested_paths(_PROTO, uapi.CTA_PROTO_NUM),
     "mark": [(uapi.CTA_MARK,)],
     "start": [(uapi.CTA_TIMESTAMP, uapi.CTA_TIMESTAMP_START)],
     "packets": [(uapi.CTA_COUNTERS_ORIG, uapi.CTA_COUNTERS_PACKETS)],
     "reply_packets": [(uapi.CTA_COUNTERS_REPLY, uapi.CTA_COUNTERS_PACKETS)],
     "bytes": [(uapi.CTA_COUNTERS_ORIG, uapi.CTA_COUNTERS_BYTES)],
     "reply_bytes": [(uapi.CTA_COUNTERS_REPLY, uapi.CTA_COUNTERS_BYTES)],
-    "sport": _under(_PROTO, uapi.CTA_PROTO_SRC_PORT, *_ICMP_IDS),
-    "dport": _under(_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_CODES),
-    "nat_sport": _under(_REPLY_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_IDS),
-    "nat_dport": _under(_REPLY_PROTO, uapi.CTA_PROTO_SRC_PORT),
-    "icmp_type": _under(_PROTO, uapi.CTA_PROTO_ICMP_TYPE, uapi.CTA_PROTO_ICMPV6_TYPE),
+    "sport": _nested_paths(_PROTO, uapi.CTA_PROTO_SRC_PORT, *_ICMP_IDS),
+    "dport": _nested_paths(_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_CODES),
+    "nat_sport": _nested_paths(_REPLY_PROTO, uapi.CTA_PROTO_DST_PORT, *_ICMP_IDS),
+    "nat_dport": _nested_paths(_REPLY_PROTO, uapi.CTA_PROTO_SRC_PORT),
+    "icmp_type": _nested_paths(_PROTO, uapi.CTA_PROTO_ICMP_TYPE, uapi.CTA_PROTO_ICMPV6_TYPE),
     "status": [(uapi.CTA_STATUS,)],
     "zone": [(uapi.CTA_ZONE,), (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_ZONE)],
     "stop": [(uapi.CTA_TIMESTAMP, uapi.CTA_TIMESTAMP_STOP)],
 }
-"""In the order in which `_Layouts.read` gives them, and the attributes that may hold each. The
-ports of ICMP are its id and its code."""
+"""The fields in the order that `_MessageDecoder.read` returns them, each with the attributes that
+may hold it. For ICMP, the ports are the id and the code.
+"""
 _NAMES = {path: name for name, paths in _VALUES.items() for path in paths}
 _NESTS = {path[:depth] for path in _NAMES for depth in range(1, len(path))}
 _NUMBERS = {1: "B", 2: "H", 4: "I", 8: "Q"}
 
 
 class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
-    """The keys are a contract. Addresses are packed and the protocol a number, until `as_text`."""
+    """The accounting record of one flow, or of a part of it. The JSON keys are a public contract.
+
+    Addresses are packed bytes and the protocol is a number until `format_flows` converts them.
+    """
 
     node: str
     rule: str | None
@@ -107,11 +111,11 @@ class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
     reply_bytes: int | None
     flows: int
     mark: int | msgspec.UnsetType = msgspec.UNSET
-    """The ct mark, which tells the flow's uplink. `as_text` removes it."""
+    """The ct mark, which identifies the flow's uplink. `format_flows` removes it."""
 
 
 def as_text(flows: list[Flow]) -> list[Flow]:
-    """In place."""
+    """Convert the flows' addresses and protocols to text in place, and remove their marks."""
     for flow in flows:
         src, dst = flow.src, flow.dst
         family = AF_INET if len(src) == 4 else AF_INET6
@@ -130,22 +134,31 @@ def _walk(message: bytes, start: int, end: int, path: _Path) -> Iterator[tuple[_
             yield from _walk(message, at + netlink.ATTRIBUTE_HEADER_BYTES, at + length, inner)
 
 
-class _Layouts:
-    """A kernel lays its messages out in a few dozen ways. Each is walked once; from then on one
-    struct tells it by the heads of its attributes, and another reads the values."""
+class _MessageDecoder:
+    """A fast decoder for conntrack messages that caches each attribute layout.
+
+    A kernel uses only a few dozen layouts, and each is parsed once. After that, one struct
+    recognizes the layout by its attribute headers and another unpacks the values.
+    """
 
     def __init__(self) -> None:
         self._by_length: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
 
     def read(self, message: bytes) -> Any:
-        """What is missing is 0, but counters are None."""
+        """Return a message's fields in the order of `_VALUES`.
+
+        A missing counter is None, and any other missing field is 0.
+        """
         for heads_of, heads, values_of, in_order in self._by_length[len(message)]:
             if heads_of(message) == heads:
                 return in_order(values_of(message) + (0, None))  # noqa: RUF005 - faster
-        self._learn(message)
+        self._learn_layout(message)
         return self.read(message)
 
-    def _learn(self, message: bytes) -> None:
+    def _learn_layout(self, message: bytes) -> None:
+        """Parse a message with a new layout, and cache the structs that recognize and unpack
+        it.
+        """
         heads, values, names = "=", "!", []
         for path, at, length in _walk(message, ATTRIBUTES_AT, len(message), ()):
             heads += f"{at - struct.calcsize(heads)}xI"
@@ -162,8 +175,8 @@ class _Layouts:
         self._by_length[len(message)].append(layout)
 
 
-class _Networks:
-    """One look-up for each prefix length."""
+class _NetworkSet:
+    """A set of IP networks that tests an address with one hash lookup per prefix length."""
 
     def __init__(self, networks: Iterable[IPv4Network | IPv6Network]) -> None:
         self._by_size: dict[int, dict[int, set[int]]] = {4: {}, 16: {}}
@@ -172,7 +185,8 @@ class _Networks:
             prefixes = self._by_size[net.max_prefixlen // 8].setdefault(shift, set())
             prefixes.add(int(net.network_address) >> shift)
 
-    def have_any(self, addresses: Sequence[bytes]) -> bool:
+    def contains_any(self, addresses: Sequence[bytes]) -> bool:
+        """Return True if any of the packed addresses is in one of the networks."""
         for address in addresses:
             number = int.from_bytes(address)
             for shift, prefixes in self._by_size[len(address)].items():
@@ -182,28 +196,36 @@ class _Networks:
 
 
 class PartStarts:
-    """The times since which entries have counted, where interim records have reset their counters.
+    """The start times of the next records of flows whose counters an interim record has reset.
 
     A pass over the table resets every old entry that has packets. An old entry that the last pass
-    left alone had none, so it counts from that pass. Only the entries that were reset in this pass
-    and in the last one are therefore remembered. Times are Unix time.
+    skipped had none, so it counts from that pass. Only the entries that were reset in this pass or
+    the last one therefore need to be remembered. Times are Unix time.
     """
 
     def __init__(self) -> None:
         self.last_pass = self._this_pass = (0, 0)
-        """When the last complete pass began, and before when its entries were created (ns)."""
+        """The start of the last complete pass, and the creation time before which it reset entries
+        (ns).
+        """
         self._earlier: dict[int, int] = {}
         self._recent: dict[int, int] = {}
 
     def begin_pass(self, *, now_ns: int, before_ns: int) -> None:
+        """Record the start of an interim pass over the entries created before `before_ns`."""
         self._this_pass = now_ns, before_ns
 
     def end_pass(self) -> None:
-        """Call this only if the whole table was read."""
+        """Mark the current interim pass as complete. Call this only if the whole table was
+        read.
+        """
         self.last_pass, self._earlier, self._recent = self._this_pass, self._recent, {}
 
     def take(self, key: int, created_ns: int, end_ns: int, *, goes_on: bool) -> int:
-        """Return the start of the part of a group's flow that ends at `end_ns`."""
+        """Return the start time for a flow's record that ends at `end_ns`.
+
+        If the flow continues (`goes_on`), remember `end_ns` as the start of its next record.
+        """
         start_ns = max(self._recent.pop(key, 0), self._earlier.pop(key, 0))
         if not start_ns:
             began_ns, before_ns = self.last_pass
@@ -214,7 +236,10 @@ class PartStarts:
 
 
 class FlowReader:
-    """`rule_of` names the rule of a mark, for an entry made at a time (ns)."""
+    """A converter from conntrack messages to flow records that applies the configured filters.
+
+    `rule_of` returns the rule name for a ct mark and the entry's creation time (ns).
+    """
 
     def __init__(
         self,
@@ -224,22 +249,26 @@ class FlowReader:
         counters: Counter[str],
     ) -> None:
         self._node, self._rule_of, self._counters = node, rule_of, counters
-        self._read = _Layouts().read
+        self._read = _MessageDecoder().read
         self.parts = PartStarts()
         self._protocols = frozenset(config.protocols)
-        self._only = _Networks(config.networks) if config.networks else None
-        self._never = _Networks(config.except_networks) if config.except_networks else None
+        self._only = _NetworkSet(config.networks) if config.networks else None
+        self._never = _NetworkSet(config.except_networks) if config.except_networks else None
         self._filters = bool(self._protocols or self._only or self._never)
 
     def _is_wanted(self, values: Sequence[Any]) -> bool:
+        """Return True if a decoded entry passes the protocol and network filters."""
         return (
             (not self._protocols or values[4] in self._protocols)
-            and (self._only is None or self._only.have_any(values[:4]))
-            and (self._never is None or not self._never.have_any(values[:4]))
+            and (self._only is None or self._only.contains_any(values[:4]))
+            and (self._never is None or not self._never.contains_any(values[:4]))
         )
 
     def has_news(self, message: bytes, before_ns: int) -> bool:
-        """Of an entry in a dump: a group's flow that is so old, and has counted packets."""
+        """Return True if a dumped entry needs an interim record.
+
+        It must belong to a group, be older than `before_ns`, have packets, and pass the filters.
+        """
         values = self._read(message)
         mark, start, packets, replies = values[5:9]
         old = mark & MARK_MASK and start < before_ns
@@ -248,8 +277,12 @@ class FlowReader:
     def records(
         self, messages: Iterable[bytes], held: Container[int] | None, *, now_ns: int
     ) -> list[Flow]:
-        """`held`: the groups of this node; None: these entries go on."""
-        made, ended = [], 0
+        """Convert conntrack messages to flow records, and update the counters.
+
+        `held` holds the indexes of this node's groups. It is None for interim records, whose
+        entries continue.
+        """
+        records, ended = [], 0
         for message in messages:
             values = self._read(message)
             (src, dst, nat_src, nat_dst, protocol, mark, start, packets, replies, octets,
@@ -261,7 +294,8 @@ class FlowReader:
             elif not group or (
                 not status & IPS_ASSURED and protocol in (IPPROTO_TCP, IPPROTO_SCTP)
             ):
-                ends = bool(packets or replies or mark & MARK_MASK)  # Not hafw's own probes.
+                # This excludes hafw's own probes.
+                ends = bool(packets or replies or mark & MARK_MASK)
             else:
                 ends = group in held and message[12:16] != BY_SYNCD
             if not (ends or packets or replies):
@@ -278,7 +312,7 @@ class FlowReader:
             if start and mark & MARK_MASK:
                 key = hash((start, src, dst, sport))
                 since = self.parts.take(key, start, until, goes_on=held is None)
-            made.append(
+            records.append(
                 Flow(
                     self._node, self._rule_of(mark, start), since // 1_000_000 or None,
                     until // 1_000_000, protocol, src, sport, dst, dport, nat_src,
@@ -286,6 +320,6 @@ class FlowReader:
                     +ends, mark,
                 )
             )  # fmt: skip
-        self._counters["records"] += len(made)
+        self._counters["records"] += len(records)
         self._counters["flows"] += ended
-        return made
+        return records

@@ -1,4 +1,4 @@
-"""Records as IPFIX (RFC 7011) over UDP. Shell.
+"""Export of flow records as IPFIX (RFC 7011) over UDP. Shell.
 
 A collector gets either one record for both directions (a biflow, RFC 5103), or a plain record for
 each direction. The plain record of the replies mirrors that of the requests, so the host that
@@ -18,16 +18,22 @@ from functools import lru_cache
 from hafw.accounting.flows import Flow
 from hafw.conditions import Condition, services
 from hafw.config.accounting import Collector
+from hafw.kernel import netlink, uapi
+from hafw.kernel.rtnetlink import lookup_route
+from hafw.kernel.rules import uplink_mark
 
 DATAGRAM_BYTES = 1232
-"""What any path of IPv6 takes."""
+"""The largest UDP payload that fits every IPv6 path."""
 WELL_TICKS = 4
-"""Without an error, until a problem is over: ARP takes three seconds to give up."""
+"""The error-free ticks after which a problem is cleared. ARP takes three seconds to give up."""
+CACHED_ROUTES_MAX = 1 << 16
+_UPLINK_SHIFT, _UPLINK_ID_MAX = 8, 0x7F
+"""Where a ct mark holds the flow's uplink (`hafw.policy.file.marks`)."""
 _HEADER = struct.Struct("!HHIII")
 _REVERSE, _REVERSE_ENTERPRISE = 0x8000, 29305
 _RULE = 335  # selectorName, of variable length
 _ACTIVE_TIMEOUT = 2
-"""flowEndReason; one more is "end of flow detected"."""
+"""The flowEndReason of an interim record. The next value is "end of flow detected"."""
 _SO_SNDBUFFORCE = 32
 _RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
 _ADDRESSES = {4: (8, 12, 225, 226), 16: (27, 28, 281, 282)}
@@ -41,18 +47,20 @@ _FIELDS = {
     for size, addresses in _ADDRESSES.items()
     for biflow in (True, False)
 }
-"""By the size of an address and the kind of record: information elements, in their order."""
+"""The information elements in order, by address size and by whether the record is a biflow."""
 _TEMPLATE_IDS = {(4, True): 256, (16, True): 257, (4, False): 258, (16, False): 259}
 _PACK = {kind: struct.Struct("!" + "".join(of.values())).pack for kind, of in _FIELDS.items()}
 _ICMP_REPLIES = {1: {8 << 8: 0}, 58: {128 << 8: 129 << 8}}
 """By protocol: the type and code of an echo request, and those of its reply."""
 
 
-def _set(number: int, content: bytes) -> bytes:
+def _encode_set(number: int, content: bytes) -> bytes:
+    """Prefix content with an IPFIX set header."""
     return struct.pack("!HH", number, 4 + len(content)) + content
 
 
 def _templates(biflow: bool) -> Iterator[bytes]:
+    """Yield the encoded parts of the IPv4 and IPv6 template records."""
     for size in _ADDRESSES:
         fields = _FIELDS[size, biflow]
         yield struct.pack("!HH", _TEMPLATE_IDS[size, biflow], len(fields) + 1)
@@ -63,20 +71,55 @@ def _templates(biflow: bool) -> Iterator[bytes]:
         yield struct.pack("!HH", _RULE, 0xFFFF)
 
 
-_TEMPLATES = {biflow: _set(2, b"".join(_templates(biflow))) for biflow in (True, False)}
+_TEMPLATES = {biflow: _encode_set(2, b"".join(_templates(biflow))) for biflow in (True, False)}
 
 
 @lru_cache(4096)
-def _counted(rule: str | None) -> bytes:
+def _encode_rule_name(rule: str | None) -> bytes:
+    """Encode a rule name as a variable-length IPFIX string."""
     name = (rule or "").encode()[:254]
     return bytes([len(name)]) + name
 
 
 def _reply_ports(flow: Flow) -> tuple[int, int, int, int]:
+    """Return the source, destination and NAT ports for the record of a flow's reply direction."""
     if (replies := _ICMP_REPLIES.get(flow.protocol)) is not None:
         kind = replies.get(flow.dport, flow.dport)
         return flow.sport, kind, flow.nat_sport, kind
     return flow.dport, flow.sport, flow.nat_dport, flow.nat_sport
+
+
+class EgressInterfaces:
+    """A cached route lookup that finds the outgoing interface for an address.
+
+    Conntrack does not record interfaces, so the routing table is asked when the record is made, as
+    by `ip route get ADDRESS mark MARK`. The constructor raises OSError.
+    """
+
+    def __init__(self) -> None:
+        self.socket = netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=0)
+        self._cache: dict[tuple[bytes, int], int] = {}
+
+    def towards(self, address: bytes, ct_mark: int) -> int:
+        """Return the index of the interface that leads to the address, or 0 without a route."""
+        key = address, ct_mark >> _UPLINK_SHIFT & _UPLINK_ID_MAX
+        if (index := self._cache.get(key)) is None:
+            if len(self._cache) >= CACHED_ROUTES_MAX:
+                self.clear_cache()
+            index = self._cache[key] = self._look_up(*key)
+        return index
+
+    def clear_cache(self) -> None:
+        """Empty the cache, because routes may have changed."""
+        self._cache.clear()
+
+    def _look_up(self, address: bytes, uplink: int) -> int:
+        """Ask the kernel for the interface towards an address by an uplink. 0 means no route."""
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
+        try:
+            return lookup_route(self.socket, address, mark).ifindex
+        except OSError:
+            return 0
 
 
 def data_sets(
@@ -85,12 +128,12 @@ def data_sets(
     *,
     biflow: bool = True,
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield one set for each datagram, with the number of its records.
+    """Encode flows as IPFIX data sets of one datagram each, and yield each with its record count.
 
     `towards` returns the index of the interface that leads to an address, given the ct mark."""
     records: dict[int, list[bytes]] = {4: [], 16: []}
     for f in flows:
-        size, rule, mark = len(f.src), _counted(f.rule), f.mark or 0
+        size, rule, mark = len(f.src), _encode_rule_name(f.rule), f.mark or 0
         pack, add = _PACK[size, biflow], records[size].append
         ingress, egress = towards(f.src, mark), towards(f.nat_dst, mark)
         both = f.protocol, f.start_ms or f.end_ms, f.end_ms, _ACTIVE_TIMEOUT + f.flows
@@ -112,24 +155,28 @@ def data_sets(
         most = (DATAGRAM_BYTES - _HEADER.size - 4) // max(map(len, found), default=1)
         for at in range(0, len(found), most):
             some = found[at : at + most]
-            yield _set(_TEMPLATE_IDS[size, biflow], b"".join(some)), len(some)
+            yield _encode_set(_TEMPLATE_IDS[size, biflow], b"".join(some)), len(some)
 
 
 class Exporter:
-    """To one collector. Never waits, and raises nothing. After an error nothing is sent until
-    the next `tick`; sequence numbers go on, so that the collector knows what it lacks."""
+    """A sender of IPFIX datagrams to one collector that never blocks or raises.
+
+    After an error it sends nothing until the next `tick`. Sequence numbers keep advancing, so the
+    collector can tell how much it missed.
+    """
 
     def __init__(self, collector: Collector, domain: int) -> None:
         self._collector, self._domain = collector, domain
         self.biflow = collector.biflow
         self._socket: socket.socket | None = None
-        self._sequence = self._last = self._lost = self._well = 0
-        self._templates_due, self._resting = True, False
+        self._sequence = self._last = self._lost = self._error_free_ticks = 0
+        self._templates_due, self._paused = True, False
         self.problem: Condition | None = None
 
     def send(self, data_set: bytes, records: int) -> None:
+        """Send one data set, preceded by the templates if they are due, or count it as lost."""
         try:
-            if not self._resting:
+            if not self._paused:
                 if self._templates_due:
                     self._last = 0
                     self._send(_TEMPLATES[self.biflow])
@@ -137,48 +184,57 @@ class Exporter:
                 self._send(data_set)
                 self._last = records
         except OSError as error:
-            self._failed(error.errno or errno.EIO)
-        self._lost += records * self._resting
+            self._handle_error(error.errno or errno.EIO)
+        self._lost += records * self._paused
         self._sequence = self._sequence + records & 0xFFFFFFFF
 
     def tick(self) -> int:
-        """Each second; a collector that starts waits no longer for the templates. How many
-        records are known to be lost since the last one."""
+        """Check for socket errors, resume sending, and return the records lost since the last
+        tick.
+
+        Call this every second. It also makes the templates due, so that a collector that has just
+        started gets them soon.
+        """
         if self._socket and (code := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-            self._failed(code)
-        self._well = 0 if self._resting else self._well + 1
-        if self._well >= WELL_TICKS:
+            self._handle_error(code)
+        self._error_free_ticks = 0 if self._paused else self._error_free_ticks + 1
+        if self._error_free_ticks >= WELL_TICKS:
             self.problem = None
-        self._templates_due, self._resting = True, False
-        if self.problem:  # A node without flows, too, must learn that it is over.
+        self._templates_due, self._paused = True, False
+        if self.problem:  # A node without flows must also find out that the collector is back.
             self.send(_TEMPLATES[self.biflow], 0)
         lost, self._lost = self._lost, 0
         return lost
 
     def close(self) -> None:
+        """Close the socket. The next send opens a new one."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
     def _send(self, content: bytes) -> None:
+        """Send one IPFIX message, connecting the socket first if necessary. Raises OSError."""
         if self._socket is None:
             address, port = self._collector.address, self._collector.port
             family, *_, where = socket.getaddrinfo(str(address).encode(), port)[0]
             self._socket = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 4 << 20)
-            self._socket.setsockopt(*_RECVERR[address.version], 1)  # Of a dead host, too.
+            # Also report an unreachable host.
+            self._socket.setsockopt(*_RECVERR[address.version], 1)
             self._socket.connect(where)
         length = _HEADER.size + len(content)
         header = _HEADER.pack(10, length, int(time.time()), self._sequence, self._domain)
         self._socket.send(header + content)
 
-    def _failed(self, code: int) -> None:
+    def _handle_error(self, code: int) -> None:
+        """Record a send error as the current problem, and pause sending until the next tick."""
         why = "the way there is too slow"
         if code not in (errno.EAGAIN, errno.ENOBUFS):
             why = os.strerror(code).lower()
-            self._lost, self._last = self._lost + self._last, 0  # The answer to that one.
+            # The error refers to the last datagram.
+            self._lost, self._last = self._lost + self._last, 0
             self.close()
-        self._resting = True
+        self._paused = True
         self.problem = services.COLLECTOR_UNREACHABLE(
             address=str(self._collector.address), port=self._collector.port, error=str(why)
         )

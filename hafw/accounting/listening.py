@@ -1,7 +1,7 @@
-"""hafw-acctd's sockets to the kernel. Shell.
+"""The netlink sockets on which hafw-acctd receives from the kernel. Shell.
 
-None asks for reliable delivery: with that, a reader that hangs would keep entries in the table.
-What finds no room in a queue is dropped, and counted.
+No socket requests reliable delivery, because a hung reader would then keep entries in the
+conntrack table. Messages that do not fit into a queue are dropped and counted.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message
 from hafw.socket_filter import Line, assemble, attach_filter
 
 QUEUE_BYTES = 128 << 20
-"""The kernel doubles it, and takes only what is filled: some 200,000 ends. Its collector finds
-expired flows in bursts."""
+"""The queue size for destroy events, enough for about 200,000, because the kernel's garbage
+collector expires flows in bursts. The kernel doubles the value and allocates only what is used.
+"""
 LOG_QUEUE_BYTES = 4 << 20
 SLICE = 1000
 _CT_NEW = CTNETLINK | uapi.IPCTNL_MSG_CT_NEW
@@ -35,16 +36,20 @@ def netfilter_socket(queue_bytes: int = 4 << 20) -> socket.socket:
     return sock
 
 
-def _waiting(sock: socket.socket, most: int, size: int) -> list[bytes]:
+def _receive_queued(sock: socket.socket, most: int, size: int) -> list[bytes]:
+    """Receive up to `most` queued datagrams without blocking."""
     found: list[bytes] = []
     with suppress(BlockingIOError):
         found.extend(map(sock.recv, repeat(size, most)))
     return found
 
 
-def _without_replicas() -> bytes:
-    """Classic BPF that drops what hafw-syncd deleted, unless it has counted packets: so a BACKUP
-    is not woken. See `sync.conntrack.event_filter`."""
+def _replica_filter() -> bytes:
+    """Return a classic BPF filter that drops the events for packetless entries deleted by
+    hafw-syncd.
+
+    This keeps replicas from waking a BACKUP node. See `sync.conntrack.event_filter`.
+    """
     load, load_x, number, number_x, to_x, equals = 0x20, 0x40, 0x00, 0x01, 0x07, 0x15
     find, find_inside = (load, "", "", 0xFFFFF00C), (load, "", "", 0xFFFFF010)
     lines: list[Line | str] = [(load, "", "", 12), (equals, "", "pass", int.from_bytes(BY_SYNCD))]
@@ -58,27 +63,32 @@ def _without_replicas() -> bytes:
 
 
 class Ends:
-    """Entries that leave the table."""
+    """A subscription to the events that conntrack sends when it destroys an entry."""
 
     def __init__(self, queue_bytes: int = QUEUE_BYTES) -> None:
         self.socket = netfilter_socket(queue_bytes)
-        attach_filter(self.socket, _without_replicas())
+        attach_filter(self.socket, _replica_filter())
         self.socket.bind((0, 1 << uapi.NFNLGRP_CONNTRACK_DESTROY - 1))
         self._dropped = 0
 
     def read(self) -> list[bytes]:
-        return _waiting(self.socket, SLICE, 1024)
+        """Return one batch of the queued events without blocking."""
+        return _receive_queued(self.socket, SLICE, 1024)
 
     def take_lost(self) -> int:
+        """Return the number of events that the kernel has dropped since the last call."""
         meminfo = self.socket.getsockopt(socket.SOL_SOCKET, uapi.SO_MEMINFO, 36)
         before, self._dropped = self._dropped, struct.unpack("=9I", meminfo)[8]
         return (self._dropped - before) % (1 << 32)
 
 
 def take_counts(has_news: Callable[[bytes], bool]) -> Iterator[list[bytes]]:
-    """Such entries, a few at a time; their counters begin anew. Each is asked for by itself: a
-    dump that zeroes loses the counts of every entry that does not fit its datagram."""
-    with netfilter_socket() as dump, netfilter_socket() as asking:
+    """Read and reset the counters of the conntrack entries that `has_news` selects, in batches.
+
+    Each entry is requested separately, because a dump that zeroes counters loses those of every
+    entry that does not fit into its datagram.
+    """
+    with netfilter_socket() as dump, netfilter_socket() as requester:
         dump.settimeout(5)
         get, get_and_zero = uapi.IPCTNL_MSG_CT_GET, uapi.IPCTNL_MSG_CT_GET_CTRZERO
         dumped = netlink.dump_datagrams(
@@ -91,8 +101,8 @@ def take_counts(has_news: Callable[[bytes], bool]) -> Iterator[list[bytes]]:
                 if kind == _CT_NEW and has_news(bytes(HEADER_BYTES) + content)
             ]
             if requests:
-                asking.send(b"".join(requests))
-            answers = _waiting(asking, len(requests), 4096)
+                requester.send(b"".join(requests))
+            answers = _receive_queued(requester, len(requests), 4096)
             yield [one for one in answers if netlink.message_type(one) == _CT_NEW]
 
 
@@ -103,7 +113,7 @@ def _key(content: bytes) -> bytes:
 
 
 class LogGroup:
-    """Packets of an NFLOG group. It has one reader at most."""
+    """A subscription to the packets of one NFLOG group. The kernel allows one reader per group."""
 
     def __init__(self, group: int, queue_bytes: int = LOG_QUEUE_BYTES) -> None:
         self.socket = netfilter_socket(queue_bytes)
@@ -126,9 +136,10 @@ class LogGroup:
             raise
 
     def read(self) -> list[dict[int, bytes]]:
+        """Return the netlink attributes of each queued packet without blocking, and count gaps."""
         found = [
             netlink.attributes(content[NFGENMSG_BYTES:])
-            for datagram in _waiting(self.socket, 16, 1 << 16)
+            for datagram in _receive_queued(self.socket, 16, 1 << 16)
             for kind, content in messages(datagram)
             if kind == netlink.NFLOG | uapi.NFULNL_MSG_PACKET
         ]
@@ -138,6 +149,8 @@ class LogGroup:
         return found
 
     def take_lost(self) -> int:
-        """A loss shows with the next packet."""
+        """Return the number of packets lost since the last call. A loss shows with the next
+        packet.
+        """
         lost, self._lost = self._lost, 0
         return lost

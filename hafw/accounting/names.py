@@ -1,4 +1,4 @@
-"""The names of rules, as the kernel's ruleset has them now and had them before. Shell."""
+"""Lookup of rule names in the current ruleset and in earlier ones. Shell."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ POLICIES_MAX = 32
 
 
 class Naming(msgspec.Struct):
-    """Of one policy. `note` says which rules have no number."""
+    """The rule names of one loaded policy, by key. `note` says which rules have no number."""
 
     since_ns: int
     mask: int
@@ -28,7 +28,10 @@ class Naming(msgspec.Struct):
 
 
 class RuleNames:
-    """`file` keeps them over a restart."""
+    """A history of the rule names of recent policies, for naming the rule of a flow or packet.
+
+    The history is stored in `file`, so that it survives a restart.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -36,16 +39,20 @@ class RuleNames:
         self.socket = netfilter_socket()
         self._generation = b""
         self._known: list[Naming] = []
-        """The newest first."""
+        """The recent policies, newest first."""
         with suppress(OSError, msgspec.MsgspecError):
             self._known = msgspec.json.decode(file.read_bytes(), type=list[Naming])
 
     @property
     def notes(self) -> list[str]:
+        """The current policy's note about rules that have no number, if it has one."""
         return [one.note for one in self._known[:1] if one.note]
 
     def of_mark(self, mark: int, start_ns: int) -> str | None:
-        """By the policy under which the entry was made; if that has no such rule, by another."""
+        """Return the rule name for a ct mark, from the policy that was loaded at `start_ns`.
+
+        If that policy has no such rule, the name comes from another one.
+        """
         found = None
         for one in self._known:
             found = one.names.get(mark & one.mask, found)
@@ -54,16 +61,19 @@ class RuleNames:
         return found
 
     def of_prefix(self, group: int, prefix: str) -> str | None:
+        """Return the name of the current rule that logs with this NFLOG group and prefix."""
         return self._known[0].names.get(log_key(group, prefix)) if self._known else None
 
-    def look(self, *, now_ns: int) -> None:
-        """Two system calls, unless the ruleset has changed."""
+    def refresh(self, *, now_ns: int) -> None:
+        """Read the rule names again if the ruleset has changed. If not, this costs two system
+        calls.
+        """
         with suppress(OSError, KernelError, StateError):
             get_generation = netlink.NFTABLES | uapi.NFT_MSG_GETGEN
             generation = netlink.request(self.socket, get_generation, netlink.nfgenmsg())
             if generation == self._generation:
                 return
-            names = _in_kernel()
+            names = _read_rule_names()
             self._generation = generation
             key = next((key for key in names if key >> 16 == MASK_KEY >> 16), MASK_KEY)
             new = Naming(now_ns, key - MASK_KEY, names.get(key, ""), names)
@@ -72,10 +82,11 @@ class RuleNames:
                 self._store(self._known)
 
     def _write(self, known: list[Naming]) -> None:
+        """Store the history of rule names in the file."""
         write_atomically(self._file, msgspec.json.encode(known), mode=0o600)
 
 
-def _in_kernel() -> dict[int, str]:
+def _read_rule_names() -> dict[int, str]:
     """Read the rule names from the comments of the set that the policy keeps for them."""
     return {
         netlink.host_number(element_key(element)): parse_comment(

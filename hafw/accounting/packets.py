@@ -1,6 +1,6 @@
-"""NFLOG's messages as records (linux/netfilter/nfnetlink_log.h). Pure.
+"""Decoding of NFLOG messages (linux/netfilter/nfnetlink_log.h) into packet records. Pure.
 
-The packet is anybody's: what cannot be read of it is null.
+The packet is untrusted input. Fields that cannot be parsed are null.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
 
 
 class Packet(msgspec.Struct, tag="packet", tag_field="kind"):
-    """The keys are a contract."""
+    """The record of one logged packet. The JSON keys are a public contract."""
 
     node: str
     rule: str | None
@@ -51,41 +51,43 @@ def read_packet(
     *,
     now_ns: int,
 ) -> Packet:
+    """Build the record of a logged packet from the attributes (`said`) of its NFLOG message."""
     prefix, mac = text(said.get(uapi.NFULA_PREFIX, b"")), said.get(uapi.NFULA_HWADDR, b"")
-    came, left = (
+    in_device, out_device = (
         device_of(int.from_bytes(said[k])) if k in said else None
         for k in (uapi.NFULA_IFINDEX_INDEV, uapi.NFULA_IFINDEX_OUTDEV)
     )
-    made = Packet(
-        node, rule_of(group, prefix), now_ns // 1_000_000, group, prefix.rstrip(), came, left,
-        mac[4 : 4 + int.from_bytes(mac[:2])].hex(":") or None,
+    record = Packet(
+        node, rule_of(group, prefix), now_ns // 1_000_000, group, prefix.rstrip(), in_device,
+        out_device, mac[4 : 4 + int.from_bytes(mac[:2])].hex(":") or None,
     )  # fmt: skip
     if said.get(uapi.NFULA_PACKET_HDR, b"")[:2] in (b"\x08\x00", b"\x86\xdd", b"\0\0"):
         with suppress(struct.error, IndexError):
-            _headers(made, said.get(uapi.NFULA_PAYLOAD, b""))
-    return made
+            _parse_headers(record, said.get(uapi.NFULA_PAYLOAD, b""))
+    return record
 
 
-def _headers(made: Packet, packet: bytes) -> None:
+def _parse_headers(record: Packet, packet: bytes) -> None:
+    """Fill in a record's addresses, protocol, ports and TCP flags from the raw IP packet."""
     if packet[0] >> 4 == 4:
-        made.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)
+        record.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)
         family, at, offset = AF_INET, (packet[0] & 15) * 4, offset & 0x1FFF
     elif packet[0] >> 4 == 6:
         length, protocol, src, dst = struct.unpack_from("!4xHBx16s16s", packet)
-        family, at, offset, made.bytes = AF_INET6, 40, 0, 40 + length
+        family, at, offset, record.bytes = AF_INET6, 40, 0, 40 + length
     else:
         return
-    made.src, made.dst = inet_ntop(family, src), inet_ntop(family, dst)
+    record.src, record.dst = inet_ntop(family, src), inet_ntop(family, dst)
     while family == AF_INET6 and protocol in _EXTENSIONS and not offset:
         following, length, word = struct.unpack_from("!BBH", packet, at)
         offset, length = (word >> 3, 0) if protocol == _FRAGMENT else (0, length)
         protocol, at = following, at + 8 + 8 * length
-    made.protocol = PROTOCOL_NAMES[protocol]
+    record.protocol = PROTOCOL_NAMES[protocol]
     if offset:
         return
     if protocol in _WITH_PORTS:
-        made.sport, made.dport = struct.unpack_from("!HH", packet, at)
+        record.sport, record.dport = struct.unpack_from("!HH", packet, at)
     elif protocol in (IPPROTO_ICMP, IPPROTO_ICMPV6):
-        made.dport, made.sport = struct.unpack_from("!H2xH", packet, at)
+        record.dport, record.sport = struct.unpack_from("!H2xH", packet, at)
     if protocol == IPPROTO_TCP:
-        made.tcp_flags = [name for n, name in enumerate(_TCP_FLAGS) if packet[at + 13] >> n & 1]
+        record.tcp_flags = [name for n, name in enumerate(_TCP_FLAGS) if packet[at + 13] >> n & 1]

@@ -1,1 +1,6 @@
-"""What the files of a keepalived and conntrackd pair mean as a cluster.yaml."""
+"""Conversion of keepalived and conntrackd configuration files to a cluster.yaml.
+
+`sources` reads the files, `preprocessor` and `blocks` parse them, and `vrrp` and `conntrackd`
+extract what they say about each node. `members`, `segments`, `groups` and `interfaces` combine the
+nodes into a `plan`, which `cluster_yaml` renders. `importer` runs these steps.
+"""

@@ -1,8 +1,8 @@
-"""Virtual routers as groups. Pure.
+"""Combination of VRRP virtual routers into groups. Pure.
 
-The instances of a ``vrrp_sync_group`` are one group. So are all others that the same node had
-first: what is forwarded from one segment to another needs both VIPs on one node. Only instances
-that two nodes shared out stay apart.
+The instances of a ``vrrp_sync_group`` become one group. So do all other instances that prefer the
+same node, because forwarding between two segments needs both VIPs on one node. Only instances that
+were spread over different nodes stay separate.
 """
 
 from __future__ import annotations
@@ -20,32 +20,35 @@ from hafw.keepalived.vrrp import PRIORITY, Address, Instance, Vip
 
 GROUPS_MAX = 15
 VIPS_MAX = 256
-"""Of a group on one segment."""
+"""The most VIPs of one group on one segment."""
 
 _Segments = dict[tuple[Member, str], Segment]
 
 
 @dataclass(slots=True, eq=False)
 class Router:
-    """An instance, as each node has it."""
+    """One VRRP virtual router, with its `vrrp_instance` on each member."""
 
     on: dict[Member, Instance] = field(default_factory=dict)
 
     @property
     def first(self) -> Instance:
+        """The router's instance on the first member that has one."""
         return next(iter(self.on.values()))
 
 
 @dataclass(slots=True, eq=False)
-class _Bundle:
-    """What becomes one group. `sync_group` is empty if it was none."""
+class _RouterBundle:
+    """The virtual routers that become one group. `sync_group` is empty if they were in none."""
 
     sync_group: str
     routers: list[Router]
 
 
 def routers_of(members: list[Member], segments: _Segments) -> list[Router]:
-    """Instances of two nodes are one if they share a VIP, else by VRID and segment."""
+    """Match the members' instances into virtual routers: by a shared VIP, else by VRID and
+    segment.
+    """
     found: list[Router] = []
     known: dict[object, Router] = {}
     for member in members:
@@ -65,10 +68,13 @@ def routers_of(members: list[Member], segments: _Segments) -> list[Router]:
 
 
 def order_of(routers: list[Router], members: list[Member]) -> tuple[Member, ...]:
-    """Who is to be master, the best first. A node without a file is behind one that has been
-    meant to be master, and before a backup."""
+    """Return the members in their order of preference as master for these routers.
+
+    A node without a file ranks after a node configured as master, and before a backup.
+    """
 
     def rank(member: Member) -> tuple[float, int]:
+        """Return a member's sort key, which is lower for a preferred master."""
         found = [router.on[member] for router in routers if member in router.on]
         masters = sum(bool(instance.is_master) for instance in found)
         if all(other.vrrp is not None for other in members):
@@ -84,41 +90,50 @@ def order_of(routers: list[Router], members: list[Member]) -> tuple[Member, ...]
 def groups_of(
     members: list[Member], routers: list[Router], segments: _Segments, left_out: list[LeftOut]
 ) -> Iterator[Group]:
-    """Those that have a VIP. Members have their names."""
-    vips = _Vips(segments, left_out)
-    bundles = [(b, placed) for b in _bundles(members, routers) if (placed := vips.placed(b))]
+    """Yield the planned groups that have a VIP. The members must already have names."""
+    vips = _VipAllocator(segments, left_out)
+    bundles = [
+        (b, placed) for b in _bundle_routers(members, routers) if (placed := vips.placed(b))
+    ]
     all_vrids = {i.vrid for router in routers for i in router.on.values() if i.vrid}
     names: set[str] = set()
     vrids: set[int] = set()
     for bundle, placed in bundles:
         name = group_name(bundle.sync_group or bundle.routers[0].first.name)
         name = "main" if len(bundles) == 1 else unused(name, names, NAME_LENGTH_MAX)
-        wanted = [i.vrid for i in _by_harm(bundle.routers) if i.vrid]
+        wanted = [i.vrid for i in _by_cost_of_new_vrid(bundle.routers) if i.vrid]
         free = (n for n in (*wanted, *sorted(set(range(1, 256)) - all_vrids)) if n not in vrids)
         vrid = next(free, 0)
         names.add(name)
         vrids.add(vrid)
-        vips.leave_link_locals(bundle, vrid)
+        vips.report_link_locals(bundle, vrid)
         group = Group(name, vrid, [m.name for m in order_of(bundle.routers, members)], placed)
-        group.note = _note(bundle)
+        group.note = _group_comment(bundle)
         if len(set(wanted)) > 1:
-            group.vrid_note = "on all its segments now: no other router there may have it"
+            group.vrid_note = "now used on all its segments: no other router there may use it"
         yield group
 
 
-def _by_harm(routers: list[Router]) -> list[Instance]:
-    """Where hosts know the virtual MAC already, another VRID would change it; and a provider's
-    router is the hardest to tell."""
+def _by_cost_of_new_vrid(routers: list[Router]) -> list[Instance]:
+    """Return the routers' instances, starting with the one whose VRID is most costly to change.
 
-    def harm(instance: Instance) -> tuple[bool, bool]:
+    A new VRID changes the virtual MAC that hosts already know, and a provider's router is the
+    hardest to update.
+    """
+
+    def cost(instance: Instance) -> tuple[bool, bool]:
+        """Return whether the instance uses the virtual MAC for IPv4, and whether it has a public
+        VIP.
+        """
         four = [vip.address for vip in instance.vips if vip.address.version == 4]
         return instance.keeps_mac and bool(four), any(address.is_global for address in four)
 
-    return sorted((router.first for router in routers), key=harm, reverse=True)
+    return sorted((router.first for router in routers), key=cost, reverse=True)
 
 
-def _bundles(members: list[Member], routers: list[Router]) -> list[_Bundle]:
-    bundles: list[_Bundle] = []
+def _bundle_routers(members: list[Member], routers: list[Router]) -> list[_RouterBundle]:
+    """Partition the virtual routers into future groups, by sync group and then by node order."""
+    bundles: list[_RouterBundle] = []
     taken: set[Router] = set()
     for member in members:
         for name, instances in (member.vrrp.sync_groups if member.vrrp else {}).items():
@@ -130,8 +145,8 @@ def _bundles(members: list[Member], routers: list[Router]) -> list[_Bundle]:
             ]
             taken.update(found)
             if found:
-                bundles.append(_Bundle(name, found))
-    by_order: dict[tuple[Member, ...], list[_Bundle]] = {}
+                bundles.append(_RouterBundle(name, found))
+    by_order: dict[tuple[Member, ...], list[_RouterBundle]] = {}
     for bundle in bundles:
         by_order.setdefault(order_of(bundle.routers, members), []).append(bundle)
     for router in routers:
@@ -139,7 +154,7 @@ def _bundles(members: list[Member], routers: list[Router]) -> list[_Bundle]:
             continue
         alike = by_order.setdefault(order_of([router], members), [])
         if len(alike) != 1 and not (alike and not alike[-1].sync_group):
-            alike.append(_Bundle("", []))
+            alike.append(_RouterBundle("", []))
             bundles.append(alike[-1])
         alike[-1].routers.append(router)
     while len(bundles) > GROUPS_MAX:
@@ -150,23 +165,25 @@ def _bundles(members: list[Member], routers: list[Router]) -> list[_Bundle]:
     return bundles
 
 
-def _note(bundle: _Bundle) -> str:
+def _group_comment(bundle: _RouterBundle) -> str:
+    """Return the comment for a group, which names the instances that it was made from."""
     names = ", ".join(router.first.name for router in bundle.routers[:8])
     more = len(bundle.routers) - 8
     names += f" and {more} more" if more > 0 else ""
     return f"{bundle.sync_group}: {names}" if bundle.sync_group else names
 
 
-class _Vips:
-    """Puts each VIP on its segment, once."""
+class _VipAllocator:
+    """An allocator that assigns each VIP to its segment once, and reports the unusable ones."""
 
     def __init__(self, segments: _Segments, left_out: list[LeftOut]) -> None:
         self._segments = segments
         self._left_out = left_out
         self._owners: dict[Address, Router] = {}
-        self._link_locals: dict[_Bundle, list[Vip]] = {}
+        self._link_locals: dict[_RouterBundle, list[Vip]] = {}
 
-    def placed(self, bundle: _Bundle) -> dict[str, list[Address]]:
+    def placed(self, bundle: _RouterBundle) -> dict[str, list[Address]]:
+        """Return a group's usable VIPs by segment, and set its link-local ones aside."""
         found: dict[str, list[Address]] = {}
         link_locals = self._link_locals.setdefault(bundle, [])
         for router in bundle.routers:
@@ -175,18 +192,23 @@ class _Vips:
                     here = found.setdefault(self._segments[member, vip.device].name, [])
                     if vip.address.version == 6 and vip.address.is_link_local:
                         link_locals.append(vip)
-                    elif self._may_be(vip, router, len(here)):
+                    elif self._claim(vip, router, len(here)):
                         here.append(vip.address)
         return {segment: vips for segment, vips in found.items() if vips}
 
-    def _may_be(self, vip: Vip, router: Router, before: int) -> bool:
+    def _claim(self, vip: Vip, router: Router, before: int) -> bool:
+        """Claim a VIP for the router and return True, or report why it is unusable and return
+        False.
+
+        `before` is the number of VIPs that the group already has on the segment.
+        """
         address, instead = vip.address, ""
         if self._owners.get(address) is router:
             return False
         if address in self._owners:
             why = f"it is a VIP of {self._owners[address].first.name} already"
         elif vip.device == "lo":
-            why = "it is on no network"
+            why = "it is on the loopback interface"
             instead = f'groups.NAME.addresses: [{{address: "{address}/{address.max_prefixlen}"}}]'
         elif address.is_multicast or address.is_unspecified or address.is_loopback:
             why = "it cannot be a VIP"
@@ -198,11 +220,20 @@ class _Vips:
         self._left_out.append(LeftOut(vip.file, vip.line, f"VIP {address}", why, instead))
         return False
 
-    def leave_link_locals(self, bundle: _Bundle, vrid: int) -> None:
-        made = eui64_link_local(f"00:00:5e:00:01:{vrid:02x}")
-        why = "hafw makes the link-local address"
+    def report_link_locals(self, bundle: _RouterBundle, vrid: int) -> None:
+        """Report a group's link-local VIPs as left out, naming the address that hafw uses
+        instead.
+        """
+        generated = eui64_link_local(f"00:00:5e:00:01:{vrid:02x}")
+        why = "hafw generates the link-local address"
         for vip in self._link_locals[bundle]:
             what = f"VIP {vip.address}"
             self._left_out.append(
-                LeftOut(vip.file, vip.line, what, why, f"{made}, for hosts that have it as router")
+                LeftOut(
+                    vip.file,
+                    vip.line,
+                    what,
+                    why,
+                    f"{generated}, for hosts that use it as their router",
+                )
             )

@@ -1,4 +1,6 @@
-"""The old files of a pair to a plan, and what it leaves out. Shell: it reads the files."""
+"""The entry point of the import: from configuration files to a cluster.yaml and a report.
+Shell.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,17 @@ from hafw.keepalived.vrrp import VrrpNode, read_vrrp
 
 @dataclass(slots=True)
 class Imported:
-    """`text` is the cluster.yaml."""
+    """The result of a keepalived import: the cluster.yaml text, and the statements left out."""
 
     text: str
     left_out: list[LeftOut] = field(default_factory=list)
 
 
 def import_files(files: list[Path], machine: Machine) -> Imported:
-    """Raises ConfigError: a file cannot be read; RefusedError: there is no VIP in them."""
+    """Convert keepalived.conf and conntrackd.conf files to the text of a cluster.yaml.
+
+    Raises ConfigError if a file cannot be read, and RefusedError if the files contain no VIP.
+    """
     left_out: list[LeftOut] = []
     nodes: list[VrrpNode] = []
     links: list[SyncNode] = []
@@ -42,34 +47,36 @@ def import_files(files: list[Path], machine: Machine) -> Imported:
         if source.kind == "conntrackd":
             links.append(read_replication(source, left_out))
         else:
-            nodes += _nodes(source, sources, machine, left_out)
+            nodes += _read_nodes(source, sources, machine, left_out)
     if not any(instance.vips for node in nodes for instance in node.instances):
         raise RefusedError(
-            "no vrrp_instance with a virtual_ipaddress is in these files, and a cluster.yaml is "
-            "about VIPs: name the keepalived.conf of a gateway"
+            "no vrrp_instance with a virtual_ipaddress was found in these files, and a "
+            "cluster.yaml needs VIPs: pass the keepalived.conf of a gateway"
         )
     installed = {node.file for node in nodes if is_its_own(node.file)}
-    plan = _plan(members_of(nodes, links, machine, installed), left_out)
+    plan = _build_plan(members_of(nodes, links, machine, installed), left_out)
     return Imported(cluster_text(plan, map(str, files)), list(dict.fromkeys(left_out)))
 
 
-def _nodes(
+def _read_nodes(
     source: Source, sources: list[Source], machine: Machine, left_out: list[LeftOut]
 ) -> list[VrrpNode]:
-    """One, or all of them if the file has lines for each."""
+    """Parse a keepalived.conf into one node, or into several if it has ``@node`` conditions."""
     ids: list[str | None] = [*node_ids(source)]
     if len(ids) == 1:
         ids.append(None)
     copies = [other for other in sources if other.kind == "keepalived"]
     if len(copies) > 1 and ids:
-        # Each node has its own: the host's name tells which, else the file's, else its place.
+        # Each node has its own copy. Identify it by host name, else by file name, else by
+        # position.
         named = [i for i in ids if i == machine.name and is_its_own(source.file)]
         named += [i for i in ids if i and is_in_path(i, source.file)]
         ids = [*named, ids[copies.index(source) % len(ids)]][:1]
     return [read_vrrp(source, node_id, left_out) for node_id in ids or [None]]
 
 
-def _plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
+def _build_plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
+    """Combine the members' configurations into the nodes, links and groups of one cluster."""
     segments = segments_of(members)
     routers = routers_of(members, segments)
     members = list(order_of(routers, members))
@@ -78,7 +85,7 @@ def _plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
     used = {name for group in groups for name in group.vips}
     links = link_ports(members)
     link_addresses = {link.own for m in members for link in dedicated_links(m) if link.own}
-    nodes = {member: Node(member.name, _note(member)) for member in members}
+    nodes = {member: Node(member.name, _node_comment(member)) for member in members}
     for segment in dict.fromkeys(segments.values()):
         if segment.name in used:
             for member, port in segment_ports(segment, members, set(link_addresses)).items():
@@ -86,20 +93,23 @@ def _plan(members: list[Member], left_out: list[LeftOut]) -> Plan:
     for number, link in enumerate(links):
         for member, port in link.items():
             nodes[member].links[f"sync{number}"] = port
-    _ask_upstream(members, nodes.values(), groups, left_out)
-    left_out += _tracked_devices(members, segments, groups)
+    _add_upstream_checks(members, nodes.values(), groups, left_out)
+    left_out += _report_tracked_devices(members, segments, groups)
     left_out += unused_channels(members)
     if any(member.vrrp is None for member in members):
         for group in groups:
-            group.order_note = "is this right? one node's file was read"
+            group.order_note = "check this: only one node's file was read"
     is_unicast = any(member.sync and member.sync.is_unicast for member in members)
     return Plan(list(nodes.values()), groups, is_unicast)
 
 
-def _tracked_devices(
+def _report_tracked_devices(
     members: list[Member], segments: dict[tuple[Member, str], Segment], groups: list[Group]
 ) -> Iterator[LeftOut]:
-    """Report each device of `track_interface`. A group watches only those with one of its VIPs."""
+    """Yield a report entry for each `track_interface` device.
+
+    A group monitors only the interfaces that have one of its VIPs.
+    """
     group_of = {vip: group for group in groups for vips in group.vips.values() for vip in vips}
     for member in members:
         for instance in member.instances:
@@ -110,16 +120,20 @@ def _tracked_devices(
                 yield of_tracked_device(line, is_watched=is_watched)
 
 
-def _note(member: Member) -> str:
+def _node_comment(member: Member) -> str:
+    """Return the comment for a node in cluster.yaml, which says what file it came from."""
     if member.vrrp is None:
-        return "no file of it was read: are its devices the same?"
+        return "its file was not read: check its devices"
     return f"{member.vrrp.file}{', this machine' if member.machine else ''}"
 
 
-def _ask_upstream(
+def _add_upstream_checks(
     members: list[Member], nodes: Collection[Node], groups: list[Group], left_out: list[LeftOut]
 ) -> None:
-    """Put each ping where its address is: on one segment of one group."""
+    """Turn tracked ping scripts into upstream checks on the segments that hold their targets.
+
+    A ping that cannot be placed is reported in `left_out`.
+    """
     own = [
         (segment, ip_interface(address))
         for node in nodes
@@ -139,9 +153,9 @@ def _ask_upstream(
             group.upstream.setdefault(segment, ping.address)
         if not any(group.upstream[segment] == ping.address for group, segment in found):
             why = (
-                f"a segment has one upstream check, and {ping.address} would be its second"
+                f"a segment has only one upstream check, and {ping.address} would be its second"
                 if found
-                else f"{ping.address} is no other machine on a segment with known addresses"
+                else f"{ping.address} is not another host on a segment with known addresses"
             )
-            instead = "groups.NAME.upstream.SEGMENT, if you know behind which it is"
+            instead = "groups.NAME.upstream.SEGMENT, if you know which segment leads to it"
             left_out.append(LeftOut(ping.file, ping.line, "vrrp_script", why, instead))

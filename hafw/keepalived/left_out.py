@@ -1,4 +1,7 @@
-"""What of the old files is not in cluster.yaml, why, and what hafw has instead. Pure."""
+"""Explanations for statements that have no equivalent in cluster.yaml. Pure.
+
+Each explanation is a pair: why the statement is left out, and what hafw offers instead.
+"""
 
 from __future__ import annotations
 
@@ -12,29 +15,29 @@ _ROUTES = (
     "the system's own routes and rules, the same on both gateways",
 )
 _STATIC = (
-    "keepalived sets these when it starts, and nothing will in its place",
+    "keepalived sets these when it starts, and hafw does not",
     "the system's network files, on both gateways",
 )
-_BY_HAND = "a script may count on keepalived's user, arguments and devices: read it first"
+_REVIEW_SCRIPT = "a script may depend on keepalived's user, arguments and devices: review it first"
 _SCRIPTS = (
-    _BY_HAND,
+    _REVIEW_SCRIPT,
     "groups.NAME.on_role: [{run: SCRIPT}], where $HAFW_ROLE is ACTIVE or BACKUP; for a service "
     "groups.NAME.systemd_target",
 )
 _ON_ACTIVE = (
-    _BY_HAND,
+    _REVIEW_SCRIPT,
     "groups.NAME.on_role: [{run: SCRIPT, when: active}]; for a service groups.NAME.systemd_target",
 )
-_ON_BACKUP = (_BY_HAND, "groups.NAME.on_role: [{run: SCRIPT, when: backup}]")
+_ON_BACKUP = (_REVIEW_SCRIPT, "groups.NAME.on_role: [{run: SCRIPT, when: backup}]")
 _CHECKS = (
-    "no script decides who is ACTIVE",
+    "hafw does not use scripts to choose the ACTIVE node",
     "a ping: groups.NAME.upstream; else a timer that calls `hafwctl node drain` and `online`",
 )
-_ANNOUNCED = ("hafw announces the virtual MAC by itself", "lease.announce_interval_s")
+_ANNOUNCED = ("hafw announces the virtual MAC automatically", "lease.announce_interval_s")
 _CARRIER = (
-    "hafw always reacts at once to what the kernel reports of a group's segments, and of no "
-    "other device",
-    "against a link that comes and goes: `damping` in cluster.yaml",
+    "hafw always reacts at once to the link state of a group's segments, and ignores other "
+    "interfaces",
+    "for a flapping link: `damping` in cluster.yaml",
 )
 _BALANCED = (
     "hafw has no IPVS and does not check servers",
@@ -47,28 +50,28 @@ _NAMESPACE = (
     "start hafwd in that namespace",
 )
 _MAIL = ("hafw sends no mail", "`hafwctl status --json` for your monitoring")
-_PROCESS = ("it is about keepalived's own processes", "")
+_PROCESS = ("it only concerns keepalived's own processes", "")
 _VRRP = ("hafw does not speak VRRP", "")
-_NOT_KNOWN = ("the word is not known here", "look whether you need what it does")
+_UNKNOWN = ("unknown keyword", "check whether you need it")
 _REPLICATION_SCRIPTS = (
     "hafw replicates without scripts; if you have edited conntrackd's, see groups.NAME.on_role",
     "",
 )
-_CONNTRACKD_ALONE = re.compile(
+_CONNTRACKD_COMMAND = re.compile(
     r"(?:(?:\S*/)?(?:ba|da)?sh )?(?:[\w./-]*/)?"
     r"(?:primary-backup\.sh(?: (?:primary|backup|fault))?|conntrackd(?: -[a-zA-Z]| -C [\w./-]+)+)"
     r"(?: \w[\w-]*){0,2}"
 )
-"""One command that is conntrackd or its sample script, then perhaps a user and a group."""
+"""Matches a single call of conntrackd or its sample script, optionally with a user and a group."""
 _PROCESS_SETTINGS = re.compile(
     r"(?:\w+_)?(?:process_names?|rt_priority|rlimit_rt+ime|no_swap|cpu_affinity)|bfd_priority"
     r"|script_user|enable_script_security|(?:max|min)_auto_priority\w*|use_pid_dir|instance|umask"
     r"|reload_\w+|include_check|config_save_dir|tmp_config_directory|data_use_instance"
     r"|child_wait_time|random_seed|json_version|process_monitor_rcv_bufs\w*"
 )
-_STAYS = (
+_NO_PREEMPTION = (
     "a group stays where it is until that node fails",
-    "to have it go back: `hafwctl group preempt`",
+    "for failback: `hafwctl group preempt`",
 )
 
 _KEEPALIVED = {
@@ -76,9 +79,9 @@ _KEEPALIVED = {
     "authentication": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_type": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_pass": ("hafw signs with its own keys", "`hafwctl key init`"),
-    "nopreempt": ("that is so by itself", ""),
-    "preempt": _STAYS,
-    "preempt_delay": _STAYS,
+    "nopreempt": ("this is hafw's default", ""),
+    "preempt": _NO_PREEMPTION,
+    "preempt_delay": _NO_PREEMPTION,
     "track_interface": _CARRIER,
     "net_namespace": _NAMESPACE,
     "vrrp_strict": _TO_VIPS,
@@ -124,7 +127,7 @@ _KEEPALIVED = {
     "notification_email": _MAIL,
     "notification_email_from": _MAIL,
     "no_email_faults": _MAIL,
-    "promote_secondaries": ("VIPs are on a device of their own", ""),
+    "promote_secondaries": ("VIPs are on a separate interface", ""),
     "use_ipvlan": (
         "VIPs have the virtual MAC, not the device's own",
         "let the switch or hypervisor accept a second MAC address on that port",
@@ -135,9 +138,9 @@ _KEEPALIVED = {
     "version": _VRRP,
     "native_ipv6": _VRRP,
     "down_timer_adverts": ("hafw has its own timers", "lease.heartbeat_ms and lease.lease_ms"),
-    "include": ("keepalived reads no include behind a condition", ""),
+    "include": ("keepalived ignores an include after a condition", ""),
 }
-_KEEPALIVED_BEGINNINGS = (
+_KEEPALIVED_PREFIXES = (
     ("notify", _SCRIPTS),
     ("vrrp_notify_", _SCRIPTS),
     ("startup_script", _SCRIPTS),
@@ -163,18 +166,18 @@ _KEEPALIVED_BEGINNINGS = (
 )
 
 _NAMED = frozenset(("vrrp_script", "virtual_server", "virtual_server_group", "bfd_instance"))
-"""They are told apart by what follows."""
+"""Keywords that are reported together with the name that follows them."""
 
-_BY_ITSELF = ("hafw does it by itself", "")
+_AUTOMATIC = ("hafw does this automatically", "")
 _CONNTRACKD = {
-    "Mode": ("hafw has one way to replicate", "the keys of `sync` in cluster.yaml"),
+    "Mode": ("hafw has only one replication mode", "the keys of `sync` in cluster.yaml"),
     "ExpectationSync": ("hafw replicates expectations of its helpers", "`helpers` in policy.yaml"),
-    "TCPWindowTracking": _BY_ITSELF,
-    "General": ("it is about conntrackd itself", ""),
+    "TCPWindowTracking": _AUTOMATIC,
+    "General": ("it only concerns conntrackd itself", ""),
     "Stats": ("no connections are logged unless you ask for it", "`accounting` in cluster.yaml"),
     "Helper": (
         "conntrackd's own helpers, such as rpc, tns, dhcpv6 and ssdp, are lost",
-        "for those of the kernel: `helpers` in policy.yaml; else rules for the further ports",
+        "for kernel helpers: `helpers` in policy.yaml; otherwise rules for the extra ports",
     ),
     "Filter": (
         "rules decide what is replicated; a node's own connections never are",
@@ -184,27 +187,30 @@ _CONNTRACKD = {
 
 
 def of_keepalived(statement: Statement, *, is_global: bool = False) -> LeftOut:
-    """A statement that has no key in cluster.yaml."""
+    """Return the report entry for a keepalived statement that has no key in cluster.yaml."""
     keyword, rest = statement.keyword, " ".join(statement.words[1:])
     found = _KEEPALIVED.get(keyword) or next(
-        (words for start, words in _KEEPALIVED_BEGINNINGS if keyword.startswith(start)), None
+        (words for start, words in _KEEPALIVED_PREFIXES if keyword.startswith(start)), None
     )
-    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and _CONNTRACKD_ALONE.fullmatch(rest):
+    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and _CONNTRACKD_COMMAND.fullmatch(rest):
         found = _REPLICATION_SCRIPTS
     if not re.fullmatch(r"[A-Za-z][\w-]{0,40}", keyword):
         keyword = "a line without keyword"
     what = f"{keyword} {rest[:60]}" if keyword in _NAMED else keyword
-    unknown = _PROCESS if _PROCESS_SETTINGS.fullmatch(keyword) else _NOT_KNOWN
-    if is_global and unknown is _NOT_KNOWN:
-        unknown = ("this global setting has no counterpart here", _NOT_KNOWN[1])
+    unknown = _PROCESS if _PROCESS_SETTINGS.fullmatch(keyword) else _UNKNOWN
+    if is_global and unknown is _UNKNOWN:
+        unknown = ("this global setting has no counterpart in hafw", _UNKNOWN[1])
     return LeftOut(statement.file, statement.line, what, *(found or unknown))
 
 
 def of_tracked_device(line: Statement, *, is_watched: bool) -> LeftOut:
-    """Report a line of `track_interface`. `is_watched`: the device is a segment of the group."""
+    """Return the report entry for one line of `track_interface`.
+
+    `is_watched` says whether the device is a segment of the group.
+    """
     device = line.keyword[:40]
     if not is_watched:
-        why = f"{device} is no segment of the group, so the group does not move when it fails"
+        why = f"{device} is not a segment of the group, so the group does not move when it fails"
         instead = f"make {device} a segment in nodes.NAME.segments, with a VIP of the group"
     elif "weight" in line.words:
         why, instead = (
@@ -212,12 +218,13 @@ def of_tracked_device(line: Statement, *, is_watched: bool) -> LeftOut:
             "",
         )
     else:
-        why, instead = "hafw watches the devices of a group's segments by itself", ""
+        why, instead = "hafw monitors the interfaces of a group's segments automatically", ""
     return LeftOut(line.file, line.line, "track_interface", why, instead)
 
 
 def of_conntrackd(statement: Statement) -> LeftOut:
+    """Return the report entry for a conntrackd statement that has no key in cluster.yaml."""
     keyword = statement.keyword
-    words = _CONNTRACKD.get(keyword, _NOT_KNOWN)
+    words = _CONNTRACKD.get(keyword, _UNKNOWN)
     what = keyword if re.fullmatch(r"[A-Za-z]\w{0,40}", keyword) else "a line without keyword"
     return LeftOut(statement.file, statement.line, what, *words)

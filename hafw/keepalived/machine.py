@@ -1,4 +1,6 @@
-"""This machine's name and addresses, in case that it is one of the nodes. Shell."""
+"""The name and addresses of the host that runs the import, which may be one of the nodes.
+Shell.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,14 @@ KEEPALIVED_FOLDER = Path("/etc/keepalived")
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """`addresses` by device."""
+    """The short name of the host that runs the import, and its addresses by interface."""
 
     name: str = ""
     addresses: dict[str, list[Interface]] = field(default_factory=dict)
 
 
 def this_machine() -> Machine:
-    """Without addresses where the kernel does not tell them."""
+    """Return the local host's name and addresses. The addresses are empty if netlink fails."""
     from hafw.kernel.device_list import read_devices
 
     try:
@@ -37,5 +39,5 @@ def this_machine() -> Machine:
 
 
 def is_its_own(file: str) -> bool:
-    """Whether a keepalived.conf lies where this machine's keepalived reads it."""
+    """Return True if the file is under /etc/keepalived, where the local keepalived reads it."""
     return KEEPALIVED_FOLDER in Path(file).absolute().parents

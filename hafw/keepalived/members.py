@@ -1,7 +1,7 @@
-"""Who the nodes are, and which of the files are whose. Pure.
+"""Identification of the nodes, and of the files that belong to each. Pure.
 
-One keepalived.conf tells of one node, or of several if it has ``@node`` lines. Of the others
-little is known but the addresses to which the first one sends.
+A keepalived.conf describes one node, or several if it has ``@node`` lines. Of a node without a
+file, little is known beyond the addresses that its peers send to.
 """
 
 from __future__ import annotations
@@ -26,8 +26,11 @@ NODES_MAX = 62
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """`vrrp` and `sync` are None without a file of the node; `machine` unless it is this one.
-    `sync_is_guess`: nothing tells whose conntrackd.conf it is."""
+    """One node of the old cluster, with the configuration files that were assigned to it.
+
+    `vrrp` and `sync` are None if that file is missing. `machine` is set only for the local host.
+    `sync_is_guess` is True if the conntrackd.conf was assigned without evidence.
+    """
 
     vrrp: VrrpNode | None = None
     sync: SyncNode | None = None
@@ -37,28 +40,32 @@ class Member:
 
     @property
     def instances(self) -> list[Instance]:
+        """The node's VRRP instances, or an empty list without its keepalived.conf."""
         return self.vrrp.instances if self.vrrp else []
 
     @property
     def sources(self) -> set[Address]:
-        """Its own addresses, as far as its keepalived.conf has them."""
+        """The node's own addresses, as far as its keepalived.conf gives them."""
         return {source for instance in self.instances for source in instance.sources}
 
 
 def members_of(
     nodes: list[VrrpNode], links: list[SyncNode], machine: Machine, installed: set[str]
 ) -> list[Member]:
-    """At least two, without names. `installed`: the files that this machine's keepalived reads."""
+    """Pair the keepalived and conntrackd configurations into at least two unnamed members.
+
+    `installed` holds the files that the local keepalived reads.
+    """
     members = [Member(node) for node in nodes[:NODES_MAX]]
     if len(members) == 1:
         peers = max((len(i.peers) for i in nodes[0].instances), default=0)
         members += [Member() for _ in range(min(max(1, peers), NODES_MAX - 1))]
-    here = _here(members, machine, installed)
+    here = _local_member(members, machine, installed)
     if here is not None:
         here.machine = machine
     for sync in links[:NODES_MAX]:
         free = [member for member in members if member.sync is None]
-        owner = next(_owners(free, sync, machine), None)
+        owner = next(_likely_owners(free, sync, machine), None)
         if owner is None and free:
             owner = free[0]
             owner.sync_is_guess = len(free) > 1 and len(nodes) > 1
@@ -67,12 +74,12 @@ def members_of(
     return members
 
 
-def _here(members: list[Member], machine: Machine, installed: set[str]) -> Member | None:
-    """The node that this machine is. None if it is not sure."""
+def _local_member(members: list[Member], machine: Machine, installed: set[str]) -> Member | None:
+    """Return the member that is the local host, or None if that is uncertain."""
     known = [member for member in members if member.vrrp is not None]
     held = {address.ip for found in machine.addresses.values() for address in found}
-    likely = [member for member in known if _fits(member, machine)]
-    # A desk may have the same private address by chance, but hardly the device as well.
+    likely = [member for member in known if _matches_host(member, machine)]
+    # A workstation may have the same private address by chance, but hardly the same interface too.
     sending = [
         member
         for member in known
@@ -89,8 +96,8 @@ def _here(members: list[Member], machine: Machine, installed: set[str]) -> Membe
     return None
 
 
-def _fits(member: Member, machine: Machine) -> bool:
-    """Whether the machine has the node's devices, and is in the networks of its VIPs."""
+def _matches_host(member: Member, machine: Machine) -> bool:
+    """Return True if the host has all VIP interfaces of the member, each in a VIP's network."""
     vips = [vip for instance in member.instances for vip in instance.vips]
     devices = {vip.device for vip in vips}
     return bool(vips) and all(
@@ -106,22 +113,25 @@ def _fits(member: Member, machine: Machine) -> bool:
 
 
 def _own_names(member: Member) -> Iterator[str]:
+    """Yield the names that a member has in its keepalived.conf: its ``@node`` and its
+    router_id.
+    """
     if member.vrrp is not None:
         yield from (member.vrrp.node_id or "", node_name(member.vrrp.router_id))
 
 
-def _owners(members: list[Member], sync: SyncNode, machine: Machine) -> Iterator[Member]:
-    """Whose conntrackd.conf it can be, the surest first."""
+def _likely_owners(members: list[Member], sync: SyncNode, machine: Machine) -> Iterator[Member]:
+    """Yield the members that a conntrackd.conf may belong to, most likely first."""
     own = {link.own for link in sync.links}
     held = {address.ip for found in machine.addresses.values() for address in found}
     if own & held:
         yield from (member for member in members if member.machine is not None)
     elif any(member.machine for member in members) and {link.peer for link in sync.links} & held:
         yield from (member for member in members if member.machine is None)
-    # People list a node's own addresses there.
+    # Operators usually list a node's own addresses under `Address Ignore`.
     hosts = {n.network_address for n in sync.ignored if n.prefixlen == n.max_prefixlen}
     yield from (member for member in members if member.sources & hosts)
-    # And they end alike on all networks.
+    # A node's addresses tend to have the same last octet in all networks.
     ends = {int(link.own) & 255 for link in sync.links if link.own}
     alike = [m for m in members if ends & {int(s) & 255 for s in m.sources if s.version == 4}]
     yield from alike if len(alike) == 1 else []
@@ -131,7 +141,10 @@ def _owners(members: list[Member], sync: SyncNode, machine: Machine) -> Iterator
 
 
 def name_members(members: list[Member]) -> None:
-    """In the order of the list: the host's name, that in the file, that of the file, or gw1."""
+    """Give each member a unique name.
+
+    The candidates are, in order: the host name, a name inside the file, the file name, and gwN.
+    """
     named = [member for member in members if member.vrrp is not None]
     files = names_of_files([member.vrrp.file for member in named if member.vrrp])
     routers = Counter(member.vrrp.router_id for member in named if member.vrrp)

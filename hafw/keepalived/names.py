@@ -1,4 +1,4 @@
-"""Names that cluster.yaml takes, made of those that people gave in the old files. Pure."""
+"""Derivation of valid cluster.yaml names from the names in the old files. Pure."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ NAME_LENGTH_MAX = 32
 SEGMENT_LENGTH_MAX = 8
 
 _ROLES = frozenset(("master", "backup", "main", "slave", "primary", "secondary", "standby"))
-_SAYS_NOTHING = frozenset(
+_GENERIC_WORDS = frozenset(
     (
         "vi", "vrrp", "vip", "vips", "instance", "keepalived", "ha", "fw", "firewall", "gw",
         "gateway", "router", "routers", "net", "network", "if", "interface", "ip", "ipv4", "ipv6",
         "inet", "inet6", "v4", "v6", "virtual", "group", "address", "lvs", "devel",
     )
 )  # fmt: skip
-_OF_FILES = frozenset(
+_GENERIC_PATH_WORDS = frozenset(
     (
         "etc", "tmp", "conf", "config", "cfg", "d", "bak", "old", "new", "orig", "txt",
         "keepalived", "conntrackd", "home", "root",
@@ -26,20 +26,30 @@ _OF_FILES = frozenset(
 
 
 def visible(text: str) -> str:
-    """Any text on one line, without what a terminal or YAML would take for something else."""
+    """Escape non-printable characters, so that the text is one line that is safe to display."""
     return "".join(c if c.isprintable() else f"\\u{ord(c):04x}" for c in text)
 
 
 def node_name(text: str) -> str:
-    """Empty if the text names no machine; a domain is cut off."""
-    made = re.sub(r"[^a-z0-9]+", "-", text.partition(".")[0].lower()).strip("-")
-    made = made[:NAME_LENGTH_MAX].rstrip("-")
-    known = _ROLES | _SAYS_NOTHING
-    return made if re.match("[a-z]", made) and not set(made.split("-")) <= known else ""
+    """Derive a node name from a host name, without its domain.
+
+    Return an empty string for generic words such as "master" or "router".
+    """
+    candidate = re.sub(r"[^a-z0-9]+", "-", text.partition(".")[0].lower()).strip("-")
+    candidate = candidate[:NAME_LENGTH_MAX].rstrip("-")
+    known = _ROLES | _GENERIC_WORDS
+    return (
+        candidate
+        if re.match("[a-z]", candidate) and not set(candidate.split("-")) <= known
+        else ""
+    )
 
 
 def names_of_files(files: list[str]) -> list[str]:
-    """What is different in their paths, such as gw1 and gw2; empty where nothing is."""
+    """Derive a node name for each file from the word that distinguishes its path, such as gw1.
+
+    The name is empty if there is no such word.
+    """
     words = [
         [word for word in re.split(r"[^a-z0-9-]+|(?<=keepalived)-", file.lower()) if word]
         for file in (str(PurePath(file)) for file in files)
@@ -47,40 +57,48 @@ def names_of_files(files: list[str]) -> list[str]:
     found = []
     for own in words:
         others = {word for other in words if other is not own for word in other}
-        named = [w for w in own if w not in others and w not in _OF_FILES and node_name(w)]
+        named = [
+            w for w in own if w not in others and w not in _GENERIC_PATH_WORDS and node_name(w)
+        ]
         found.append(node_name(named[-1]) if named and len(files) > 1 else "")
     return found
 
 
 def is_in_path(name: str, file: str) -> bool:
-    """As a word of its own: gw1 is in ``gw1.conf`` and not in ``gw10.conf``."""
+    """Return True if the name is a whole word of the path: gw1 in gw1.conf, but not in
+    gw10.conf.
+    """
     word = re.escape(name.lower())
     return bool(name) and re.search(f"(?<![a-z0-9]){word}(?![a-z0-9])", file.lower()) is not None
 
 
 def group_name(text: str) -> str:
-    made = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
-    return (made if re.match("[a-z]", made) else f"group-{made}".strip("-"))[:NAME_LENGTH_MAX]
+    """Convert the name of a VRRP instance or sync group to a valid group name."""
+    candidate = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
+    return (candidate if re.match("[a-z]", candidate) else f"group-{candidate}".strip("-"))[
+        :NAME_LENGTH_MAX
+    ]
 
 
 def segment_name(instances: Iterable[str], device: str) -> str:
-    """The one word by which an instance tells where it is, such as lan in VI_LAN; else the
-    device's name."""
+    """Derive a segment name from an instance name (lan from VI_LAN), or else from the
+    interface.
+    """
     for instance in instances:
         words = [w for w in re.split(r"[^a-z0-9]+", instance.lower()) if w]
-        told = [w for w in words if w not in _SAYS_NOTHING | _ROLES and not w.isdigit()]
-        if len(told) == 1 and re.fullmatch(r"[a-z][a-z0-9]{1,7}", told[0]):
-            return told[0]
+        specific = [w for w in words if w not in _GENERIC_WORDS | _ROLES and not w.isdigit()]
+        if len(specific) == 1 and re.fullmatch(r"[a-z][a-z0-9]{1,7}", specific[0]):
+            return specific[0]
     vlan = re.search(r"\.([0-9]{1,4})$", device)
-    made = f"vlan{vlan[1]}" if vlan else re.sub(r"[^a-z0-9]", "", device.lower())
-    return (made if re.match("[a-z]", made) else f"s{made}")[:SEGMENT_LENGTH_MAX]
+    candidate = f"vlan{vlan[1]}" if vlan else re.sub(r"[^a-z0-9]", "", device.lower())
+    return (candidate if re.match("[a-z]", candidate) else f"s{candidate}")[:SEGMENT_LENGTH_MAX]
 
 
 def unused(name: str, used: Collection[str], length_max: int) -> str:
-    """The name, or with a number if it is taken."""
-    made, number = name, 2
-    while made in used:
+    """Return the name, with a number appended if it is already in `used`."""
+    candidate, number = name, 2
+    while candidate in used:
         end = f"x{number}" if name[-1].isdigit() else str(number)
-        made = name[: length_max - len(end)] + end
+        candidate = name[: length_max - len(end)] + end
         number += 1
-    return made
+    return candidate

@@ -1,6 +1,6 @@
-"""The cluster that the old files describe, as far as they do. Pure.
+"""The model of the cluster that the old files describe. Pure.
 
-What cannot be known is None, and a person fills it in; what is guessed has a note.
+An unknown value is None and must be filled in by the operator. A guessed value has a note.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 @dataclass(slots=True)
 class Port:
-    """A node's device on a segment or link. An address has its prefix length. `network` is known
-    of some where the address is not."""
+    """A node's interface on a segment or link, as it will be written to cluster.yaml.
+
+    Addresses include their prefix length. `network` may be known even if the address is not.
+    """
 
     device: str | None
     addresses: list[str | None]
@@ -22,6 +24,8 @@ class Port:
 
 @dataclass(slots=True)
 class Node:
+    """A node as it will be written to cluster.yaml, with its interfaces by segment and link."""
+
     name: str
     note: str = ""
     segments: dict[str, Port] = field(default_factory=dict)
@@ -30,6 +34,8 @@ class Node:
 
 @dataclass(slots=True)
 class Group:
+    """A group as it will be written to cluster.yaml. The notes become comments."""
+
     name: str
     vrid: int
     order: list[str]
@@ -42,6 +48,8 @@ class Group:
 
 @dataclass(slots=True)
 class Plan:
+    """The nodes, groups and replication transport of the cluster.yaml to be written."""
+
     nodes: list[Node] = field(default_factory=list)
     groups: list[Group] = field(default_factory=list)
     is_unicast: bool = False

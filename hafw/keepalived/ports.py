@@ -1,7 +1,7 @@
-"""The nodes' own devices and addresses, on segments and links. Pure.
+"""The nodes' own interfaces and addresses, on segments and links. Pure.
 
-keepalived.conf seldom has them. They come from this machine if it is the node, from unicast
-settings, and from conntrackd.conf. None of the files has a prefix length for them.
+keepalived.conf seldom contains them. They come from the local host if it is one of the nodes, from
+unicast settings, and from conntrackd.conf. None of the files gives their prefix length.
 """
 
 from __future__ import annotations
@@ -27,9 +27,12 @@ _Network = IPv4Network | IPv6Network
 def segment_ports(
     segment: Segment, members: list[Member], used: set[Address]
 ) -> dict[Member, Port]:
-    """`used`: addresses of links, which are on no segment."""
+    """Return each member's interface and own addresses on a segment, as far as they are known.
+
+    `used` holds the addresses of links, which cannot be on a segment.
+    """
     needed = 4 if any(vip.version == 4 for vip in segment.vips) else 6
-    exact = {m: _held(m, segment, needed) for m in members if m.machine is not None}
+    exact = {m: _local_addresses(m, segment, needed) for m in members if m.machine is not None}
     networks = [a.network for found in exact.values() for a in found]
     networks += [
         network
@@ -40,9 +43,13 @@ def segment_ports(
         for network in [ip_network(f"{vip.address}/{vip.prefix}", strict=False)]
         if not network.is_link_local
     ]
-    known = {m: found for m in members if (found := _written(m, segment, needed) - used)}
+    known = {
+        m: found for m in members if (found := _configured_addresses(m, segment, needed) - used)
+    }
     for member in members:
-        if member not in known and (found := _of_peers(member, members, segment, known) - used):
+        if member not in known and (
+            found := _address_from_peers(member, members, segment, known) - used
+        ):
             known[member] = found
     ports = {}
     for member in members:
@@ -53,15 +60,15 @@ def segment_ports(
             if address and any(
                 m.sync_is_guess and _channels_on(m, segment.device(m)) for m in members
             ):
-                port.note = f"{port.note}; is it this node's?".removeprefix("; ")
+                port.note = f"{port.note}; check that it is this node's".removeprefix("; ")
             port.addresses.insert(0, address)
             if address is None:
                 port.network = next((n for n in networks if n.version == needed), None)
     return ports
 
 
-def _held(member: Member, segment: Segment, needed: int) -> list[Interface]:
-    """What this machine has on the segment beside the VIPs, of the VIPs' families."""
+def _local_addresses(member: Member, segment: Segment, needed: int) -> list[Interface]:
+    """Return the local host's non-VIP addresses on a segment, in the families of its VIPs."""
     assert member.machine is not None
     found = member.machine.addresses.get(segment.device(member), [])
     families = {vip.version for vip in segment.vips}
@@ -76,7 +83,8 @@ def _held(member: Member, segment: Segment, needed: int) -> list[Interface]:
     return routable or (own if needed == 6 else [])
 
 
-def _written(member: Member, segment: Segment, needed: int) -> set[Address]:
+def _configured_addresses(member: Member, segment: Segment, needed: int) -> set[Address]:
+    """Return the member's own addresses on a segment that appear in its configuration files."""
     device = segment.devices.get(member)
     own = {link.own for link in _channels_on(member, device) if link.own and needed == 4}
     return (own - segment.vips) | {
@@ -88,10 +96,10 @@ def _written(member: Member, segment: Segment, needed: int) -> set[Address]:
     }
 
 
-def _of_peers(
+def _address_from_peers(
     member: Member, members: list[Member], segment: Segment, known: dict[Member, set[Address]]
 ) -> set[Address]:
-    """One of the addresses to which the others send, and that is no other node's."""
+    """Infer a member's address from an unassigned peer address in the other members' files."""
     taken = {address for found in known.values() for address in found}
     for other in members:
         for instance in segment.instances.get(other, []):
@@ -108,26 +116,27 @@ def _of_peers(
 
 
 def _channels_on(member: Member, device: str | None) -> list[SyncLink]:
+    """Return the member's conntrackd channels that use the given interface."""
     return [link for link in (member.sync.links if member.sync else []) if link.device == device]
 
 
 def dedicated_links(member: Member) -> list[SyncLink]:
-    """Return conntrackd's channels that can be links, because their devices have no VIP."""
+    """Return conntrackd's channels that can become links, because their interfaces have no VIP."""
     taken = {vip.device for instance in member.instances for vip in instance.vips}
     return [link for link in member.sync.links if link.device not in taken] if member.sync else []
 
 
 def unused_channels(members: list[Member]) -> Iterator[LeftOut]:
-    """Report conntrackd's channels that do not become a link with their addresses."""
+    """Yield a report entry for each conntrackd channel that does not become a complete link."""
     for member in members:
         dedicated = dedicated_links(member)
         for link in member.sync.links if member.sync else []:
             if link not in dedicated:
-                why = f"{link.device} has a VIP, and a link needs a device to itself"
+                why = f"{link.device} has a VIP, and a link needs a dedicated interface"
                 instead = "nodes.NAME.links on another device; a VLAN will do"
             elif link.own is None:
                 why, instead = (
-                    "it has no IPv4 address of the node",
+                    "it gives no IPv4 address for the node",
                     "nodes.NAME.links.NAME.address",
                 )
             elif link in dedicated[LINKS_MAX:]:
@@ -138,7 +147,7 @@ def unused_channels(members: list[Member]) -> Iterator[LeftOut]:
 
 
 def _with_prefix(addresses: Iterable[Address], networks: list[_Network]) -> tuple[str | None, str]:
-    """The address with its network's prefix length, and a note if that is a guess."""
+    """Return the first usable address with its prefix length, and a note if that is guessed."""
     for address in addresses:
         around = [n.prefixlen for n in networks if address in n]
         if around:
@@ -150,30 +159,37 @@ def _with_prefix(addresses: Iterable[Address], networks: list[_Network]) -> tupl
 
 
 def link_ports(members: list[Member]) -> list[dict[Member, Port]]:
-    """One entry a link, at least one. A link has its device to itself."""
+    """Match the members' conntrackd channels into links, and return each link's interfaces.
+
+    Without a dedicated channel, the result is one link of placeholders.
+    """
     ends: list[dict[Member, SyncLink]] = []
     for member in members:
         for link in dedicated_links(member):
             free = [end for end in ends if member not in end]
-            alike = [end for end in free if any(_joined(link, other) for other in end.values())]
+            alike = [
+                end for end in free if any(_is_same_link(link, other) for other in end.values())
+            ]
             if not alike:
                 alike = free[:1]
             if alike:
                 alike[0][member] = link
             elif len(ends) < LINKS_MAX:
                 ends.append({member: link})
-    return [_ports_of(end, members) for end in ends] or [
+    return [_ends_of_link(end, members) for end in ends] or [
         {member: Port(None, [None]) for member in members}
     ]
 
 
-def _joined(one: SyncLink, other: SyncLink) -> bool:
+def _is_same_link(one: SyncLink, other: SyncLink) -> bool:
+    """Return True if two conntrackd channels are the two ends of the same link."""
     if one.own and other.own and (one.peer == other.own or other.peer == one.own):
         return True
     return any(one.channel) and one.channel == other.channel and one.peer is None
 
 
-def _ports_of(end: dict[Member, SyncLink], members: list[Member]) -> dict[Member, Port]:
+def _ends_of_link(end: dict[Member, SyncLink], members: list[Member]) -> dict[Member, Port]:
+    """Return every member's interface on one link, inferring those without a conntrackd.conf."""
     own: dict[Member, IPv4Address] = {m: link.own for m, link in end.items() if link.own}
     peers = [link.peer for link in end.values() if link.peer and link.peer not in own.values()]
     for member in members:
@@ -186,13 +202,13 @@ def _ports_of(end: dict[Member, SyncLink], members: list[Member]) -> dict[Member
         mine = end[member].device if member in end else device
         address, note = _with_prefix([own[member]] if member in own else [], networks)
         if any(m.sync_is_guess for m in end):
-            note = f"{note}; is it this node's?".removeprefix("; ")
+            note = f"{note}; check that it is this node's".removeprefix("; ")
         ports[member] = Port(mine or device, [address], note)
     return ports
 
 
 def _link_networks(end: dict[Member, SyncLink], own: set[IPv4Address]) -> list[_Network]:
-    """As this machine has it, else as the ignored addresses have it."""
+    """Return a link's networks from the local host, or else from conntrackd's ignore list."""
     held: list[_Network] = [
         address.network
         for member in end

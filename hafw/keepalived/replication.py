@@ -1,4 +1,4 @@
-"""What a conntrackd.conf says of one node's links. Pure."""
+"""Extraction of one node's replication links from its conntrackd.conf. Pure."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ _LEAF_WORDS = frozenset(
         "RcvSocketBuffer", "Checksum", "ExpectationSync", "TCPWindowTracking",
     )
 )  # fmt: skip
-"""A line may hold several of these."""
+"""Keywords of which several may share one line."""
 _TRANSPORTS = ("Multicast", "UDP", "TCP")
 
 
 @dataclass(slots=True)
 class SyncLink:
-    """A dedicated link as one node has it. `channel` is the same at both ends."""
+    """One node's end of a conntrackd replication channel.
+
+    `channel` holds the multicast address and the group or port, which are equal at both ends.
+    """
 
     file: str
     line: int
@@ -36,7 +39,7 @@ class SyncLink:
 
 @dataclass(slots=True)
 class SyncNode:
-    """One node, as its file has it. The default link comes first."""
+    """The settings from one node's conntrackd.conf. The default link comes first."""
 
     file: str
     links: list[SyncLink] = field(default_factory=list)
@@ -45,38 +48,43 @@ class SyncNode:
 
 
 def read_replication(source: Source, left_out: list[LeftOut]) -> SyncNode:
-    """Raises ConfigError: too deep. Everything else that is wrong is left out."""
+    """Parse a conntrackd.conf, and append unsupported or invalid statements to `left_out`.
+
+    Raises ConfigError only if blocks are nested too deeply.
+    """
     node = SyncNode(source.file)
     for section in Blocks(left_out, leaf_words=_LEAF_WORDS).read(_without_comments(source)):
         for statement in section.inner if section.keyword in ("Sync", "General") else [section]:
             if statement.keyword in _TRANSPORTS:
                 first = "Default" in statement.words
-                node.links.insert(0 if first else len(node.links), _link(statement))
+                node.links.insert(0 if first else len(node.links), _parse_channel(statement))
                 node.is_unicast |= statement.keyword != "Multicast"
             elif statement.keyword == "Options":
                 left_out += map(of_conntrackd, statement.inner)
             elif section.keyword != "General" or statement.keyword == "Filter":
                 left_out.append(of_conntrackd(statement))
-                node.ignored += _ignored(statement)
+                node.ignored += _ignored_networks(statement)
         if section.keyword == "General":
             left_out.append(of_conntrackd(section))
     return node
 
 
 def _without_comments(source: Source) -> Iterator[SourceLine]:
+    """Yield the lines of a conntrackd.conf with their comments removed."""
     for line in source.lines:
         yield SourceLine(line.file, line.line, re.sub(r"#.*", "", line.text))
 
 
-def _link(section: Statement) -> SyncLink:
+def _parse_channel(section: Statement) -> SyncLink:
+    """Parse a Multicast, UDP or TCP section into a replication channel."""
     values = {statement.keyword: statement.value for statement in section.inner}
     multicast = section.keyword == "Multicast"
     return SyncLink(
         section.file,
         section.line,
         values.get("Interface", ""),
-        _address(values.get("IPv4_interface" if multicast else "IPv4_address", "")),
-        _address(values.get("IPv4_Destination_Address", "")),
+        _parse_ipv4(values.get("IPv4_interface" if multicast else "IPv4_address", "")),
+        _parse_ipv4(values.get("IPv4_Destination_Address", "")),
         (
             values.get("IPv4_address" if multicast else "", ""),
             values.get("Group" if multicast else "Port", ""),
@@ -84,14 +92,16 @@ def _link(section: Statement) -> SyncLink:
     )
 
 
-def _address(text: str) -> IPv4Address | None:
+def _parse_ipv4(text: str) -> IPv4Address | None:
+    """Parse an IPv4 address, or return None if it is invalid."""
     try:
         return IPv4Address(text)
     except ValueError:
         return None
 
 
-def _ignored(statement: Statement) -> Iterator[IPv4Network | IPv6Network]:
+def _ignored_networks(statement: Statement) -> Iterator[IPv4Network | IPv6Network]:
+    """Yield the valid networks that the statement's `Address Ignore` blocks list."""
     for part in statement.inner:
         if part.words[:2] == ("Address", "Ignore"):
             for line in part.inner:

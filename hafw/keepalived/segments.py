@@ -1,6 +1,6 @@
-"""Which devices of the nodes are on one network. Pure.
+"""Grouping of the nodes' interfaces into segments. Pure.
 
-VIPs tell: they are the same on all nodes, while a device may have another name on each.
+Interfaces are matched by their VIPs, which are the same on all nodes while the names may differ.
 """
 
 from __future__ import annotations
@@ -14,19 +14,21 @@ from hafw.keepalived.vrrp import Address, Instance
 
 @dataclass(slots=True, eq=False)
 class Segment:
+    """One network of the old cluster: its VIPs, and each member's interface on it."""
+
     name: str = ""
     devices: dict[Member, str] = field(default_factory=dict)
     vips: set[Address] = field(default_factory=set)
     instances: dict[Member, list[Instance]] = field(default_factory=dict)
-    """Those with a VIP here."""
+    """Each member's VRRP instances that have a VIP on this segment."""
 
     def device(self, member: Member) -> str:
-        """As it is on another node, where nothing tells."""
+        """Return the member's interface on this segment, or another member's if it is unknown."""
         return self.devices.get(member) or next(iter(self.devices.values()))
 
 
 def segments_of(members: list[Member]) -> dict[tuple[Member, str], Segment]:
-    """The segment of each node's device that has VIPs."""
+    """Map each pair of member and VIP interface to a named segment that the members share."""
     found: dict[tuple[Member, str], Segment] = {}
     by_vip: dict[Address, Segment] = {}
     by_device: dict[str, Segment] = {}

@@ -1,7 +1,7 @@
-"""A keepalived.conf with all that it includes, or a conntrackd.conf, as lines. Shell.
+"""Reading of a keepalived.conf with its includes, or of a conntrackd.conf, into lines. Shell.
 
-Files are opened with the rights of whoever runs the command, and nothing else is asked of the
-machine. keepalived goes on without an include that it cannot read, so that is only reported here.
+Files are opened with the caller's permissions, and nothing else on the host is accessed. An
+unreadable include is only reported, because keepalived also continues without it.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from hafw.config.text_file import read_text
 from hafw.errors import ConfigError, ConfigProblem
 
 BYTES_MAX = 4 << 20
-"""Of a file with all that it includes: some 10,000 instances."""
+"""The size limit for a file with all its includes, enough for about 10,000 instances."""
 FILES_MAX = 1000
-"""Includes of one file, and files that one pattern may name."""
+"""The most files that one file may include, and that one pattern may match."""
 DEPTH_MAX = 16
 BRACES_MAX = 8
-"""Choices such as ``{a,b}`` in one pattern."""
+"""The most alternations such as ``{a,b}`` in one include pattern."""
 
 Kind = Literal["keepalived", "conntrackd"]
 
@@ -42,8 +42,11 @@ _CONNTRACKD_WORDS = re.compile(r"^[ \t]*(?:Sync|General|Stats|Helper)\s*\{", re.
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """One statement. `what` is its keyword, with the name of what it declares; never a value,
-    which may be a secret. `instead` is empty where nothing is needed."""
+    """A report entry for a statement that was not carried over to cluster.yaml.
+
+    `what` is the keyword, with the name that it declares. It never holds a value, which could be a
+    secret. `instead` is the replacement in hafw, and is empty if none is needed.
+    """
 
     file: str
     line: int
@@ -54,7 +57,7 @@ class LeftOut:
 
 @dataclass(frozen=True, slots=True)
 class SourceLine:
-    """A line as it is written, with its place."""
+    """One line of a configuration file, with its file name and line number."""
 
     file: str
     line: int
@@ -63,7 +66,7 @@ class SourceLine:
 
 @dataclass(slots=True)
 class Source:
-    """One file that was named, with what it includes."""
+    """The lines of one configuration file from the command line, with its includes resolved."""
 
     file: str
     kind: Kind
@@ -72,7 +75,10 @@ class Source:
 
 
 def read_source(file: Path) -> Source:
-    """Raises ConfigError: unreadable, neither of the two, too large, or it includes itself."""
+    """Read a configuration file with its includes, and detect which of the two programs it is for.
+
+    Raises ConfigError if it is unreadable, of neither kind, too large, or includes itself.
+    """
     text = _read(file)
     if not text.strip():
         raise ConfigError(str(file), [ConfigProblem("", "is empty")])
@@ -81,33 +87,37 @@ def read_source(file: Path) -> Source:
     elif _KEEPALIVED_WORDS.search(text):
         kind = "keepalived"
     else:
-        hint = "one has vrrp_instance blocks, the other a Sync block"
+        hint = "expected vrrp_instance blocks or a Sync block"
         message = "is neither a keepalived.conf nor a conntrackd.conf"
         raise ConfigError(str(file), [ConfigProblem("", message, hint=hint)])
     source = Source(str(file), kind)
-    _Reader(source).take(file, text, ())
+    _IncludeReader(source).add_file(file, text, ())
     return source
 
 
 def _read(file: Path) -> str:
-    # Comments of old files are often in Latin-1, and keepalived does not look at them.
+    """Return the text of a configuration file with normalized line endings."""
+    # Comments in old files are often Latin-1, which keepalived ignores.
     return _LINE_END.sub("\n", read_text(file, bytes_max=BYTES_MAX, fallback="latin-1"))
 
 
-class _Reader:
+class _IncludeReader:
+    """A reader that collects a file's lines and follows its includes, within size limits."""
+
     def __init__(self, source: Source) -> None:
         self._source = source
         self._characters = 0
         self._files = 0
 
-    def take(self, file: Path, text: str, above: tuple[str, ...]) -> None:
-        """`above`: the files that include this one, from the outermost."""
+    def add_file(self, file: Path, text: str, above: tuple[str, ...]) -> None:
+        """Append a file's lines to the source, following its includes.
+
+        `above` lists the files that include this one, outermost first.
+        """
         self._characters += len(text)
         if self._characters > BYTES_MAX:
             limit = f"{BYTES_MAX >> 20} MiB"
-            raise self._error(
-                f"is larger than {limit} with what it includes, the most that is read"
-            )
+            raise self._error(f"is larger than {limit} with its includes, which is the limit")
         chain = (*above, os.path.realpath(file))
         for number, line in enumerate(text.split("\n"), 1):
             found = _INCLUDE.match(line) if self._source.kind == "keepalived" else None
@@ -117,41 +127,44 @@ class _Reader:
                 self._include(file, number, found[1], chain)
 
     def _include(self, file: Path, line: int, words: str, chain: tuple[str, ...]) -> None:
+        """Read every file that one include directive matches."""
         pattern = _COMMENT.sub("", words).strip().strip("\"'")
         if len(chain) > DEPTH_MAX:
             raise self._error(f"includes files more than {DEPTH_MAX} deep: {file}:{line}")
         found = 0
-        for path in _files_of(file.parent, pattern):
+        for path in _matching_files(file.parent, pattern):
             found += 1
             self._files += 1
             if self._files > FILES_MAX:
                 raise self._error(f"includes more than {FILES_MAX} files: {file}:{line}")
             real = os.path.realpath(path)
             if real in chain:
-                ring = " -> ".join((*chain[chain.index(real) :], real))
-                raise self._error(f"includes itself: {ring} ({file}:{line})")
+                cycle = " -> ".join((*chain[chain.index(real) :], real))
+                raise self._error(f"includes itself: {cycle} ({file}:{line})")
             try:
                 text = _read(path)
             except ConfigError as error:
-                self._miss(file, line, pattern, error.problems[0].message)
+                self._report_unreadable(file, line, pattern, error.problems[0].message)
                 continue
-            self.take(path, text, chain)
+            self.add_file(path, text, chain)
         if not found and not re.search(r"[*?\[]", pattern):
-            self._miss(file, line, pattern, "no such file here")
+            self._report_unreadable(file, line, pattern, "no such file")
 
-    def _miss(self, file: Path, line: int, pattern: str, why: str) -> None:
-        instead = "what it says is missing in cluster.yaml: import again where it can be read"
+    def _report_unreadable(self, file: Path, line: int, pattern: str, why: str) -> None:
+        """Report an include that could not be read."""
+        instead = "its content is missing from cluster.yaml: import again where it is readable"
         row = LeftOut(str(file), line, f"include {pattern}", why, instead)
         self._source.left_out.append(row)
 
     def _error(self, message: str) -> ConfigError:
+        """Return a ConfigError for the top-level file."""
         return ConfigError(self._source.file, [ConfigProblem("", message)])
 
 
-def _files_of(folder: Path, pattern: str) -> list[Path]:
-    """In the order of their names; no folders."""
+def _matching_files(folder: Path, pattern: str) -> list[Path]:
+    """Return the files that an include pattern matches, sorted by name, without directories."""
     found: list[Path] = []
-    choices = _without_braces(pattern) if pattern.count("{") <= BRACES_MAX else iter([pattern])
+    choices = _expand_braces(pattern) if pattern.count("{") <= BRACES_MAX else iter([pattern])
     for one in islice(choices, FILES_MAX):
         if "\0" in one:
             continue
@@ -161,11 +174,11 @@ def _files_of(folder: Path, pattern: str) -> list[Path]:
     return found
 
 
-def _without_braces(pattern: str) -> Iterator[str]:
-    """``{a,b}.conf`` as ``a.conf`` and ``b.conf``; the inner braces first."""
+def _expand_braces(pattern: str) -> Iterator[str]:
+    """Expand ``{a,b}.conf`` to ``a.conf`` and ``b.conf``, innermost braces first."""
     braces = _BRACES.search(pattern)
     if braces is None:
         yield pattern
         return
     for word in braces[1].split(","):
-        yield from _without_braces(pattern[: braces.start()] + word + pattern[braces.end() :])
+        yield from _expand_braces(pattern[: braces.start()] + word + pattern[braces.end() :])

@@ -1,4 +1,4 @@
-"""What a keepalived.conf says of one node's virtual routers. Pure."""
+"""Extraction of one node's VRRP instances from its keepalived.conf. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Address = IPv4Address | IPv6Address
 
 DEVICE = "eth0"
 PRIORITY = 100
-"""keepalived's defaults."""
+"""keepalived's default interface and priority."""
 
 _TOP_WORDS = frozenset(
     ("global_defs", "vrrp_instance", "vrrp_sync_group", "vrrp_script", "virtual_server")
@@ -25,8 +25,11 @@ _TOP_WORDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Vip:
-    """`prefix` is None where none is written: keepalived then takes a /32, which says nothing of
-    the network."""
+    """A virtual address from keepalived.conf, with its interface and its position in the file.
+
+    `prefix` is None for a host address (keepalived's default), which says nothing about the
+    network.
+    """
 
     address: Address
     prefix: int | None
@@ -37,8 +40,11 @@ class Vip:
 
 @dataclass(slots=True)
 class Instance:
-    """A ``vrrp_instance`` on one node. `sources` and `peers` are the nodes' own addresses, as far
-    as they are written; `keeps_mac`: its VIPs have the virtual MAC already."""
+    """A ``vrrp_instance`` as one node has it configured.
+
+    `sources` and `peers` are the nodes' own addresses, as far as the file gives them. `keeps_mac`
+    is True if the VIPs already use the virtual MAC.
+    """
 
     name: str
     file: str
@@ -52,12 +58,12 @@ class Instance:
     peers: list[Address] = field(default_factory=list)
     keeps_mac: bool = False
     tracked_devices: list[Statement] = field(default_factory=list)
-    """The lines of `track_interface`, its own and those of its sync group."""
+    """The `track_interface` lines of the instance and of its sync group."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """A check that does nothing but ping one address."""
+    """A ``vrrp_script`` that only pings one address."""
 
     address: Address
     file: str
@@ -66,7 +72,7 @@ class Ping:
 
 @dataclass(slots=True)
 class VrrpNode:
-    """One node, as its file has it. `node_id` is its name in ``@name`` conditions."""
+    """The settings from one node's keepalived.conf. `node_id` is its name in ``@name`` lines."""
 
     file: str
     node_id: str | None = None
@@ -74,22 +80,28 @@ class VrrpNode:
     instances: list[Instance] = field(default_factory=list)
     sync_groups: dict[str, list[str]] = field(default_factory=dict)
     pings: list[Ping] = field(default_factory=list)
-    """Those that an instance or group heeds."""
+    """The ping scripts that an instance or a sync group tracks."""
 
 
 def read_vrrp(source: Source, node_id: str | None, left_out: list[LeftOut]) -> VrrpNode:
-    """Raises ConfigError: too large or too deep. Everything else that is wrong is left out."""
+    """Parse a keepalived.conf for one node, and append unsupported statements to `left_out`.
+
+    Invalid statements go there too. Raises ConfigError if the file is too large or too deeply
+    nested.
+    """
     node = VrrpNode(source.file, node_id)
     blocks = Blocks(left_out, top_words=_TOP_WORDS)
-    reader = _Reader(node, left_out)
+    reader = _VrrpReader(node, left_out)
     for statement in blocks.read(expand(source, node_id)):
-        reader.take(statement)
-    reader.judge_checks()
+        reader.read_statement(statement)
+    reader.resolve_scripts()
     reader.share_tracked_devices()
     return node
 
 
-class _Reader:
+class _VrrpReader:
+    """A reader that fills a `VrrpNode` from the top-level statements of a keepalived.conf."""
+
     def __init__(self, node: VrrpNode, left_out: list[LeftOut]) -> None:
         self._node = node
         self._left_out = left_out
@@ -98,34 +110,37 @@ class _Reader:
         self._tracked: list[Statement] = []
         self._group_devices: list[tuple[str, Statement]] = []
 
-    def take(self, statement: Statement) -> None:
-        """What stands at the top of the file."""
+    def read_statement(self, statement: Statement) -> None:
+        """Process one top-level statement."""
         match statement.keyword:
             case "global_defs":
-                self._global(statement)
+                self._read_globals(statement)
             case "vrrp_instance":
-                self._node.instances.append(self._instance(statement))
+                self._node.instances.append(self._read_instance(statement))
             case "vrrp_sync_group":
-                self._sync_group(statement)
+                self._read_sync_group(statement)
             case "vrrp_script":
                 self._scripts[statement.value] = statement
             case _:
-                self._leave(statement)
+                self._report_unsupported(statement)
 
-    def judge_checks(self) -> None:
-        """When all are known: a ping can be an upstream check."""
-        heeded = {line.keyword for block in self._tracked for line in block.inner}
-        pings = {name: found for name, s in self._scripts.items() if (found := _ping(s))}
-        self._node.pings += [ping for name, ping in pings.items() if name in heeded]
+    def resolve_scripts(self) -> None:
+        """Keep the tracked ping scripts as possible upstream checks, and report all other scripts.
+
+        Call this after all statements have been read.
+        """
+        tracked = {line.keyword for block in self._tracked for line in block.inner}
+        pings = {name: found for name, s in self._scripts.items() if (found := _parse_ping(s))}
+        self._node.pings += [ping for name, ping in pings.items() if name in tracked]
         for name, script in self._scripts.items():
             if name not in pings:
-                self._leave(script)
+                self._report_unsupported(script)
         for block in self._tracked:
             if any(line.keyword not in pings for line in block.inner):
-                self._leave(block)
+                self._report_unsupported(block)
 
     def share_tracked_devices(self) -> None:
-        """Give the devices that a sync group tracks to its instances, once all are known."""
+        """Copy each sync group's tracked interfaces to its instances, once all have been read."""
         for group, line in self._group_devices:
             names = self._node.sync_groups[group]
             members = [instance for instance in self._node.instances if instance.name in names]
@@ -134,22 +149,28 @@ class _Reader:
             if not members:
                 self._left_out.append(of_tracked_device(line, is_watched=False))
 
-    def _leave(self, statement: Statement, *, is_global: bool = False) -> None:
+    def _report_unsupported(self, statement: Statement, *, is_global: bool = False) -> None:
+        """Report a statement that has no equivalent in cluster.yaml."""
         self._left_out.append(of_keepalived(statement, is_global=is_global))
 
-    def _refuse(self, statement: Statement, what: str, why: str, instead: str = "") -> None:
+    def _report_invalid(
+        self, statement: Statement, what: str, why: str, instead: str = ""
+    ) -> None:
+        """Report a statement whose value is invalid."""
         self._left_out.append(LeftOut(statement.file, statement.line, what, why, instead))
 
-    def _global(self, block: Statement) -> None:
+    def _read_globals(self, block: Statement) -> None:
+        """Read router_id and default_interface from `global_defs`, and report the rest."""
         for statement in block.inner:
             if statement.keyword == "router_id":
                 self._node.router_id = statement.value
             elif statement.keyword == "default_interface" and statement.value:
                 self._device = statement.value
             else:
-                self._leave(statement, is_global=True)
+                self._report_unsupported(statement, is_global=True)
 
-    def _sync_group(self, block: Statement) -> None:
+    def _read_sync_group(self, block: Statement) -> None:
+        """Record the instances, tracked interfaces and tracked scripts of a `vrrp_sync_group`."""
         members = self._node.sync_groups.setdefault(block.value, [])
         for statement in block.inner:
             if statement.keyword == "group":
@@ -160,9 +181,10 @@ class _Reader:
             elif statement.keyword == "track_script":
                 self._tracked.append(statement)
             else:
-                self._leave(statement)
+                self._report_unsupported(statement)
 
-    def _instance(self, block: Statement) -> Instance:
+    def _read_instance(self, block: Statement) -> Instance:
+        """Parse a `vrrp_instance` block."""
         made = Instance(block.value, block.file, block.line, self._device)
         devices: dict[str, str] = {}
         addresses: list[Statement] = []
@@ -173,9 +195,9 @@ class _Reader:
                 case "state":
                     made.is_master = statement.value.upper() == "MASTER"
                 case "virtual_router_id":
-                    made.vrid = self._number(statement, None)
+                    made.vrid = self._read_byte_value(statement, None)
                 case "priority":
-                    made.priority = self._number(statement, PRIORITY) or PRIORITY
+                    made.priority = self._read_byte_value(statement, PRIORITY) or PRIORITY
                 case "use_vmac":
                     made.keeps_mac = True
                     devices[statement.value] = ""
@@ -188,30 +210,36 @@ class _Reader:
                 case "virtual_ipaddress" | "virtual_ipaddress_excluded":
                     addresses += statement.inner
                 case "unicast_src_ip" | "mcast_src_ip":
-                    made.sources += _addresses(statement.value)
+                    made.sources += _parse_address(statement.value)
                 case "unicast_peer":
-                    made.peers += [a for line in statement.inner for a in _addresses(line.keyword)]
+                    made.peers += [
+                        a for line in statement.inner for a in _parse_address(line.keyword)
+                    ]
                 case _:
-                    self._leave(statement)
+                    self._report_unsupported(statement)
         if not any(statement.keyword == "nopreempt" for statement in block.inner):
-            self._leave(Statement(block.file, block.line, ("preempt",)))
-        # A VIP may name the device that use_vmac makes.
+            self._report_unsupported(Statement(block.file, block.line, ("preempt",)))
+        # A VIP may name the interface that use_vmac creates.
         for statement in addresses:
-            made.vips += self._vip(statement, made.device, devices)
+            made.vips += self._read_vip(statement, made.device, devices)
         return made
 
-    def _number(self, statement: Statement, default: int | None) -> int | None:
+    def _read_byte_value(self, statement: Statement, default: int | None) -> int | None:
+        """Return the statement's value if it is from 1 to 255. Else report it and return
+        `default`.
+        """
         value = statement.value
         if value.isascii() and value.isdigit() and 1 <= int(value[:9]) <= 255:
             return int(value)
-        self._refuse(statement, statement.keyword, "is no number between 1 and 255")
+        self._report_invalid(statement, statement.keyword, "is not a number between 1 and 255")
         return default
 
-    def _vip(self, statement: Statement, device: str, made: dict[str, str]) -> Iterator[Vip]:
+    def _read_vip(self, statement: Statement, device: str, made: dict[str, str]) -> Iterator[Vip]:
+        """Yield the VIP of one `virtual_ipaddress` line, or report the line as invalid."""
         words = statement.words
-        found = _addresses(statement.keyword)
+        found = _parse_address(statement.keyword)
         if not found:
-            self._refuse(statement, "a VIP", "it is no address")
+            self._report_invalid(statement, "a VIP", "it is not a valid address")
             return
         named = next((b for a, b in pairwise(words) if a == "dev"), device)
         prefix = statement.keyword.partition("/")[2]
@@ -226,22 +254,25 @@ class _Reader:
 
 
 def _entries(block: Statement) -> list[Statement]:
-    """Return the lines of a block, and as one more what follows its keyword without braces."""
+    """Return the lines of a block, preceded by any words that directly follow its keyword."""
     inline = [Statement(block.file, block.line, block.words[1:])] if block.value else []
     return [*inline, *block.inner]
 
 
-def _ping(script: Statement) -> Ping | None:
+def _parse_ping(script: Statement) -> Ping | None:
+    """Return the ping that a `vrrp_script` runs, or None if the script does anything else."""
     words = " ".join(w for s in script.inner if s.keyword == "script" for w in s.words[1:]).split()
-    found = [address for word in words for address in _addresses(word)]
+    found = [address for word in words for address in _parse_address(word)]
     is_ping = bool(words) and words[0].rpartition("/")[2] in ("ping", "ping6", "fping")
     if not is_ping or len(found) != 1 or any(c in word for word in words for c in "|&;$`"):
         return None
     return Ping(found[0], script.file, script.line)
 
 
-def _addresses(text: str) -> list[Address]:
-    """One or none. A prefix length and a device are cut off."""
+def _parse_address(text: str) -> list[Address]:
+    """Parse an address, ignoring its prefix length and zone. The list is empty if it is
+    invalid.
+    """
     try:
         return [ip_address(text.partition("/")[0].partition("%")[0])]
     except ValueError:

@@ -371,7 +371,7 @@ def test_a_flow_keeps_the_name_of_a_rule_whose_number_another_has_now(site, tmp_
             f'add element inet hafw_policy rule_names {{ 0x100f0, 0x10 comment "{name}" }}'
         )
         with entered(site.gateway), closing((names := RuleNames(tmp_path / "kept")).socket):
-            names.look(now_ns=now_ns)
+            names.refresh(now_ns=now_ns)
         return names
 
     try:

@@ -162,7 +162,7 @@ def test_only_a_mark_that_is_set_may_be_for_routes(mark, is_told):
 def test_a_live_list_is_not_the_set_of_the_nft_file():
     Path("sets").write_text("create guests hash:ip\n")
     said, _ = run("-P FORWARD DROP\n-A FORWARD -m set --match-set guests src -j ACCEPT\n", "sets")
-    assert "fill it by `hafwctl set add guests`" in said
+    assert "fill it with `hafwctl set add guests`" in said
     assert re.search("set guests_ of the nft file .* `hafwctl set` does not reach it", said)
 
 
@@ -187,25 +187,25 @@ def test_nothing_is_replaced_unasked():
         (None, "", "cannot be read"),
         ("", "", "has no chain"),
         (bytes(range(256)), "", "is not UTF-8"),
-        ("#!/bin/sh\niptables -A INPUT -j DROP\n", "", "Of a script"),
+        ("#!/bin/sh\niptables -A INPUT -j DROP\n", "", "For a script"),
         ("*filter\n-A INPUT -j DROP\n", "", "old:1: this table has no COMMIT"),
-        ("*filter\n:INPUT DROP\nCOMMIT\n" * 2, "", "old:4: this table is there twice"),
-        ("-A INPUT -j DROP # why\n", "", "# is no option"),
-        ("-A INPUT -p tcp --dport 70000\n", "", "'70000' is no port"),
+        ("*filter\n:INPUT DROP\nCOMMIT\n" * 2, "", "old:4: this table appears twice"),
+        ("-A INPUT -j DROP # why\n", "", "# is not an option"),
+        ("-A INPUT -p tcp --dport 70000\n", "", "'70000' is not a valid port"),
         ("-A INPUT --dport 22\n", "", "ports need -p"),
-        ("-A INPUT -s host.example\n", "", "is no IPv4 address"),
+        ("-A INPUT -s host.example\n", "", "is not a valid IPv4 address"),
         ("-A IMPUT -j DROP\n", "", "no chain IMPUT"),
-        ("-N A\n-A INPUT -j A\n-A A -j A\n", "", "in a circle"),
+        ("-N A\n-A INPUT -j A\n-A A -j A\n", "", "in a loop"),
         ("-A INPUT -i eth7 -j DROP\n", "", "--device eth7=NAME"),
         ("-A INPUT -i eth+ -j DROP\n", "--device eth0=wan", "--device eth+=NAME"),
         (KNOWN, "--device eth0=wam", "write lan, wan or none"),
         (KNOWN, "--device eth0", "OLD=NEW"),
-        (KNOWN, "--address 192.0.2.7=2001:db8::1", "of its family"),
+        (KNOWN, "--address 192.0.2.7=2001:db8::1", "of the same family"),
         ("table ip t {\nchain c {\ntcp dprot 1\n}\n}\n", "", "old:3: nft refuses this"),
         ("table ip t {\nchain c {\nxt match recent\n}\n}\n", "", "`iptables-save`"),
         ("table ip t {\nchain c {\n\ttcp dport { ssh, htp }\n}\n}\n", "", "(at `htp`)"),
         ('include "s/*"\ntable ip t {\nchain c {\nip saddr @s\n}\n}\n', "", "include at old:1"),
-        ("*nat\n-A OUTPUT -j DNAT --to 192.0:80\nCOMMIT\n", "", "old:2: this rule cannot be"),
+        ("*nat\n-A OUTPUT -j DNAT --to 192.0:80\nCOMMIT\n", "", "old:2: cannot parse this"),
         ('include "old"\n', "", "includes itself"),
         ('include "gone.nft"\n', "", "there is no gone.nft"),
     ],
@@ -242,4 +242,4 @@ def test_shorewall_s_icmp_action_and_a_device_of_a_pattern():
     assert run(None, "--device ppp0=wan --device eth1=lan")[1] == ""
     assert "masquerade:\n    - {from: any, to: wan}" in written()
     Path("old/snat").write_text("MASQUERADE - eth0\n")
-    assert "MASQUERADE by eth0 is more than" in run(None)[1]
+    assert "MASQUERADE via eth0 is not supported" in run(None)[1]

@@ -1,6 +1,7 @@
-"""A router's iptables, nft or shorewall files as a policy: `translate` has the steps.
+"""Conversion of a router's iptables, nftables or Shorewall configuration to a policy.
 
-All three are read as tables of nft (`ruleset`). These get the cluster's devices and addresses
-(`mapping`, `fitting`), and could then be loaded as they are. What policy.yaml says just as exactly
-is taken out of them (`rules`, `nat`); the rest becomes an nft file.
+All three are first read as nftables tables (`ruleset`). `mapping` and `adaptation` adapt these to
+the cluster's interfaces and addresses, after which they could be loaded as they are. Whatever
+policy.yaml can express exactly is then extracted (`filter_chains`, `rules`, `nat`), and the rest
+becomes an nft file. `importer` runs these steps.
 """

@@ -1,8 +1,8 @@
-"""Take the chains that judge first packets out of the tables, as steps for `rules`. Pure.
+"""Extraction of the chains that filter first packets, as flat rules for policy.yaml. Pure.
 
-Of each hook and family that is one chain; others stay, and their drops win as they did. hafw lets
-the later packets of an accepted flow pass. Where the original does not, the rules that say so
-stay in nft for those packets.
+One chain is extracted per hook and family. Other chains stay in nftables, where their drops still
+take precedence. hafw accepts all later packets of an accepted flow. If the original does not, the
+rules concerned stay in the nft file for those packets.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from hafw.policy.importing.steps import ICMP, PORTED, Step, TangledError, Walk, 
 
 HOOKS = ("input", "forward", "output")
 COMPARED_MAX = 300_000
-"""Pairs of steps. With more, every rule that may touch later packets is kept for them."""
+"""The most pairs of rules to compare. Above it, every rule that may affect later packets is
+kept.
+"""
 PIECES_MAX = 64
 
 _CLAMP = re.compile(
@@ -40,7 +42,10 @@ _CLAMP = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """The steps of one hook and family. Without a chain all is accepted."""
+    """The flattened filter rules of one hook and family, with the chain that they came from.
+
+    Without a chain, the rules accept everything.
+    """
 
     steps: list[Step]
     table: Table
@@ -48,7 +53,7 @@ class Judged:
 
 
 def take_clamp(tables: list[Table], report: Report) -> bool:
-    """Whether a rule says what `clamp_mss` does."""
+    """Remove the rules that are equivalent to `clamp_mss`, and return True if there were any."""
     chains = [c for table in tables for c in table.chains.values() if c.hook == "forward"]
     found = [c for c in chains if c.rules and _CLAMP.fullmatch(str(c.rules[0]))]
     for chain in found:
@@ -59,6 +64,10 @@ def take_clamp(tables: list[Table], report: Report) -> bool:
 def take_filters(
     tables: list[Table], places: Places, families: tuple[int, ...], report: Report
 ) -> dict[tuple[str, int], Judged]:
+    """Extract one filter chain per hook and family from the tables, as flat rules.
+
+    An extracted chain keeps only the rules that established flows still need.
+    """
     judged = {
         (hook, family): Judged(
             [Step(everything(places, family), (), "accept", Rule(WHOLE, ()))], Table("", "")
@@ -78,23 +87,26 @@ def take_filters(
                 judged |= {key: Judged(steps, table, chain) for key, steps in first.items()}
     kept: dict[Chain, set[Rule]] = {j.chain: set() for j in judged.values() if j.chain}
     for (hook, family), steps in later.items():
-        answered = judged[HOOKS[2 - HOOKS.index(hook)], family].steps
-        last = _last_touching(
-            [s for _, s in steps], judged[hook, family].steps, answered, family, places
+        reverse_rules = judged[HOOKS[2 - HOOKS.index(hook)], family].steps
+        last = _last_affecting_established(
+            [s for _, s in steps], judged[hook, family].steps, reverse_rules, family, places
         )
         taken = judged[hook, family].chain
         assert taken is not None
         kept[taken] |= {rule for rule, _ in steps[: last + 1]}
     for chain, rules in kept.items():
         met = {r for key, steps in later.items() if judged[key].chain is chain for r, _ in steps}
-        _keep_for_later(chain, rules, met, report)
+        _keep_for_established(chain, rules, met, report)
     return judged
 
 
 def _candidates(
     tables: list[Table], families: tuple[int, ...]
 ) -> Iterator[tuple[str, Table, Chain]]:
-    """The longest first. hafw's rules have priority 0: no other chain may lie on the way there."""
+    """Yield the filter chains that may move to policy.yaml, longest first for each hook.
+
+    hafw's rules have priority 0, so no other chain may lie between a candidate and that priority.
+    """
     for hook in HOOKS:
         chains = dict.fromkeys(p for family in families for p in base_chains(tables, hook, family))
         busy = [(t, c) for t, c in chains if c.rules or c.policy == "drop"]
@@ -111,7 +123,8 @@ def _candidates(
                 yield hook, table, chain
 
 
-def _answers(packets: Packets, family: int, every: Packets) -> Packets:
+def _replies(packets: Packets, family: int, every: Packets) -> Packets:
+    """Return the set of packets that can be replies to the given packets."""
     protocols = protocols_of(packets.services)
     icmp, _, types = ICMP[family]
     services = service((p for p in protocols if p != icmp), packets.source_ports)
@@ -126,7 +139,7 @@ def _answers(packets: Packets, family: int, every: Packets) -> Packets:
 
 
 def _accepted(steps: list[Step]) -> Iterator[Packets]:
-    """Or more."""
+    """Yield packet sets that cover everything the rules accept, and possibly more."""
     refused: list[Packets] = []
     for step in steps:
         if step.verb in ("accept", "jump") or "queue" in str(step.rule):
@@ -136,17 +149,20 @@ def _accepted(steps: list[Step]) -> Iterator[Packets]:
             refused.append(step.packets)
 
 
-def _last_touching(
-    later: list[Step], first: list[Step], answered: list[Step], family: int, places: Places
+def _last_affecting_established(
+    later: list[Step], first: list[Step], reverse_rules: list[Step], family: int, places: Places
 ) -> int:
-    """The last step that may refuse or change a later packet of an accepted flow; -1 for none."""
-    touching = [n for n, s in enumerate(later) if s.verb not in ("", "accept") or s.has("effect")]
-    if not touching or (len(first) + len(answered)) * len(later) > COMPARED_MAX:
-        return max(touching, default=-1)
+    """Return the index of the last rule that may drop or modify an accepted flow's later packets.
+
+    Return -1 if there is no such rule.
+    """
+    affecting = [n for n, s in enumerate(later) if s.verb not in ("", "accept") or s.has("effect")]
+    if not affecting or (len(first) + len(reverse_rules)) * len(later) > COMPARED_MAX:
+        return max(affecting, default=-1)
     named = ((0, len(places.names) - 1),)
     every = everything(places, family).cut("came", named).cut("goes", named)
-    flows = [*_accepted(first), *(_answers(p, family, every) for p in _accepted(answered))]
-    for number in reversed(touching):
+    flows = [*_accepted(first), *(_replies(p, family, every) for p in _accepted(reverse_rules))]
+    for number in reversed(affecting):
         before = [step.packets for step in later[:number] if step.decides]
         for packets in flows:
             met = packets.both(later[number].packets)
@@ -155,7 +171,8 @@ def _last_touching(
     return -1
 
 
-def _keep_for_later(chain: Chain, needed: set[Rule], met: set[Rule], report: Report) -> None:
+def _keep_for_established(chain: Chain, needed: set[Rule], met: set[Rule], report: Report) -> None:
+    """Reduce an extracted base chain to the rules that established flows still need."""
     last = max((n for n, rule in enumerate(chain.rules) if rule in needed), default=-1)
     to_its_end = not needed <= set(chain.rules)
     chain.rules = [rule for rule in chain.rules[: None if to_its_end else last + 1] if rule in met]
@@ -165,29 +182,32 @@ def _keep_for_later(chain: Chain, needed: set[Rule], met: set[Rule], report: Rep
         chain.policy = "accept"
     if needed:
         others = Match("ct state", ("established",), negated=True)
-        chain.rules.insert(0, Rule(WHOLE, (others,), "accept", "policy.yaml judges these"))
+        chain.rules.insert(0, Rule(WHOLE, (others,), "accept", "policy.yaml filters these"))
         if chain.hook != "forward":
             way = Match("iifname" if chain.hook == "input" else "oifname", ("lo",))
             chain.rules.insert(1, Rule(WHOLE, (way,), "accept"))
         why = (
-            f"in {chain.hook} the original may also refuse or change later packets of a flow, and "
-            "answers: those rules stay in the nft file, too. Delete that chain to let all pass"
+            f"in {chain.hook} the original may also refuse or change replies and later packets of "
+            "a flow, so those rules also stay in the nft file. Delete that chain to let all pass"
         )
         report.add(WHOLE, "nft", why)
 
 
 def shorten_for_later(judged: Iterable[Judged]) -> None:
-    """Of the chains below those that were taken, keep what later packets meet. Only once `rules`
-    has copied what first packets need of them."""
+    """Remove the rules that established flows never reach from the extracted chains' subchains.
+
+    Call this only after the rules for first packets have been copied to policy.yaml.
+    """
     taken = {each.chain: each.table for each in judged if each.chain}
     for base, table in taken.items():
         others = [c for c in table.chains.values() if c.hook and c not in taken]
         shared = table.reached(rule for chain in others for rule in chain.rules)
         for name in (table.reached(base.rules) - shared) & set(table.chains):
-            table.chains[name].rules = [*_met_later(table.chains[name].rules)]
+            table.chains[name].rules = [*_rules_for_established(table.chains[name].rules)]
 
 
-def _met_later(rules: list[Rule]) -> Iterator[Rule]:
+def _rules_for_established(rules: list[Rule]) -> Iterator[Rule]:
+    """Yield the rules of a chain that a packet of an established flow can reach and match."""
     for rule in rules:
         asked = [*takewhile(lambda part: kind_of(part) == "condition", rule.parts)]
         states = [m for m in rule.matches("ct state") if m in asked and m.values[0][0] != "@"]

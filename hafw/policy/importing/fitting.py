@@ -1,4 +1,6 @@
-"""What a single router may say in nft, and a gateway of a cluster must say otherwise. Pure."""
+"""Rewriting of nftables rules that work on a single router but not on a cluster's gateway.
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -29,38 +31,47 @@ _COPY = re.compile(
     rf"(ct|meta) mark set (?:\1 mark & \w+ \| )?(?!\1)(ct|meta) mark(?: & {_NUMBER})?(?! [&|^<>])"
 )
 _SET = re.compile(rf"ct mark set (?:ct mark(?: & {_NUMBER})?(?: ([|^]) {_NUMBER})?|{_NUMBER})")
-_ASKED = re.compile(rf"(?<!set )ct mark(?! set)(?: & {_NUMBER})?(?: (?:([!=]=) )?{_NUMBER})?")
+_TESTED = re.compile(rf"(?<!set )ct mark(?! set)(?: & {_NUMBER})?(?: (?:([!=]=) )?{_NUMBER})?")
 _HIGH_MARK = re.compile(r"meta mark set (meta mark (& \w+ )?[|^] )?0x0*[1-9a-f]\w{4}")
 _CLEARED = re.compile(r"meta mark set (meta mark & \w+ \^ )?0x0+\b")
 _REVERSE_PATH = re.compile(r"(fib saddr(?: \. mark)?) \. iif oif (missing|0|exists|!= 0)")
 
 
 def fit(table: Table, places: Places, report: Report) -> None:
-    """Before anything is taken out for policy.yaml."""
+    """Adapt a table's NETMAP rules, reverse path checks and marks to a gateway, in place.
+
+    Call this before anything is extracted for policy.yaml.
+    """
     late = set(table.under(c for c in table.chains.values() if c.hook in ("postrouting", "input")))
-    # iptables' NETMAP is either, by where it stands.
+    # iptables' NETMAP is SNAT or DNAT, depending on its chain.
     table.rewrite(
         lambda r: [
             replace(r, verdict=f"s{r.verdict[1:]}") if r.verb == "dnat" and r in late else r
         ]
     )
     for rule in (rule for rule in table.rules() if "notrack" in str(rule).split()):
-        why = "the answers need notrack, too: else they are invalid, and not forwarded"
+        why = "replies need notrack too, or they are invalid and are not forwarded"
         report.add(rule.origin, "differs", why)
-    table.rewrite(partial(_reverse_path, places))
-    table.rewrite(partial(_marks, table, report))
-    table.rewrite(lambda rule: [replace(rule, parts=tuple(map(_by_itself, rule.parts)))])
+    table.rewrite(partial(_adapt_reverse_path, places))
+    table.rewrite(partial(_adapt_marks, table, report))
+    table.rewrite(lambda rule: [replace(rule, parts=tuple(map(_with_own_protocol, rule.parts)))])
 
 
-def _by_itself(part: Part) -> Part:
-    """nft reads a port only after a protocol, and the rule's own may go to policy.yaml."""
+def _with_own_protocol(part: Part) -> Part:
+    """Prefix a conntrack port match with a protocol match, and return other parts unchanged.
+
+    nft accepts a port only after a protocol, and the rule's own may move to policy.yaml.
+    """
     if isinstance(part, Words) and re.search(r"ct \w+ proto-", part.text):
         return replace(part, text=f"meta l4proto {{ tcp, udp, sctp }} {part.text}")
     return part
 
 
-def _reverse_path(places: Places, rule: Rule) -> Iterator[Rule]:
-    """Packets come by the virtual MAC device, and routes lead to the physical one."""
+def _adapt_reverse_path(places: Places, rule: Rule) -> Iterator[Rule]:
+    """Replace a rule that has a `fib` reverse path check with one rule per interface.
+
+    Packets arrive on the virtual MAC interface, while routes point to the physical one.
+    """
     for at, part in enumerate(rule.parts):
         if found := _REVERSE_PATH.search(str(part)):
             is_not = "!= " if found[2] in ("missing", "0") else ""
@@ -76,10 +87,13 @@ def _reverse_path(places: Places, rule: Rule) -> Iterator[Rule]:
     yield rule
 
 
-def _marks(table: Table, report: Report, rule: Rule) -> Iterator[Rule]:
-    """The upper 16 bits of the connection mark are hafw's."""
+def _adapt_marks(table: Table, report: Report, rule: Rule) -> Iterator[Rule]:
+    """Rewrite a rule to use only the lower 16 bits of the ct mark, or report it as left out.
+
+    The upper 16 bits belong to hafw.
+    """
     if "meta mark set" in _CLEARED.sub("", str(rule)):
-        why = "routes by mark are in no ruleset: set `ip rule` on each gateway, or use `uplinks`"
+        why = "routing by mark is not imported: set `ip rule` on each gateway, or use `uplinks`"
         report.add(WHOLE, "differs", why)
     parts: list[Part] = []
     for at, part in enumerate(rule.parts):
@@ -87,9 +101,9 @@ def _marks(table: Table, report: Report, rule: Rule) -> Iterator[Rule]:
             parts.append(part)
             continue
         copy = _COPY.search(part.text)
-        text = _masked(part.text[: copy.start()] if copy else part.text)
+        text = _mask_ct_mark(part.text[: copy.start()] if copy else part.text)
         if text is None or (copy and rule.verb in ("return", "goto")):
-            why = "only the lower 16 bits of the connection mark are free, set to a number"
+            why = "only the lower 16 bits of the connection mark are free, and only for constants"
             report.leave_out(rule.origin, why, harmless=False)
             return
         parts += parse_rule(text, rule.origin).parts
@@ -98,19 +112,22 @@ def _marks(table: Table, report: Report, rule: Rule) -> Iterator[Rule]:
                 *parse_rule(part.text[copy.end() :], rule.origin).parts,
                 *rule.parts[at + 1 :],
             )
-            rules = [parse_rule(line, rule.origin) for line in _copied(copy)]
+            rules = [parse_rule(line, rule.origin) for line in _copy_mark_statements(copy)]
             if after or rule.verdict:
-                rules += _marks(table, report, replace(rule, parts=after))
+                rules += _adapt_marks(table, report, replace(rule, parts=after))
             if any(_HIGH_MARK.search(str(other)) for other in table.rules()):
-                report.add(rule.origin, "more open", "of marks above 0xffff only 16 bits are kept")
+                report.add(rule.origin, "more open", "marks above 0xffff keep only 16 bits")
             name = table.add_chain(f"{copy[2]}_mark_to_{copy[1]}", Chain(rules))
             yield replace(rule, parts=tuple(parts), verdict=f"jump {name}")
             return
     yield replace(rule, parts=tuple(parts))
 
 
-def _copied(copy: re.Match[str]) -> list[str]:
-    """Bit by bit: nft 1.0 cannot join two marks."""
+def _copy_mark_statements(copy: re.Match[str]) -> list[str]:
+    """Return nft statements that copy between the packet mark and the ct mark's lower 16 bits.
+
+    The copy is made bit by bit, because nft 1.0 cannot combine two marks.
+    """
     to, of = f"{copy[1]} mark", f"{copy[2]} mark"
     mask = int(copy[3] or "0xffff", 0) & USER_MARK_MASK
     if to == "meta mark" and "|" not in copy[0]:
@@ -121,25 +138,31 @@ def _copied(copy: re.Match[str]) -> list[str]:
     return [f"{to} set {to} & {kept:#x}", *each]
 
 
-def _masked(text: str) -> str | None:
+def _mask_ct_mark(text: str) -> str | None:
+    """Mask every ct mark match and assignment to 16 bits, or return None if impossible."""
     numbers = [0]
 
     def asked(found: re.Match[str]) -> str:
+        """Return a ct mark match that is masked to the lower 16 bits."""
         numbers.append(int(found[3] or "0", 0))
         compared = f" {found[2] or '=='} {found[3]}" if found[3] else ""
         return f"ct mark & {int(found[1] or '0xffff', 0) & USER_MARK_MASK:#x}{compared}"
 
     def written(found: re.Match[str]) -> str:
+        """Return a ct mark assignment that preserves the upper 16 bits."""
         numbers.append(int(found[3] or found[4] or "0", 0))
         kept = MARK_MASK | (0 if found[4] else int(found[1] or "0xffff", 0))
         return f"ct mark set ct mark & {kept:#x} {found[2] or '|'} {numbers[-1]:#x}"
 
-    made, count = _SET.subn(written, _ASKED.sub(asked, text))
+    made, count = _SET.subn(written, _TESTED.sub(asked, text))
     return made if count == text.count("ct mark set") and max(numbers) <= USER_MARK_MASK else None
 
 
 def fit_verdicts(tables: list[Table], places: Places) -> None:
-    """Of what stays in nft. Its translations are tried after those of policy.yaml."""
+    """Adapt the NAT and reject rules that stay in the nft file to a cluster, in place.
+
+    Their NAT chains get priorities after those of policy.yaml.
+    """
     for hook, first in (("prerouting", -99), ("postrouting", 101)):
         found = [
             (t, c) for t in tables for c in t.chains.values() if (c.type, c.hook) == ("nat", hook)
@@ -149,38 +172,51 @@ def fit_verdicts(tables: list[Table], places: Places) -> None:
         ):
             chain.priority = priority
             if hook == "postrouting":
-                chain.rules[:0] = _nodes_as_they_are(table, places)
+                chain.rules[:0] = _exempt_nodes_from_snat(table, places)
     for table in tables:
-        table.rewrite(partial(_as_vip, table, places))
-        table.rewrite(partial(_reject, table, places))
+        table.rewrite(partial(_masquerade_as_vip, table, places))
+        table.rewrite(partial(_adapt_reject, table, places))
 
 
-def _nodes_as_they_are(table: Table, places: Places) -> Iterator[Rule]:
-    """The answer to a VIP goes to the ACTIVE node, whoever asked."""
+def _exempt_nodes_from_snat(table: Table, places: Places) -> Iterator[Rule]:
+    """Yield rules that exempt the nodes' own flows from source NAT.
+
+    A reply to a VIP would go to the ACTIVE node, whichever node sent the request.
+    """
     for family in table.families:
         for field in ("saddr", "daddr"):
             ways = [Match("oifname", tuple(places.segments))] * bool(places.cluster.devices)
-            own = _nodes(table, places, family, field)
+            own = _match_node_addresses(table, places, family, field)
             yield Rule(WHOLE, (*ways, own), "accept", "the nodes' own flows")
 
 
-def _nodes(table: Table, places: Places, family: int, field: str) -> Match:
+def _match_node_addresses(table: Table, places: Places, family: int, field: str) -> Match:
+    """Add a set of the nodes' own addresses to the table, and return a match on that set."""
     own = [*map(str, places.nodes(family, *places.segments))]
     table.named[f"cluster_nodes{family}"] = Named("set", [f"type ipv{family}_addr"], own)
     return Match(f"{IP[family]} {field}", (f"@cluster_nodes{family}",))
 
 
 def shield_standbys(table: Table, places: Places, report: Report) -> None:
-    """For a table that judges first packets to the node. What the ACTIVE node forwards to a
-    standby comes there by the device of another segment than its own, and might pass."""
+    """Add a chain that drops new flows that are forwarded to a node's own address.
+
+    A table with input rules needs this. What the ACTIVE node forwards to a standby arrives there
+    on the interface of another segment than its source's, and might be accepted.
+    """
     new = Match("ct state", ("new", "untracked"))
-    rules = [Rule(WHOLE, (new, _nodes(table, places, f, "daddr")), "drop") for f in table.families]
+    rules = [
+        Rule(WHOLE, (new, _match_node_addresses(table, places, f, "daddr")), "drop")
+        for f in table.families
+    ]
     table.add_chain("to_standbys", Chain(rules, "forward"))
-    report.add(WHOLE, "differs", "a standby's address answers hosts of that segment alone")
+    report.add(WHOLE, "differs", "a standby's own address is reachable only from that segment")
 
 
-def _as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
-    """`masquerade` would take the node's own address, which dies with the node."""
+def _masquerade_as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
+    """Replace `masquerade` with SNAT to the group's VIP, and yield other rules unchanged.
+
+    `masquerade` would use the node's own address, which does not survive a failover.
+    """
     if rule.verb != "masquerade":
         yield rule
         return
@@ -207,12 +243,16 @@ def _as_vip(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
     if own or any(all((d in m.values) != m.negated for m in ways) for d in places.cluster.devices):
         ported = "meta l4proto { tcp, udp, sctp } " * more.startswith(":")
         rules.append(parse_rule(ported + rule.verdict, rule.origin, NO_VIP))
-    yield _by_chain(table, rule, "as_vip", rules)
+    yield _jump_to_rules(table, rule, "as_vip", rules)
 
 
-def _reject(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
-    """A VIP must not refuse a flow whose entry is on its way. So hafw drops each "port
-    unreachable" that has one as its source, as those of IPv6 for forwarded packets do."""
+def _adapt_reject(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
+    """Rewrite a `reject` rule so that it silently drops packets addressed to a VIP.
+
+    A VIP must not refuse a flow whose conntrack entry is still being replicated. hafw therefore
+    drops every "port unreachable" from a VIP, which includes the IPv6 ones for forwarded packets,
+    so those become "admin-prohibited".
+    """
     if rule.verb != "reject" or not table.families:
         yield rule
         return
@@ -227,11 +267,14 @@ def _reject(table: Table, places: Places, rule: Rule) -> Iterator[Rule]:
     ]
     is_lost = kind != "icmp" and rule.verdict.endswith(("reject", "port-unreachable"))
     texts.append(f"reject with {kind} admin-prohibited" if is_lost else rule.verdict)
-    yield _by_chain(table, rule, "old_reject", [parse_rule(text, WHOLE) for text in texts])
+    yield _jump_to_rules(table, rule, "old_reject", [parse_rule(text, WHOLE) for text in texts])
 
 
-def _by_chain(table: Table, rule: Rule, name: str, rules: list[Rule]) -> Rule:
-    """With these in the place of its verdict."""
+def _jump_to_rules(table: Table, rule: Rule, name: str, rules: list[Rule]) -> Rule:
+    """Return the rule with its verdict replaced by a jump to a chain that holds `rules`.
+
+    An identical chain is reused.
+    """
     texts = [str(each) for each in rules]
     same = [n for n, c in table.chains.items() if name in n and [*map(str, c.rules)] == texts]
     return replace(

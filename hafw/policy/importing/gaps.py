@@ -1,4 +1,4 @@
-"""Signs that the files do not hold the whole ruleset of the old router. Pure.
+"""Detection of input files that do not hold the old router's whole ruleset. Pure.
 
 A missing rule cannot be reported by itself, and the policy without it may accept everything. So a
 file that is certainly incomplete is refused, and one that may be is reported as "more open".
@@ -26,27 +26,27 @@ swallows the rest of the rule with its verdict."""
 
 
 def refuse_incomplete_dump(file: str, text: str) -> None:
-    """Raise ConfigError if iptables has left a table out, or the dump ends before its table."""
+    """Raise ConfigError if an iptables-save dump omits a table or ends after its heading."""
     announced = None
     for line in numbered_lines(file, text):
-        said = line.text.strip()
-        if said.startswith(("#", "iptables", "ip6tables")) and (
-            found := _INCOMPATIBLE.search(said)
+        stripped = line.text.strip()
+        if stripped.startswith(("#", "iptables", "ip6tables")) and (
+            found := _INCOMPATIBLE.search(stripped)
         ):
             raise line.error(
                 f"iptables could not print all of table {found[1]}, because nft has written to it",
-                "import what `nft list ruleset` prints on the old router",
+                "import the output of `nft list ruleset` on the old router",
             )
-        if _GENERATED.match(said):
+        if _GENERATED.match(stripped):
             announced = line
-        elif said and not said.startswith("# Warning"):
+        elif stripped and not stripped.startswith("# Warning"):
             announced = None
     if announced:
         raise announced.error("no table follows this heading", "is the file cut off?")
 
 
 def report_legacy_tables(dumps: Sequence[tuple[str, str, int]], report: Report) -> None:
-    """Report iptables' warning of legacy tables, unless a dump of them may be among the files.
+    """Report iptables' warning about legacy tables, unless the files may include a dump of them.
 
     Each dump is given as its file, its text and its address family.
     """
@@ -67,7 +67,7 @@ def report_legacy_tables(dumps: Sequence[tuple[str, str, int]], report: Report) 
 
 
 def report_hidden_extensions(file: str, text: str, report: Report) -> None:
-    """Report the rules of an nft listing in which a part has become a comment."""
+    """Report the rules that nft listed partly as a comment, because that part is lost."""
     for line in numbered_lines(file, text):
         if _XT_COMMENT.search(re.sub(QUOTED, "", line.text)):
             why = (
@@ -87,7 +87,7 @@ def report_empty_files(
             report.add(
                 WHOLE, "more open", f"{file} has no rules: if saving it failed, save it again"
             )
-        else:  # As from ip6tables-save on a router without IPv6. The family is dropped.
+        else:  # ip6tables-save prints this on a router without IPv6. The family is dropped.
             report.add(WHOLE, "differs", f"{file} has no rules")
 
 
@@ -108,7 +108,9 @@ def report_missing_filters(tables: list[Table], report: Report) -> None:
             report.add(WHOLE, "more open", why)
             continue
         for hook in ("input", "forward"):
-            if not any(chain.hook == hook and _refuses(table, chain) for table, chain in filters):
+            if not any(
+                chain.hook == hook and _may_refuse(table, chain) for table, chain in filters
+            ):
                 why = (
                     f"no filter chain that was read refuses IPv{family} in {hook}: is that right?"
                 )
@@ -116,14 +118,16 @@ def report_missing_filters(tables: list[Table], report: Report) -> None:
 
 
 def _is_filter(table: Table, chain: Chain) -> bool:
+    """Return True if the chain is a base chain that filters input or forwarded packets."""
     if chain.type != "filter" or chain.hook not in ("input", "forward"):
         return False
     if table.name.startswith("iptables"):  # It has the chains of mangle and security, too.
         return chain.priority == 0
-    return chain.priority > -100 or _refuses(table, chain)
+    return chain.priority > -100 or _may_refuse(table, chain)
 
 
-def _refuses(table: Table, chain: Chain) -> bool:
+def _may_refuse(table: Table, chain: Chain) -> bool:
+    """Return True if the chain or one that it jumps to may drop or reject packets."""
     return chain.policy == "drop" or any(
         re.search(r"\b(drop|reject|queue|vmap)\b", str(rule)) for rule in table.under([chain])
     )

@@ -1,6 +1,6 @@
-"""What iptables-save, ip6tables-save and `ipset save` print, as tables. Pure.
+"""The parser for the output of iptables-save, ip6tables-save and `ipset save`. Pure.
 
-Not by iptables-translate, which changes meanings without a word: in 1.8.9 `-p tcp -m tcp -j
+It does not use iptables-translate, which silently changes meanings: in 1.8.9, `-p tcp -m tcp -j
 ACCEPT` accepts every protocol, and `! --ctstate DNAT` loses its `!`.
 """
 
@@ -39,14 +39,16 @@ _WHICH_TABLE = "`iptables -S` does not say which table or family a line belongs 
 
 
 @dataclass(slots=True)
-class _Line:
+class _IptablesRule:
+    """One parsed iptables rule: its matches, its target, and whether it jumps or uses goto."""
+
     origin: Origin
     matches: list[Extension] = field(default_factory=lambda: [Extension("")])
     target: Extension = field(default_factory=lambda: Extension(""))
     verb: str = "jump"
 
 
-class _Framing:
+class _TableFraming:
     """The check that each line of a dump belongs to the table that it is read into.
 
     iptables-save frames each table with `*NAME` and `COMMIT`. `iptables -S` names no table, so
@@ -76,17 +78,19 @@ class _Framing:
                 self._check_unframed(origin, verb, name, rest[0])
 
     def _check_unframed(self, origin: Origin, verb: str, name: str, policy: str) -> None:
+        """Validate a command outside `*TABLE` ... `COMMIT`, and record the policy that it sets."""
         if self._has_committed:
             raise origin.error("this line follows a COMMIT and belongs to no table", _SAVE)
         self._unframed = self._unframed or origin
         self._has_flushed |= verb == "-F"
         if verb in ("-P", "--policy") or verb[0] == ":":
-            # Written by hand, a file may open a chain, flush it, and close it at the end.
+            # A hand-written file may set ACCEPT, flush the chain, and set DROP at the end.
             if name in self._policies and not (self._has_flushed and policy == "DROP"):
-                raise origin.error(f"chain {name} has a policy already: {_WHICH_TABLE}", _SAVE)
+                raise origin.error(f"chain {name} already has a policy: {_WHICH_TABLE}", _SAVE)
             self._policies.add(name)
 
     def _refuse_open_table(self) -> None:
+        """Raise ConfigError if the current table has not been ended by COMMIT."""
         if self._begun:
             raise self._begun.error("this table has no COMMIT", "is the file cut off?")
 
@@ -103,12 +107,13 @@ class _Framing:
 
 
 def lines_of(file: str, text: str) -> list[Origin]:
+    """Return the stripped, numbered lines of a file, without blank lines and comments."""
     lines = (replace(line, text=line.text.strip()) for line in numbered_lines(file, text))
     return [line for line in lines if line.text and not line.text.startswith("#")]
 
 
 def family_of(name: str, text: str) -> int:
-    """By what the rules speak of, else by the file's head or name."""
+    """Guess whether a dump is for IPv4 or IPv6 from its rules, or else its header or file name."""
     rules = re.sub(r'(?m)^\s*#.*|".*"', "", text)
     if re.search(r" \d+\.\d+\.\d+\.\d+|--icmp-type|with icmp-", rules):
         return 4
@@ -118,7 +123,10 @@ def family_of(name: str, text: str) -> int:
 
 
 def read_ipsets(lines: Iterable[Origin]) -> dict[str, Named | None]:
-    """None for a set of more than addresses or ports."""
+    """Parse the output of `ipset save` into nftables sets by name.
+
+    A set that holds more than plain addresses or ports maps to None.
+    """
     sets: dict[str, Named | None] = {}
     for line in lines:
         match line.text.split():
@@ -138,11 +146,12 @@ def read_ipsets(lines: Iterable[Origin]) -> dict[str, Named | None]:
                 elif named:
                     named.elements.append(element)
             case _:
-                raise line.error("this is no line of `ipset save`")
+                raise line.error("this is not a line of `ipset save`")
     return sets
 
 
 def _timeout_s(options: list[str]) -> int | None:
+    """Return the value of the `timeout` option of an ipset line, or None."""
     found = re.search(r"\btimeout (\d{1,10})\b", " ".join(options).partition('"')[0])
     return int(found[1]) if found else None
 
@@ -150,23 +159,27 @@ def _timeout_s(options: list[str]) -> int | None:
 def read_iptables(
     lines: Iterable[Origin], family: int, sets: dict[str, Named | None], report: Report
 ) -> list[Table]:
-    """Raises ConfigError."""
+    """Translate the lines of iptables-save to an nftables table. Raises ConfigError."""
     return read_commands(((line, line.text) for line in lines), family, sets, report)
 
 
 def read_commands(
     lines: Iterable[tuple[Origin, str]], family: int, sets: dict[str, Named | None], report: Report
 ) -> list[Table]:
-    """One table with the chains of all of iptables' tables: they share their sets."""
+    """Translate iptables commands, each given with its origin, to one nftables table.
+
+    The chains of all iptables tables go into that table, because they share their sets.
+    """
     table = Table("ip" if family == 4 else "ip6", "iptables")
     names: dict[tuple[str, str], str] = {}
-    read: dict[str, list[_Line]] = {}
-    of, framing = "filter", _Framing()
+    read: dict[str, list[_IptablesRule]] = {}
+    of, framing = "filter", _TableFraming()
 
     def chain(name: str) -> str:
+        """Return the nftables name of a chain of the current table, creating it if necessary."""
         if (of, name) not in names:
             wanted = nft_name(name if of == "filter" else f"{of}_{name}")
-            names[of, name] = table.add_chain(wanted, _chain(of, name))
+            names[of, name] = table.add_chain(wanted, _new_chain(of, name))
         return names[of, name]
 
     for origin, text in lines:
@@ -175,7 +188,7 @@ def read_commands(
         match command:
             case [word] if word[0] == "*" and word[1:] in PRIORITIES:
                 if any(word[1:] == earlier for earlier, _ in names):
-                    raise origin.error("this table is there twice", "one file for each family")
+                    raise origin.error("this table appears twice", "use one file for each family")
                 of = word[1:]
             case ["COMMIT"]:
                 pass
@@ -194,32 +207,37 @@ def read_commands(
                     raise origin.error(f"there is no chain {name}")
                 rules = read.setdefault(chain(name), [])
                 at = int(words.pop(0)) - 1 if words and words[0].isdecimal() else 0
-                line = _line(origin, words)
+                line = _parse_arguments(origin, words)
                 if (of, line.target.name) in names:
                     line.target.name = f"{line.verb} {names[of, line.target.name]}"
                 rules.insert(len(rules) if verb in ("-A", "--append") else at, line)
             case _:
-                raise origin.error("this is no line of iptables-save", _SAVE)
+                raise origin.error("this is not a line of iptables-save", _SAVE)
     framing.finish(report)
     every = [e for rules in read.values() for r in rules for e in (*r.matches, r.target)]
     speller = Speller(table, sets, every, report)
     for (of, _), name in names.items():
         for line in read.get(name, []):
-            _add(table.chains[name], of, line, speller)
-    _helpers_behind_conntrack(table)
+            _translate_into(table.chains[name], of, line, speller)
+    _move_helpers_after_conntrack(table)
     table.written = written_sets(map(str, table.rules()))
     return [table]
 
 
-def _helpers_behind_conntrack(table: Table) -> None:
-    """iptables names a helper before the flow has an entry, where nft's words do nothing. So
-    those rules move to copies of their chains, with what leads to them or past them."""
+def _move_helpers_after_conntrack(table: Table) -> None:
+    """Move the helper assignments of table raw to copies of their chains that run after conntrack.
+
+    iptables assigns a helper before the flow has an entry, where `ct helper set` has no effect.
+    The copies also keep the rules that lead to an assignment or bypass it.
+    """
     copies: dict[str, str] = {}
 
-    def helps(rule: Rule) -> bool:
+    def assigns_helper(rule: Rule) -> bool:
+        """Return True if the rule assigns a conntrack helper."""
         return "ct helper set" in str(rule)
 
     def copied(name: str) -> str:
+        """Return the name of a chain's copy for helper rules, creating it if necessary."""
         if name not in copies:
             old = table.chains[name]
             new = Chain([], old.hook, priority=-199)
@@ -227,18 +245,21 @@ def _helpers_behind_conntrack(table: Table) -> None:
             for rule in old.rules:
                 if rule.verb in ("jump", "goto"):
                     new.rules.append(replace(rule, verdict=renamed(rule.verdict, copied)))
-                elif helps(rule) or rule.verb in ("accept", "return"):
+                elif assigns_helper(rule) or rule.verb in ("accept", "return"):
                     new.rules.append(rule)
         return copies[name]
 
     for name, chain in list(table.chains.items()):
-        if chain.priority == PRIORITIES["raw"] and any(map(helps, table.under([chain]))):
+        if chain.priority == PRIORITIES["raw"] and any(map(assigns_helper, table.under([chain]))):
             copied(name)
     for name in copies:
-        table.chains[name].rules = [rule for rule in table.chains[name].rules if not helps(rule)]
+        table.chains[name].rules = [
+            rule for rule in table.chains[name].rules if not assigns_helper(rule)
+        ]
 
 
-def _chain(table: str, name: str) -> Chain:
+def _new_chain(table: str, name: str) -> Chain:
+    """Return an empty nftables chain with the hook, type and priority of an iptables chain."""
     if name not in HOOKS:
         return Chain()
     kind = "route" if (table, name) == ("mangle", "OUTPUT") else "filter"
@@ -247,9 +268,10 @@ def _chain(table: str, name: str) -> Chain:
     return Chain([], name.lower(), "nat" if table == "nat" else kind, priority)
 
 
-def _line(origin: Origin, words: list[str]) -> _Line:
-    line = _Line(origin)
-    for option in _options(origin, words):
+def _parse_arguments(origin: Origin, words: list[str]) -> _IptablesRule:
+    """Parse the arguments of an iptables rule into its matches and its target."""
+    line = _IptablesRule(origin)
+    for option in _split_options(origin, words):
         if option.name == "m":
             line.matches.append(Extension(option.value))
         elif option.name in ("j", "g"):
@@ -258,7 +280,7 @@ def _line(origin: Origin, words: list[str]) -> _Line:
             owners = [m for m in line.matches if option.name in MATCHES.get(m.name, ())]
             last = line.target if line.target.name else line.matches[-1]
             owner = owners[-1] if owners else last
-            # Ports are asked where they stand: a match before them may count.
+            # A port match keeps its position, because an earlier match may count packets.
             is_late = owner is not line.matches[-1] and not owner.name and len(option.name) > 1
             owner = line.matches[0] if len(option.name) == 1 else owner
             if is_late or option.name in owner.options:
@@ -267,7 +289,8 @@ def _line(origin: Origin, words: list[str]) -> _Line:
     return line
 
 
-def _options(origin: Origin, words: list[str]) -> list[Option]:
+def _split_options(origin: Origin, words: list[str]) -> list[Option]:
+    """Split the arguments of an iptables rule into options with their values and negations."""
     found: list[Option] = []
     negated = False
     for word in words:
@@ -281,15 +304,16 @@ def _options(origin: Origin, words: list[str]) -> list[Option]:
         elif found and not (found[-1].value and len(found[-1].name) == 1):
             word = re.sub(r"\\(.)", r"\1", word[1:-1]) if word[0] == '"' else word
             found[-1].value += f" {word}" if found[-1].value else word
-            found[-1].negated |= negated  # Until 2009 it stood before the value.
+            found[-1].negated |= negated  # Until 2009, the `!` came before the value.
         else:
-            raise origin.error(f"{word} is no option", _SAVE)
+            raise origin.error(f"{word} is not an option", _SAVE)
         negated = False
     return found
 
 
-def _add(chain: Chain, table: str, line: _Line, speller: Speller) -> None:
-    said = [m.get("comment") for m in line.matches if m.name == "comment"]
+def _translate_into(chain: Chain, table: str, line: _IptablesRule, speller: Speller) -> None:
+    """Translate an iptables rule and append it to the chain, or report it as left out."""
+    comments = [m.get("comment") for m in line.matches if m.name == "comment"]
     try:
         texts = speller.rules(line.origin, line.matches, line.target)
     except NoWordsError as error:
@@ -298,6 +322,6 @@ def _add(chain: Chain, table: str, line: _Line, speller: Speller) -> None:
         remembers = any(match.name == "recent" for match in line.matches)
         speller.report.leave_out(line.origin, str(error), harmless=harmless and not remembers)
     except (ValueError, LookupError, ZeroDivisionError) as error:
-        raise line.origin.error(f"this rule cannot be read: {error}", _SAVE) from None
+        raise line.origin.error(f"cannot parse this rule: {error}", _SAVE) from None
     else:
-        chain.rules += [parse_rule(text, line.origin, " ".join(said)) for text in texts]
+        chain.rules += [parse_rule(text, line.origin, " ".join(comments)) for text in texts]

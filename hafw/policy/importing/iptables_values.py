@@ -1,5 +1,8 @@
-"""The values of iptables' options as nft spells them. Each function raises ValueError or
-LookupError for what is no such value. Pure, but for names in /etc/services and /etc/protocols."""
+"""Conversion of the values of iptables options to nft syntax.
+
+Each function raises ValueError or LookupError for an invalid value. The module is pure, except
+that it looks up names in /etc/services and /etc/protocols.
+"""
 
 from __future__ import annotations
 
@@ -44,64 +47,72 @@ _REJECTS = {
 }  # fmt: skip
 
 
-def _like(pattern: str, text: str, what: str) -> str:
+def _require_match(pattern: str, text: str, what: str) -> str:
+    """Return the text if it matches the pattern, or else raise ValueError that names `what`."""
     if not re.fullmatch(pattern, text):
-        raise ValueError(f"{text!r} is no {what}")
+        raise ValueError(f"{text!r} is not a valid {what}")
     return text
 
 
 def quoted(text: str) -> str:
-    """nft has no way to write a quote in a text, and takes `$` for a variable."""
+    """Quote text for nft, replacing the characters it cannot escape (quote, `$`, backslash)."""
     return '"' + re.sub(r'["$\\]', "'", text) + '"'
 
 
 def device(text: str) -> str:
-    return quoted(re.sub(r"\+$", "*", _like(r"[^\s$]+", text, "device")))
+    """Convert an iptables interface name to a quoted nft name, with `*` for a trailing `+`."""
+    return quoted(re.sub(r"\+$", "*", _require_match(r"[^\s$]+", text, "device")))
 
 
 def names(text: str) -> str:
-    return one_of(_like(r"[\w,:.-]+", text, "name").lower().split(","))
+    """Convert a comma-separated list of names to a lowercase nft value or set."""
+    return one_of(_require_match(r"[\w,:.-]+", text, "name").lower().split(","))
 
 
 def mac(text: str) -> str:
-    return _like(r"[\da-f]{1,2}(:[\da-f]{1,2}){5}", text.lower(), "MAC address")
+    """Validate a MAC address and return it in lowercase."""
+    return _require_match(r"[\da-f]{1,2}(:[\da-f]{1,2}){5}", text.lower(), "MAC address")
 
 
 def numbers(text: str) -> str:
+    """Convert a number or a range `a:b` to decimal nft syntax."""
     return "-".join(dict.fromkeys(str(int(number, 0)) for number in text.split(":")))
 
 
 def _port(text: str) -> int:
+    """Return the port number for a number or a name from /etc/services."""
     try:
         return range(65_536)[int(text)] if text.isdecimal() else getservbyname(text)
     except (OSError, IndexError):
-        raise ValueError(f"{text!r} is no port") from None
+        raise ValueError(f"{text!r} is not a valid port") from None
 
 
 def ports(text: str) -> str:
+    """Convert a comma-separated list of ports and port ranges to an nft value or set."""
     found = []
     for each in text.split(","):
         low, colon, high = each.partition(":")
         first, last = (_port(low or "0"), _port(high or "65535")) if colon else [_port(low)] * 2
         if first > last:
-            raise ValueError(f"{each} is no range")
+            raise ValueError(f"{each} is not a valid range")
         found.append(f"{first}-{last}" if first < last else str(first))
     return one_of(found)
 
 
 def protocol(text: str) -> str:
-    """A name of `PROTOCOLS`, or a number; 0 is all."""
+    """Normalize a protocol to its name in `PROTOCOLS`, or else to its number. "0" means all."""
     known, text = PROTOCOLS | {"all": 0, "ipv6-icmp": 58}, text.lower()
     try:
         number = int(text) if text.isdecimal() else known.get(text, -1)
         number = range(256)[getprotobyname(text) if number < 0 else number]
     except (OSError, IndexError):
-        raise ValueError(f"{text!r} is no protocol") from None
+        raise ValueError(f"{text!r} is not a valid protocol") from None
     return next((name for name, n in PROTOCOLS.items() if n == number), str(number))
 
 
 def addresses(text: str) -> str:
-    if text.startswith("&"):  # Shorewall's word for the address of a device.
+    """Convert an address range, or a list of addresses and networks, to an nft value or set."""
+    if text.startswith("&"):  # This is Shorewall's notation for the address of an interface.
         return text
     if "-" in text:
         return "-".join(dict.fromkeys(str(ip_address(end)) for end in text.split("-", 1)))
@@ -110,10 +121,13 @@ def addresses(text: str) -> str:
 
 
 def hosts(text: str, is_not: str, family: int) -> str:
-    """What follows `ip saddr`. A mask may have holes."""
+    """Convert the value of `-s` or `-d` to the comparison that follows `ip saddr` or `ip daddr`.
+
+    The netmask may be non-contiguous.
+    """
     text = {4: "0.0.0.0/0", 6: "::/0"}[family] if text == "0/0" else text
     text = {4: "127.0.0.1", 6: "::1"}[family] if text == "localhost" else text
-    _like(r"[\d.,/]+" if family == 4 else r".*:.*", text, f"IPv{family} address")
+    _require_match(r"[\d.,/]+" if family == 4 else r".*:.*", text, f"IPv{family} address")
     address, _, mask = text.partition("/")
     if mask and not mask.isdecimal() and "," not in mask:
         bits = f"{int(ip_address(mask)):0{ip_address(mask).max_prefixlen}b}"
@@ -124,19 +138,21 @@ def hosts(text: str, is_not: str, family: int) -> str:
 
 
 def and_mask(mask: str, family: int) -> str:
-    """Of a length or a mask; nothing for the whole address."""
+    """Return the nft suffix ` & NETMASK` for a prefix length or mask, or "" for a host mask."""
     if mask.isdecimal():
         mask = str(ip_network(f"{'0.0.0.0' if family == 4 else '::'}/{mask}").netmask)
     return f" & {mask}" if mask and set(ip_address(mask).packed) != {255} else ""
 
 
 def endpoint(text: str) -> str:
+    """Validate the address and port of a NAT or TPROXY target, and return them unchanged."""
     for address in re.findall(r"\d*\.[\d.]*", text):
         ip_address(address)
-    return _like(r"[\da-fA-F.:\[\]-]+", text, "address or port")
+    return _require_match(r"[\da-fA-F.:\[\]-]+", text, "address or port")
 
 
 def masked(text: str) -> tuple[int, int]:
+    """Parse `value[/mask]` or a TOS name into a value and a mask."""
     if text.lower() in _TOS:
         return _TOS[text.lower()], 0x3F
     bits, _, mask = text.partition("/")
@@ -144,12 +160,13 @@ def masked(text: str) -> tuple[int, int]:
 
 
 def tcp_flags(text: str) -> str:
+    """Convert a comma-separated list of TCP flags to an nft expression such as `syn|ack`."""
     given = _FLAGS if text.lower() == "all" else text.lower().split(",")
     return "|".join(sorted(set(given) - {"none"}, key=_FLAGS.index)) or "0x0"
 
 
 def icmp(text: str, family: int, *, negated: bool) -> list[str]:
-    """Conditions of which one must hold."""
+    """Convert an ICMP type and optional code to nft conditions, of which one must hold."""
     if text == "any" or (text, family) == ("255", 4):
         return [] if negated else [""]
     key, types = ("icmp", ICMP_TYPES) if family == 4 else ("icmpv6", ICMPV6_TYPES)
@@ -162,9 +179,12 @@ def icmp(text: str, family: int, *, negated: bool) -> list[str]:
 
 
 def states(text: str, *, negated: bool) -> list[str]:
-    """Conditions of which one must hold. nft has DNAT and SNAT as a status."""
+    """Convert a `--ctstate` list to nft conditions, of which one must hold.
+
+    In nftables, DNAT and SNAT are a `ct status` and not a state.
+    """
     known = "new|established|related|invalid|untracked|[sd]nat"
-    given = [_like(known, state, "state") for state in text.lower().split(",")]
+    given = [_require_match(known, state, "state") for state in text.lower().split(",")]
     plain = [state for state in given if "nat" not in state]
     status = ",".join(state for state in given if "nat" in state)
     other = f"ct state != {one_of(plain)} " if plain else ""
@@ -175,28 +195,36 @@ def states(text: str, *, negated: bool) -> list[str]:
 
 
 def rate(text: str) -> tuple[int, str, int]:
-    """How many in which time, and its seconds."""
+    """Parse a rate such as `3/min` into the count, the unit's name and its length in seconds."""
     count, _, unit = text.lower().partition("/")
     name = {name[0]: name for name in _SECONDS}[(unit or "s")[0]]
     return int(count), name, _SECONDS[name]
 
 
 def limit(text: str, burst: str) -> str:
+    """Return the nft `limit` statement for an iptables rate and burst."""
     count, unit, _ = rate(text)
     return f"limit rate {count}/{unit} burst {int(burst)} packets"
 
 
 def level(text: str) -> str:
+    """Convert a syslog level, given as a name or a number, to its nft name."""
     text = {"warning": "warn", "error": "err", "panic": "emerg"}.get(text.lower(), text.lower())
-    return _LEVELS[int(text)] if text.isdecimal() else _like("|".join(_LEVELS), text, "level")
+    return (
+        _LEVELS[int(text)]
+        if text.isdecimal()
+        else _require_match("|".join(_LEVELS), text, "level")
+    )
 
 
 def weekdays(text: str) -> str:
+    """Convert a `--weekdays` list to an nft value or set of day names."""
     known = {key: day for n, day in enumerate(_DAYS, 1) for key in (day[:2], str(n))}
     return one_of(quoted(known[day[:2].title()]) for day in text.split(","))
 
 
 def times(start: str, stop: str, first_day: str, last_day: str) -> str:
+    """Convert the time and date bounds of `-m time` to `meta hour` and `meta time` conditions."""
     found = []
     if start or stop:
         ends = [quoted(start or "00:00"), quoted(stop or "23:59:59")]
@@ -205,12 +233,14 @@ def times(start: str, stop: str, first_day: str, last_day: str) -> str:
             "meta hour " + ("!= " + "-".join(ends[::-1]) if overnight else "-".join(ends))
         )
     for relation, day in ((">=", first_day), ("<=", last_day)):
-        if day and not day.startswith(("1970-01-01", "2038-01-19")):  # As "always" is saved.
+        # iptables-save prints these dates for "no bound".
+        if day and not day.startswith(("1970-01-01", "2038-01-19")):
             found.append(f"meta time {relation} {quoted(day.replace('T', ' '))}")
     return " ".join(found)
 
 
 def reject(text: str, family: int) -> str:
+    """Convert the value of `--reject-with` to an nft `reject` statement."""
     if text.startswith("tcp-r"):
         return "reject with tcp reset"
     code = next((new for old, new in _REJECTS.items() if old in text), None)

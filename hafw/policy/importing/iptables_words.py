@@ -1,6 +1,6 @@
-"""iptables' matches and targets in nft's words, by iptables-extensions(8) and nft(8). Pure.
+"""Translation of iptables matches and targets to nft, per iptables-extensions(8) and nft(8). Pure.
 
-An option that is not named here is never passed over: its rule is left out, and reported.
+An unknown option is never ignored: its whole rule is left out and reported.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SHORT = {
     "state": "ctstate", "icmpv6-type": "icmp-type", "hashlimit": "hashlimit-upto",
     "to-destination": "to", "to-dest": "to", "to-source": "to", "to-ports": "to", "to-port": "to",
 }  # fmt: skip
-"""One name for an option that has several."""
+"""The canonical name of each option that has aliases."""
 
 _Plain = dict[str, tuple[str, Callable[[str], str]]]
 _PLAIN: dict[str, _Plain] = {
@@ -80,7 +80,9 @@ _PLAIN: dict[str, _Plain] = {
         "ttl-gt": ("ip ttl >", values.numbers),
     },
 }
-"""Options that are one comparison each, by match. "" has the rule's own, and its protocol's."""
+"""The options that translate to one comparison, by match. The key "" holds the options of the rule
+itself and of its protocol.
+"""
 _OTHER = {
     "": "s d p f ports syn tcp-flags tcp-option icmp-type",
     **dict.fromkeys(("tcp", "udp", "sctp", "udplite", "icmp", "icmp6", "icmpv6", "multiport"), ""),
@@ -149,28 +151,32 @@ _FIELDS = {"src": "saddr", "dst": "daddr"}
 
 
 class NoWordsError(Exception):
-    """The rule is right, and cannot be translated."""
+    """The error for a valid iptables rule that cannot be translated to nftables."""
 
 
 @dataclass(slots=True)
 class Option:
+    """One option of an iptables rule, with its value and whether `!` negates it."""
+
     name: str
     value: str
     negated: bool
 
     @property
     def relation(self) -> str:
+        """The nft comparison operator for this option: `!=` if negated, or else `==`."""
         return "!=" if self.negated else "=="
 
 
 @dataclass(slots=True)
 class Extension:
-    """A match or a target."""
+    """An iptables match (`-m`) or target (`-j`) with its options."""
 
     name: str
     options: dict[str, Option] = field(default_factory=dict)
 
     def get(self, name: str, default: str = "") -> str:
+        """Return the value of an option, or `default` if it is absent."""
         return self.options[name].value if name in self.options else default
 
     def __contains__(self, name: str) -> bool:
@@ -178,14 +184,20 @@ class Extension:
 
 
 def nft_name(name: str) -> str:
-    """nft takes none of its own words as a name, and these are in lower case."""
+    """Convert a name to a valid nft identifier.
+
+    A plain lowercase word gets a trailing underscore, because it might be an nft keyword.
+    """
     name = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)
     name = name if name[:1].isalpha() else f"x_{name}"
     return f"{name}_" if re.fullmatch(r"[a-z0-9]+", name) else name
 
 
 class Speller:
-    """Adds to the table the sets and helpers that its rules need."""
+    """A translator of parsed iptables rules to nft rule text.
+
+    It adds the sets and conntrack helpers that the rules need to the table.
+    """
 
     def __init__(
         self, table: Table, sets: dict[str, Named | None], every: list[Extension], report: Report
@@ -193,32 +205,40 @@ class Speller:
         self.report = report
         self._table, self._sets, self._ip = table, sets, table.family
         self._family = table.families[0]
-        self._asked = [e for e in every if e.name == "recent" and "set" not in e]
+        self._recent_tests = [e for e in every if e.name == "recent" and "set" not in e]
         self._filled = {e.get("add-set").partition(" ")[0] for e in every if e.name == "SET"}
         self._origin, self._l4 = WHOLE, ""
         self._before: list[str] = []
 
     def rules(self, origin: Origin, matches: list[Extension], target: Extension) -> list[str]:
-        """Raises NoWordsError; ValueError or LookupError for a rule that is wrong."""
+        """Return the nft rules that together are equivalent to one iptables rule.
+
+        Raises UntranslatableError for an unsupported rule, and ValueError or LookupError for an
+        invalid one.
+        """
         for match in matches:
-            _known(f"-m {match.name}" if match.name else "the option", match, MATCHES)
+            _require_supported(f"-m {match.name}" if match.name else "the option", match, MATCHES)
         if " " not in target.name:
-            _known(f"-j {target.name}", target, {t: set(o.split()) for t, o in _TARGETS.items()})
+            _require_supported(
+                f"-j {target.name}", target, {t: set(o.split()) for t, o in _TARGETS.items()}
+            )
         self._origin, self._l4 = origin, values.protocol(matches[0].get("p", "all"))
         rules: list[tuple[str, ...]] = []
         choices: list[list[str]] = []
         for match in matches:
             self._before = []
-            found = [self._option(match, option) for option in match.options.values()]
-            found.append([self._whole(match)])
+            found = [self._translate_option(match, option) for option in match.options.values()]
+            found.append([self._translate_match(match)])
             rules += product(*choices, self._before)
             choices += found
         if target.name or not rules:
-            rules += product(*choices, ["counter"], [self._target(target)])
+            rules += product(*choices, ["counter"], [self._translate_target(target)])
         return [" ".join(filter(None, rule)) for rule in rules]
 
-    def _option(self, match: Extension, option: Option) -> list[str]:
-        """Conditions of which one must hold; no packet meets two."""
+    def _translate_option(self, match: Extension, option: Option) -> list[str]:
+        """Translate one match option to mutually exclusive nft conditions, of which one must
+        hold.
+        """
         value, is_not, l4 = option.value, "!= " if option.negated else "", self._l4
         if option.name in ("sport", "dport", "ports") and l4 not in values.WITH_PORTS:
             raise ValueError("ports need -p tcp or -p udp")
@@ -268,11 +288,14 @@ class Speller:
             raise NoWordsError(f"`! --{option.name}` is not translated")
         return [""]
 
-    def _whole(self, match: Extension) -> str:
-        """Of a match whose options say one thing together."""
+    def _translate_match(self, match: Extension) -> str:
+        """Translate a match whose options only have a meaning together, such as `limit`.
+
+        Return an empty string for any other match.
+        """
         get = match.get
         for name in {"rttl", "proto"} & match.options.keys() if "reqid" not in match else ():
-            self.report.add(self._origin, "differs", f"it matches whatever --{name} says")
+            self.report.add(self._origin, "differs", f"the imported rule ignores --{name}")
         match match.name:
             case "limit":
                 return values.limit(get("limit", "3/hour"), get("limit-burst", "5"))
@@ -282,7 +305,9 @@ class Speller:
                 option = match.options.get("connlimit-above") or match.options["connlimit-upto"]
                 over = "over " if (option.name == "connlimit-above") != option.negated else ""
                 key = self._address("connlimit-daddr" in match, get("connlimit-mask"))
-                name = self._set(unused("connections_", self._table.named), "flags dynamic")
+                name = self._declare_set(
+                    unused("connections_", self._table.named), "flags dynamic"
+                )
                 return f"add @{name} {{ {key} ct count {over}{int(option.value)} }}"
             case "recent":
                 return self._recent(match)
@@ -314,36 +339,43 @@ class Speller:
         return ""
 
     def _address(self, of_destination: bool, mask: str) -> str:
+        """Return the nft expression for the source or destination address, masked if necessary."""
         key = f"{self._ip} {'daddr' if of_destination else 'saddr'}"
         return key + values.and_mask(mask, self._family)
 
-    def _set(self, name: str, *lines: str, of: str = "") -> str:
+    def _declare_set(self, name: str, *lines: str, of: str = "") -> str:
+        """Declare a set in the table unless it exists, and return its nft name."""
         lines = (f"type {of or f'ipv{self._family}_addr'}", "size 65535", *lines)
         self._table.named.setdefault(nft_name(name), Named("set", list(lines)))
         return nft_name(name)
 
     def _ipset(self, value: str) -> tuple[str, str]:
-        """What is looked up, and where."""
+        """Declare the set for an ipset reference, and return the lookup key and the set's name."""
         name, way = value.split()
         empty = Named("set", [f"type ipv{self._family}_addr", "flags interval"])
         named = self._sets.get(name, empty)
         if named is None or way not in _FIELDS:
             raise NoWordsError(f"ipset {name} has more than addresses or ports")
         if name not in self._sets:
-            why = f"ipset {name} is empty here: name a file with what `ipset save` prints, too"
+            why = f"ipset {name} is empty here: also pass a file with the output of `ipset save`"
             self.report.add(self._origin, "more open", why)
         if name in self._filled:
             if any("/" in element for element in (*named.elements, *named.expiring)):
                 raise NoWordsError(f"ipset {name} has networks, and rules add to it")
             named.lines[1:] = ["size 65535", "flags dynamic,timeout"]
             if not named.timeout_s:
-                self.report.add(self._origin, "differs", f"only --timeout ends an entry of {name}")
+                self.report.add(
+                    self._origin, "differs", f"entries of {name} expire only by --timeout"
+                )
         self._table.named.setdefault(nft_name(name), named)
         if "inet_service" in named.lines[0]:
             return f"meta l4proto {{ tcp, udp }} th {way[0]}port", nft_name(name)
         return f"{self._ip} {_FIELDS[way]}", nft_name(name)
 
     def _hashlimit(self, match: Extension) -> str:
+        """Translate `-m hashlimit` to a rate limit, kept per key in a dynamic set if it has a
+        mode.
+        """
         rate = match.get("hashlimit-above") or match.get("hashlimit-upto")
         if "b" in rate:
             raise NoWordsError("hashlimit by bytes is not translated")
@@ -360,44 +392,51 @@ class Speller:
         life_ms = int(match.get("hashlimit-htable-expire") or values.rate(rate)[2] * 1000)
         name = f"hashlimit_{match.get('hashlimit-name')}"
         lines = "flags dynamic,timeout", f"timeout {max(1, life_ms // 1000)}s"
-        name = self._set(name, *lines, of=" . ".join(keys.values()))
+        name = self._declare_set(name, *lines, of=" . ".join(keys.values()))
         return f"update @{name} {{ {' . '.join(keys)} {limit} }}"
 
     def _recent(self, match: Extension) -> str:
-        """nft keeps no times of packets. So each question that some rule asks of a list has a set
-        of those for whom the answer is yes, and a bucket counts the hits."""
+        """Translate `-m recent` to lookups and updates of dynamic sets.
+
+        nftables keeps no packet timestamps. Each combination of --seconds and --hitcount therefore
+        gets a set of the addresses that meet it, and a token bucket counts the hits.
+        """
         name = match.get("name", "DEFAULT")
         key = self._address("rdest" in match, match.get("mask"))
 
-        def answers(asking: Extension, suffix: str = "") -> str:
-            seconds, hits = int(asking.get("seconds", "0")), int(asking.get("hitcount", "1"))
+        def result_set(test: Extension, suffix: str = "") -> str:
+            """Declare the set for one combination of --seconds and --hitcount, and return its
+            name.
+            """
+            seconds, hits = int(test.get("seconds", "0")), int(test.get("hitcount", "1"))
             lines = ["flags dynamic,timeout", *([f"timeout {seconds}s"] if seconds else [])]
-            return self._set(f"recent_{name}_{hits}_in_{seconds}s{suffix}", *lines)
+            return self._declare_set(f"recent_{name}_{hits}_in_{seconds}s{suffix}", *lines)
 
-        asked = {answers(e): e for e in self._asked if e.get("name", "DEFAULT") == name}
+        asked = {result_set(e): e for e in self._recent_tests if e.get("name", "DEFAULT") == name}
         if "remove" in match:
             gone = " ".join(f"delete @{yes} {{ {key} }}" for yes in asked)
-            return f"{key} @{answers(match)} {gone}"
+            return f"{key} @{result_set(match)} {gone}"
         if "set" not in match:
             option = match.options.get("update") or match.options["rcheck"]
-            again = f" update @{answers(match)} {{ {key} }}" * ("update" in match)
+            again = f" update @{result_set(match)} {{ {key} }}" * ("update" in match)
             return (
-                f"{key} != @{answers(match)}"
+                f"{key} != @{result_set(match)}"
                 if option.negated
-                else f"{key} @{answers(match)}{again}"
+                else f"{key} @{result_set(match)}{again}"
             )
-        for yes, asking in asked.items():
-            counted, free = "", int(asking.get("hitcount", "1")) - 1
+        for yes, test in asked.items():
+            counted, free = "", int(test.get("hitcount", "1")) - 1
             if free > 0:
-                a_day = max(1, free * 86_400 // int(asking.get("seconds", "86400")))
+                a_day = max(1, free * 86_400 // int(test.get("seconds", "86400")))
                 limit = f"limit rate over {a_day}/day burst {free} packets"
-                counted = f"update @{answers(asking, '_hits')} {{ {key} {limit} }} "
-                why = "a bucket counts the hits: the same burst and mean rate, but no window"
+                counted = f"update @{result_set(test, '_hits')} {{ {key} {limit} }} "
+                why = "a token bucket counts the hits: same burst and mean rate, but no window"
                 self.report.add(self._origin, "differs", why)
             self._before.append(f"{counted}update @{yes} {{ {key} }}")
         return ""
 
-    def _target(self, target: Extension) -> str:
+    def _translate_target(self, target: Extension) -> str:
+        """Translate an iptables target to an nft statement or verdict."""
         name, get = target.name, target.get
         if name in _BARE or " " in name:
             return _BARE.get(name, name)
@@ -408,22 +447,22 @@ class Speller:
         match name:
             case "DNAT" | "SNAT" | "MASQUERADE" | "REDIRECT":
                 if "/" in get("to"):
-                    raise NoWordsError("nft shifts no range of ports")
+                    raise NoWordsError("nft cannot shift a port range")
                 to = values.endpoint(get("to") if name.endswith("NAT") else f":{get('to')}")
                 flags = ",".join(new for old, new in _NAT_FLAGS.items() if old in target)
                 return " ".join(filter(None, (name.lower(), get("to") and f"to {to}", flags)))
-            case "NETMAP":  # Which of the two, the chain will tell.
+            case "NETMAP":  # The chain decides later whether this is SNAT or DNAT.
                 return f"dnat {self._ip} prefix to {values.addresses(get('to'))}"
             case "REJECT":
                 return values.reject(get("reject-with"), self._family)
             case "LOG" | "NFLOG":
                 prefix = get(f"{name.lower()}-prefix")
-                said = f"log prefix {values.quoted(prefix)}" if prefix else "log"
+                statement = f"log prefix {values.quoted(prefix)}" if prefix else "log"
                 if name == "NFLOG":
-                    return f"{said} group {int(get('nflog-group', '0'))}"
-                return f"{said} level {values.level(get('log-level', '4'))}"
+                    return f"{statement} group {int(get('nflog-group', '0'))}"
+                return f"{statement} level {values.level(get('log-level', '4'))}"
             case "MARK" | "CONNMARK":
-                return _marking(target)
+                return _translate_mark_target(target)
             case "CT" if "helper" in target:
                 helper = nft_name(f"{get('helper')}_{self._l4}")
                 kind = f"type {values.quoted(get('helper'))} protocol {self._l4}"
@@ -454,7 +493,8 @@ class Speller:
         return f"tproxy to {to} {mark} accept"
 
 
-def _known(what: str, extension: Extension, known: dict[str, set[str]]) -> None:
+def _require_supported(what: str, extension: Extension, known: dict[str, set[str]]) -> None:
+    """Raise UntranslatableError if the extension or one of its options is not in `known`."""
     if extension.name not in known:
         raise NoWordsError(f"{what} is not translated")
     if others := sorted(extension.options.keys() - known[extension.name]):
@@ -462,11 +502,15 @@ def _known(what: str, extension: Extension, known: dict[str, set[str]]) -> None:
 
 
 def _set_mark(key: str, bits: int, cleared: int) -> str:
+    """Return the nft statement that clears the bits `cleared` of a mark and XORs it with
+    `bits`.
+    """
     kept = "" if cleared == _ALL else f"{key} & {_ALL & ~cleared:#x} ^ "
     return f"{key} set {kept}{bits:#x}"
 
 
-def _marking(target: Extension) -> str:
+def _translate_mark_target(target: Extension) -> str:
+    """Translate a MARK or CONNMARK target to an nft statement."""
     if "save-mark" in target or "restore-mark" in target:
         masks = {
             int(target.get(k) or target.get("mask", hex(_ALL)), 0) for k in ("nfmask", "ctmask")

@@ -1,4 +1,4 @@
-"""Which segment an old device is, and which VIP an address of the old router. Pure."""
+"""Mapping of the old router's interfaces to segments, and of its addresses to VIPs. Pure."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ GONE = "none"
 _ADDRESS = re.compile(
     r"(?<![\w.:-])(?:\d+\.\d+\.\d+\.\d+|[\da-f]*:[\da-f]*:[\da-f:]*(?!:))(?![\w./-])"
 )
-"""One that is no network and no end of a range."""
+"""Matches a single address that is neither a network nor the end of a range."""
 
 
 class Places:
-    """A cluster's segments and declared devices."""
+    """The segments and declared devices of a cluster, with their addresses.
+
+    This package calls each segment or declared device a "place".
+    """
 
     def __init__(self, cluster: ClusterConfig) -> None:
         self.cluster = cluster
@@ -44,15 +47,17 @@ class Places:
         self.ungrouped = [name for name, d in cluster.devices.items() if d.group is None]
 
     def vips(self, family: int, *segments: str) -> list[Ip]:
+        """Return the VIPs of one family on the given segments, without link-local ones."""
         groups = self.cluster.groups.values()
         found = [vip for group in groups for s in segments for vip in group.vips.get(s, [])]
         return [vip for vip in found if vip.version == family and not vip.is_link_local]
 
     def nodes(self, family: int, *segments: str) -> list[Ip]:
+        """Return the nodes' own addresses of one family on the given segments."""
         return [a.ip for a, s in self.own.items() if s in segments and a.version == family]
 
     def segment_of(self, text: str) -> str | None:
-        """Of an address or a network."""
+        """Return the segment that contains an address or network, or None."""
         with suppress(ValueError):
             net = ip_network(text)
             for own, segment in self.own.items():
@@ -67,29 +72,42 @@ class Places:
 def map_devices(
     tables: list[Table], places: Places, given: Mapping[str, str], report: Report
 ) -> None:
-    """Raises RefusedError that says which flags are missing."""
+    """Replace the old interface names in all rules with the cluster's segments and devices.
+
+    `given` holds the --device flags. Other names are inferred from cluster.yaml and from the
+    addresses in the rules. Raises RefusedError with the missing flags if that fails.
+    """
     rules = [rule for table in tables for rule in table.rules()]
     old = sorted({v for r in rules for m in r.matches(*DEVICE_KEYS) for v in m.values} - {"lo"})
-    known = {re.sub(r"\+$", "*", name): _named(name, to, places) for name, to in given.items()}
-    whys = dict.fromkeys(known, "--device")
-    for name in (name for name in old if ":" in name and _is_one(name) and name not in known):
-        known[name], whys[name] = [], "an alias: no packet has met its rules"
+    known = {
+        re.sub(r"\+$", "*", name): _parse_device_flag(name, to, places)
+        for name, to in given.items()
+    }
+    reasons = dict.fromkeys(known, "--device")
+    for name in (
+        name for name in old if ":" in name and _is_single_interface(name) and name not in known
+    ):
+        known[name], reasons[name] = [], "an alias: its rules never matched"
     same = {
         name: {place for device, place in places.devices if device == name}
         or {name} & set(places.names)
         for name in old
     }
-    near = {name: _by_addresses(name, rules, places) for name in filter(_is_one, old)}
+    near = {
+        name: _guess_segments(name, rules, places) for name in filter(_is_single_interface, old)
+    }
     for why, guesses in (("as in cluster.yaml", same), ("by the addresses in its rules", near)):
-        taken = {place for n, found in known.items() if _is_one(n) for place in found}
+        taken = {place for n, found in known.items() if _is_single_interface(n) for place in found}
         sure = {n: [*to] for n, to in guesses.items() if n not in known and len(to) == 1}
         for name, to in sure.items():
             if to[0] not in taken and [*sure.values()].count(to) == 1:
-                known[name], whys[name] = to, why
-    single = [(name, p) for name, found in known.items() if _is_one(name) for p in found]
+                known[name], reasons[name] = to, why
+    single = [
+        (name, p) for name, found in known.items() if _is_single_interface(name) for p in found
+    ]
     for name, place in single:
         if others := [n for n, p in single if p == place and n != name]:
-            why = f"{place} has the rules of {' and '.join(sorted([name, *others]))} together"
+            why = f"{place} combines the rules of {' and '.join(sorted([name, *others]))}"
             report.add(WHOLE, "more open", why)
     unnamed = [pair for pair in places.devices if pair[1] not in {place for _, place in single}]
     for name in (name for name in old if "*" in name):
@@ -101,31 +119,36 @@ def map_devices(
     if missing := [name for name in old if name not in known]:
         flags = " ".join(f"--device {name.replace('*', '+')}=NAME" for name in missing)
         raise RefusedError(
-            f"say what the old devices are now: {flags}. NAME is one of "
+            f"cannot map some old interfaces; add {flags}. NAME is one of "
             f"{', '.join(places.names)}, or {GONE} for a device that is gone. A tunnel or "
             "a bridge of containers must be in `devices` of cluster.yaml first"
         )
     for name in old:
         now = ", ".join(known[name]) or "gone"
-        report.add(WHOLE, "mapped", f"{name} is {now} ({whys.get(name, 'by its beginning')})")
+        report.add(WHOLE, "mapped", f"{name} is {now} ({reasons.get(name, 'by its prefix')})")
     known["lo"] = ["lo"]
     for table in tables:
-        table.rewrite(lambda rule: _with_places(rule, known, places, report))
+        table.rewrite(lambda rule: _map_rule_devices(rule, known, places, report))
 
 
-def _is_one(name: str) -> bool:
+def _is_single_interface(name: str) -> bool:
+    """Return True if the name is one interface, and not a wildcard or an interface group."""
     return "*" not in name and not name.startswith(GROUP)
 
 
-def _named(old: str, text: str, places: Places) -> list[str]:
+def _parse_device_flag(old: str, text: str, places: Places) -> list[str]:
+    """Parse and validate the right side of a --device flag into segment and device names."""
     names = [] if text == GONE else text.split(",")
     if not set(names) <= set(places.names):
         raise RefusedError(f"--device {old}={text}: write {', '.join(places.names)} or {GONE}")
     return names
 
 
-def _by_addresses(device: str, rules: list[Rule], places: Places) -> set[str]:
-    """Not by rules that drop: these name the addresses that do *not* belong to a device."""
+def _guess_segments(device: str, rules: list[Rule], places: Places) -> set[str]:
+    """Guess an old interface's segments from the addresses in its accept and NAT rules.
+
+    Drop rules are ignored, because they name the addresses that do *not* belong to an interface.
+    """
     found: list[str] = []
     for rule in (rule for rule in rules if rule.verb in ("accept", *TRANSLATIONS)):
         for key, field in (("iifname", "saddr"), ("oifname", "daddr")):
@@ -136,9 +159,10 @@ def _by_addresses(device: str, rules: list[Rule], places: Places) -> set[str]:
     return {segment for text in set(found) if (segment := places.segment_of(text))}
 
 
-def _with_places(
+def _map_rule_devices(
     rule: Rule, known: dict[str, list[str]], places: Places, report: Report
 ) -> Iterator[Rule]:
+    """Yield the rule with its interface names mapped, or report why it is omitted."""
     parts: list[Part] = []
     for part in rule.parts:
         if isinstance(part, Match) and (part.key in DEVICE_KEYS or part.values[0][0] == "&"):
@@ -150,7 +174,7 @@ def _with_places(
                     report.add(rule.origin, "not needed", "its device is gone")
                 else:
                     report.leave_out(
-                        rule.origin, "no VIP is there", harmless=rule.verb == "accept"
+                        rule.origin, "that interface has no VIP", harmless=rule.verb == "accept"
                     )
                 return
             parts += [replace(part, values=now)] if now else []
@@ -166,10 +190,13 @@ def _with_places(
 def map_addresses(
     tables: list[Table], places: Places, given: Mapping[str, str], report: Report
 ) -> None:
-    """The old router is the VIPs now; for a rule that filters, the nodes' addresses as well."""
-    known = dict(_given(old, new, places) for old, new in given.items())
+    """Replace the old router's addresses in all rules with VIPs.
+
+    Filter rules also get the nodes' own addresses. `given` holds the --address flags.
+    """
+    known = dict(_parse_address_flag(old, new, places) for old, new in given.items())
     vips = [str(vip) for family in (4, 6) for vip in places.vips(family, *places.segments)]
-    own = {a: rule for table in tables for a, rule in _routers(table)}
+    own = {a: rule for table in tables for a, rule in _router_addresses(table)}
     masquerades = any(rule.verb == "masquerade" for t in tables for rule in t.rules())
     for address in (a for a in own if a not in known and a not in vips):
         segment, family = places.segment_of(address), ip_address(address).version
@@ -180,8 +207,8 @@ def map_addresses(
             known[address] = str(there[0])
         else:
             why = (
-                f"{address} is no VIP, and stays. If it was the router's, add it to `vips` or "
-                f"say --address {address}={segment or 'SEGMENT'}"
+                f"{address} is not a VIP and is kept as it is. If it was the router's, add it "
+                f"to `vips` or pass --address {address}={segment or 'SEGMENT'}"
             )
             closes = own[address].verb in ("drop", "reject")
             report.add(own[address].origin, "more open" if closes else "differs", why)
@@ -193,23 +220,27 @@ def map_addresses(
         for vip in (str(v) for family in (4, 6) for v in places.vips(family, segment)[:1])
     }
     for table in tables:
-        _readdress(table, known, nodes)
+        _replace_addresses(table, known, nodes)
 
 
-def _given(old: str, new: str, places: Places) -> tuple[str, str]:
+def _parse_address_flag(old: str, new: str, places: Places) -> tuple[str, str]:
+    """Parse an --address flag into the old and the new address. Raises RefusedError."""
     with suppress(ValueError, IndexError):
         was = ip_address(old)
         now = places.vips(was.version, new)[0] if new in places.segments else ip_address(new)
         if now.version == was.version:
             return str(was), str(now)
     raise RefusedError(
-        f"--address {old}={new}: write an address, and after = one of its family or a segment "
-        "with such a VIP"
+        f"--address {old}={new}: expected an address, and after = an address of the same "
+        "family or a segment with a VIP of that family"
     )
 
 
-def _routers(table: Table) -> Iterator[tuple[str, Rule]]:
-    """Addresses that seem to be the old router's; the surest evidence last."""
+def _router_addresses(table: Table) -> Iterator[tuple[str, Rule]]:
+    """Yield the addresses that seem to be the old router's, each with the rule that suggests it.
+
+    The strongest evidence comes last.
+    """
     bases = table.chains.values()
     forwarded = set(table.under(chain for chain in bases if chain.hook == "forward"))
     local = [r for r in table.under(c for c in bases if c.hook == "input") if r not in forwarded]
@@ -224,13 +255,18 @@ def _routers(table: Table) -> Iterator[tuple[str, Rule]]:
                     yield text, rule
 
 
-def _readdress(table: Table, known: dict[str, str], nodes: dict[str, list[str]]) -> None:
+def _replace_addresses(table: Table, known: dict[str, str], nodes: dict[str, list[str]]) -> None:
+    """Replace addresses in a table as `known` says, and add the `nodes` of each VIP outside
+    NAT.
+    """
     translating = set(table.under(c for c in table.chains.values() if c.type == "nat"))
 
     def new(text: str) -> str:
+        """Return the text with the old addresses replaced."""
         return _ADDRESS.sub(lambda found: known.get(found[0], found[0]), text) if known else text
 
     def part_of(rule: Rule, part: Part) -> Part:
+        """Return one part of a rule with its addresses replaced."""
         if not isinstance(part, Match):
             return replace(part, text=new(part.text))
         values = [known.get(value, value) for value in part.values]

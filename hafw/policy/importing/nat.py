@@ -1,7 +1,8 @@
-"""Take the translations that policy.yaml can say out of the tables. Pure.
+"""Extraction of the NAT rules that policy.yaml can express. Pure.
 
-`nat` has its own order, and is tried before what stays in nft. So a rule gets only the packets
-that no earlier one took; if that cannot be told, it stays.
+The `nat` section has its own order, and is evaluated before the rules that stay in nftables. Each
+extracted rule is therefore narrowed to the packets that no earlier rule matched. If those cannot
+be determined, the rule stays in the nft file.
 """
 
 from __future__ import annotations
@@ -33,51 +34,59 @@ _TO = re.compile(
 )
 
 Entry = tuple[str, Keys]
-"""A key of `nat`, and an item of its list."""
+"""A key of the `nat` section, and one item of its list."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Translation:
+    """One flattened NAT rule for one family, with the address and port that it translates to."""
+
     family: int
     step: Step
     pieces: list[Packets] | None
-    """Its packets that come as far as it; None if that is not known."""
+    """The matching packets that no earlier rule takes, or None if they cannot be determined."""
     address: str
     port: int | None
 
 
 class Nat:
+    """An extractor that moves NAT rules from the tables to the `nat` section of policy.yaml."""
+
     def __init__(
         self, wording: Wording, is_right: Callable[[Entry], bool], report: Report
     ) -> None:
-        """`is_right`: whether this cluster takes a policy with that entry."""
+        """`is_right` returns True if a policy with the given entry is valid for this cluster."""
         self.entries: dict[str, list[Keys]] = {}
         self.published: dict[tuple[str, int], list[Packets]] = {}
-        """What the entries accept by themselves, by hook and family."""
+        """The packets that the port forwards accept implicitly, by hook and family."""
         self._wording, self._places = wording, wording.places
-        self._is_right, self._report = is_right, report
+        self._is_valid, self._report = is_right, report
 
     def take(self, tables: list[Table]) -> None:
+        """Move every NAT rule that policy.yaml can express from the tables to `entries`."""
         sources, destinations = (
-            self._found(tables, hook) for hook in ("postrouting", "prerouting")
+            self._flatten_hook(tables, hook) for hook in ("postrouting", "prerouting")
         )
-        # hafw gives a server's neighbours the VIP as their source. Where the original does not,
-        # their part of a rule stays in nft.
-        bare = {(t.family, s) for t in destinations if (s := self._bare_hairpin(t, sources))}
+        # hafw applies hairpin NAT to clients on the server's own segment. If the original does
+        # not, the part of the rule for those clients stays in the nft file.
+        bare = {
+            (t.family, s) for t in destinations if (s := self._segment_without_hairpin(t, sources))
+        }
         by_rule: dict[Rule, list[_Translation]] = {}
         for each in (*sources, *destinations):
             by_rule.setdefault(each.step.rule, []).append(each)
         left: dict[Rule, list[Rule]] = {}
         for rule, found in by_rule.items():
-            near = {s for t in found for s in self._neighbours(t) if (t.family, s) in bare}
-            if all(t.pieces is not None for t in found) and self._said(rule, found, near):
+            near = {s for t in found for s in self._hairpin_segments(t) if (t.family, s) in bare}
+            if all(t.pieces is not None for t in found) and self._add_entries(rule, found, near):
                 self._report.add(rule.origin, "yaml")
                 parts = Match("iifname", tuple(sorted(near))), *rule.parts
                 left[rule] = [replace(rule, parts=parts)] if near else []
         for table in tables:
             table.rewrite(lambda rule: left.get(rule, [rule]))
 
-    def _found(self, tables: list[Table], hook: str) -> list[_Translation]:
+    def _flatten_hook(self, tables: list[Table], hook: str) -> list[_Translation]:
+        """Return the flattened NAT rules of one hook, or none if a chain cannot be flattened."""
         found: list[_Translation] = []
         for family in self._wording.families:
             before: list[Step] = []
@@ -98,80 +107,98 @@ class Nat:
                     for n in table.reached(jumps) & set(table.chains)
                     for r in table.chains[n].rules
                 }
-                # `nat` is for no packet of the node's own.
+                # The `nat` section never applies to the node's own packets.
                 for step in (s for s in steps if [*map(str, s.rest)] != ["fib saddr type local"]):
                     if step.verb in TRANSLATIONS:
                         found.append(
-                            _translation(family, step, before, free=step.rule not in shared)
+                            _parse_translation(family, step, before, free=step.rule not in shared)
                         )
                     before.append(step)
                 before = [step for step in before if step.verb != "accept" or step.rest]
         return found
 
-    def _spans(self, *places: str) -> Spans:
+    def _interface_ranges(self, *places: str) -> Spans:
+        """Return the indexes of the named segments and devices as ranges."""
         return just(map(self._places.names.index, places))
 
-    def _neighbours(self, found: _Translation) -> list[str]:
-        """Segments on which hafw would look for a hairpin."""
+    def _hairpin_segments(self, found: _Translation) -> list[str]:
+        """Return the input segments on which hafw would apply hairpin NAT for a DNAT rule."""
         if found.step.verb not in ("dnat", "redirect"):
             return []
         came = self._wording.zones(found.step.packets.came, spelled=True)
         return [place for place in came if self._places.segment_of(found.address) in (place, None)]
 
-    def _bare_hairpin(self, found: _Translation, sources: list[_Translation]) -> str | None:
+    def _segment_without_hairpin(
+        self, found: _Translation, sources: list[_Translation]
+    ) -> str | None:
+        """Return the target's segment if the original forwards its clients without hairpin
+        SNAT.
+        """
         segment, family = self._places.segment_of(found.address), found.family
         vips = [str(vip) for vip in self._places.vips(family, segment or "")]
         if segment is None or found.address in vips:
             return None
         networks = [str(own.network) for own, s in self._places.own.items() if s == segment]
-        packets = self._after(found, found.step.packets).cut("came", self._spans(segment))
+        packets = self._after_dnat(found, found.step.packets).cut(
+            "came", self._interface_ranges(segment)
+        )
         packets = packets.cut("source", addresses(networks, family) or ())
         met = (t for t in sources if t.family == family and t.pieces is not None)
         hidden = [p for t in met if t.address in ("", *vips[:1]) for p in t.pieces or ()]
         return segment if all(packets) and remainder(packets, hidden, PIECES_MAX) != [] else None
 
-    def _after(self, found: _Translation, packets: Packets) -> Packets:
-        """As the filter sees them."""
+    def _after_dnat(self, found: _Translation, packets: Packets) -> Packets:
+        """Return the packets as the filter chains see them after the destination NAT."""
         if found.port:
             ports = just([found.port])
             packets = packets._replace(services=service(protocols_of(packets.services), ports))
         targets = [found.address] if found.address else self._vips(found.family)
         segment = self._places.segment_of(found.address)
-        packets = packets.cut("goes", self._spans(segment)) if segment else packets
+        packets = packets.cut("goes", self._interface_ranges(segment)) if segment else packets
         return packets._replace(destination=addresses(targets, found.family) or ())
 
     def _vips(self, family: int) -> list[str]:
+        """Return all VIPs of one family as text."""
         return [str(vip) for vip in self._places.vips(family, *self._places.segments)]
 
-    def _said(self, rule: Rule, found: list[_Translation], near: set[str]) -> bool:
+    def _add_entries(self, rule: Rule, found: list[_Translation], near: set[str]) -> bool:
+        """Add the `nat` entries for one rule, or return False if policy.yaml cannot express it.
+
+        Packets from the segments in `near` are excluded.
+        """
         pieces = [
-            (t, p.cut("came", self._spans(*near), negated=True))
+            (t, p.cut("came", self._interface_ranges(*near), negated=True))
             for t in found
             for p in t.pieces or ()
         ]
         pieces = [(t, p) for t, p in pieces if all(map(self._wording.zones, p[:2]))]
         if not pieces or any(
-            common(p.came, self._spans(*self._places.ungrouped)) for _, p in pieces
+            common(p.came, self._interface_ranges(*self._places.ungrouped)) for _, p in pieces
         ):
             return False
         is_source = rule.verb in ("snat", "masquerade")
         entries = [
-            e for t, p in pieces for e in (self._source if is_source else self._destination)(t, p)
+            e
+            for t, p in pieces
+            for e in (self._snat_entries if is_source else self._dnat_entries)(t, p)
         ]
-        if not all(map(self._is_right, entries)):
+        if not all(map(self._is_valid, entries)):
             return False
         for key, keys in entries:
-            _append(
+            _append_or_merge(
                 self.entries.setdefault(key, []),
                 keys | ({"comment": comment_text(rule.comment)} if rule.comment else {}),
             )
         for each, packets in () if is_source else pieces:
             hook = "input" if each.address in ("", *self._vips(each.family)) else "forward"
-            # The nodes accept by the target, whatever was asked for.
-            self.published.setdefault((hook, each.family), []).append(self._after(each, packets))
+            # The gateways accept by the translated destination, whatever the original one was.
+            self.published.setdefault((hook, each.family), []).append(
+                self._after_dnat(each, packets)
+            )
         return True
 
-    def _source(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+    def _snat_entries(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+        """Yield the `snat` or `masquerade` entry for the packets of a source NAT rule."""
         keys: Keys = {
             "from": self._wording.zones(packets.came),
             "to": self._wording.zones(packets.goes, spelled=True),
@@ -182,9 +209,10 @@ class Nat:
             ("snat", keys | {"address": found.address}) if found.address else ("masquerade", keys)
         )
 
-    def _destination(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+    def _dnat_entries(self, found: _Translation, packets: Packets) -> Iterator[Entry]:
+        """Yield the `dnat` entries for the packets of a DNAT or redirect rule."""
         family, on = found.family, self._wording.zones(packets.came, spelled=True)
-        if not found.address:  # `redirect` leads to the address of the device that was asked.
+        if not found.address:  # `redirect` targets the address of the input interface.
             for place in on:
                 vips = (
                     self._places.vips(family, place)
@@ -192,7 +220,9 @@ class Nat:
                     else []
                 )
                 to_vip = replace(found, address=str(vips[0]) if vips else "no VIP")
-                yield from self._destination(to_vip, packets.cut("came", self._spans(place)))
+                yield from self._dnat_entries(
+                    to_vip, packets.cut("came", self._interface_ranges(place))
+                )
             return
         every = everything(self._places, family)
         keys: Keys = {"on": on} | self._wording.conditions(
@@ -209,7 +239,7 @@ class Nat:
         else:
             keys.setdefault("destination", ["0.0.0.0/0" if family == 4 else "::/0"])
         to = found.address
-        if found.port and packets.services != self._after(found, packets).services:
+        if found.port and packets.services != self._after_dnat(found, packets).services:
             to = f"[{to}]:{found.port}" if family == 6 else f"{to}:{found.port}"
         if packets.services == every.services:
             yield "dnat", keys | {"protocol": ["any"], "to": to}
@@ -221,7 +251,11 @@ class Nat:
             yield "dnat", keys | {"protocol": [name]} | some | {"to": to}
 
 
-def _translation(family: int, step: Step, before: list[Step], *, free: bool) -> _Translation:
+def _parse_translation(family: int, step: Step, before: list[Step], *, free: bool) -> _Translation:
+    """Parse a NAT rule's target, and work out which of its packets the rules `before` leave to it.
+
+    `free` is False if other chains use the rule too, so that it cannot be extracted.
+    """
     to = _TO.fullmatch(step.verdict)
     met = [s for s in before if s.verdict != step.verdict and s.packets.meets(step.packets)]
     pieces = None
@@ -232,8 +266,8 @@ def _translation(family: int, step: Step, before: list[Step], *, free: bool) -> 
     return _Translation(family, step, pieces, to[1] or to[2] or "", int(to[3]) if to[3] else None)
 
 
-def _append(entries: list[Keys], keys: Keys) -> None:
-    """Or make an entry wider that is the same but for one list."""
+def _append_or_merge(entries: list[Keys], keys: Keys) -> None:
+    """Append a NAT entry, or merge it into a recent entry that differs in only one list."""
     for earlier in (e for e in entries[-8:] if e.keys() == keys.keys()):
         match [key for key in keys if keys[key] != earlier[key]]:
             case []:

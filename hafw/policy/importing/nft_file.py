@@ -1,7 +1,8 @@
-"""A file for `nft -f` as tables. Shell.
+"""The reader for files in `nft -f` syntax. Shell.
 
-nft itself loads it into an empty network namespace and lists it: so variables and the many
-spellings of one thing are gone. What needs the old router's devices is reworded before.
+nft itself loads the file into an empty network namespace and lists the result, which resolves
+variables and normalizes the syntax. Constructs that need the old router's interfaces are rewritten
+first.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from hafw.policy.importing.ruleset import (
 NFT_S_MAX = 300.0
 INCLUDES_DEEP_MAX = 16
 SPELLED_OUT_MAX = 256
-"""Elements of a map or of a set of tuples that become a rule each."""
+"""The most elements of a map or concatenated set that are expanded to one rule each."""
 
-_NO_FILES = "no such files are here: copy them, if there were some"
+_NO_FILES = "no files match this include: copy them if the old router had any"
 _LOOK_UP = re.compile(
     rf"(?<!\. )(?<!original )(?<!reply )\b({KEY}(?: \. {KEY})*) (?:(v?map|!=) )?({BRACES}|@\S+)"
 )
@@ -44,15 +45,21 @@ _INGRESS = rf"hook\s+ingress\s+devices?\s*=?\s*({BRACES}|\S+)\s+priority[^;\n]*"
 
 
 def read_nft(file: Path, text: str, report: Report) -> list[Table]:
-    """Raises ConfigError with nft's words, StateError if nft cannot be asked."""
-    lines = list(_included(file, text, (file,), report))
-    listing = _listed(_without_devices(lines, report), lines, report)
+    """Parse an nftables file with its includes into tables.
+
+    Raises ConfigError with nft's message if nft rejects it, and StateError if nft cannot be run.
+    """
+    lines = list(_lines_with_includes(file, text, (file,), report))
+    listing = _load_and_list(_without_devices(lines, report), lines, report)
     rest = iter(line.strip() for line in listing.split("\n") if line.strip())
-    tables = [_table(str(file), head, rest) for head in rest]
+    tables = [_parse_table(str(file), head, rest) for head in rest]
     return [table for table in tables if table is not None]
 
 
-def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) -> Iterator[Origin]:
+def _lines_with_includes(
+    file: Path, text: str, above: tuple[Path, ...], report: Report
+) -> Iterator[Origin]:
+    """Yield the lines of an nft file with comments blanked and includes resolved recursively."""
     report_hidden_extensions(str(file), text, report)
     for line in numbered_lines(str(file), text):
         origin = Origin(line.file, line.line, re.sub(rf"({QUOTED})|(#).*", r"\1\2", line.text))
@@ -60,7 +67,7 @@ def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) ->
         if not found:
             yield origin
             continue
-        # In a copy of the old /etc, an absolute name is meant beside the file.
+        # In a copy of the old /etc, an absolute path is looked up next to the file.
         steps = Path(found[1].lstrip("/")).parts
         ends = [Path(*steps[n:]) for n in range(max(1, len(steps) - ("*" in found[1])))]
         tried = [
@@ -80,14 +87,19 @@ def _included(file: Path, text: str, above: tuple[Path, ...], report: Report) ->
                 raise origin.error(f"{each} includes itself")
             included = read_text(each, fallback="latin-1")
             if not included.strip():
-                report.add(origin, "more open", f"{each} is empty: was it copied whole?")
-            yield from _included(each, included, (*above, each), report)
+                report.add(origin, "more open", f"{each} is empty: was it copied completely?")
+            yield from _lines_with_includes(each, included, (*above, each), report)
 
 
 def _without_devices(lines: list[Origin], report: Report) -> str:
-    """Line for line. hafw's devices come and go, so they are told by name, not by index."""
+    """Rewrite an nft file so that it loads without the old interfaces, keeping its line numbers.
+
+    Flowtables are removed and ingress chains move to prerouting. Interfaces are matched by name
+    and not by index, because hafw's interfaces come and go.
+    """
 
     def no_flowtable(found: re.Match[str]) -> str:
+        """Report a flowtable or offload statement, and return a neutral replacement."""
         origin = lines[found.string.count("\n", 0, found.start())]
         report.add(origin, "differs", "no flow offload: conntrack must see what is replicated")
         return ("" if "{" in found[0] else "counter") + "\n" * found[0].count("\n")
@@ -104,36 +116,39 @@ def _without_devices(lines: list[Origin], report: Report) -> str:
     return re.sub(r"\b(table|chain|rule|set|element) +netdev +", r"\1 inet ingress_", text) + "\n"
 
 
-def _listed(text: str, lines: list[Origin], report: Report) -> str:
-    apart = ["unshare", "-n" if os.geteuid() == 0 else "-Urn"]
+def _load_and_list(text: str, lines: list[Origin], report: Report) -> str:
+    """Load the text into an empty network namespace and return the output of `nft list
+    ruleset`.
+    """
+    unshare = ["unshare", "-n" if os.geteuid() == 0 else "-Urn"]
     script = 'PATH="$PATH:/usr/sbin"; nft -f "$0" >/dev/null && nft -s -p -y list ruleset'
     with NamedTemporaryFile("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         try:
-            command = [*apart, "sh", "-c", script, file.name]
+            command = [*unshare, "sh", "-c", script, file.name]
             done = subprocess.run(command, capture_output=True, timeout=NFT_S_MAX, check=False)
         except (OSError, subprocess.SubprocessError) as error:
-            raise StateError(f"nft cannot be asked: {error}") from None
+            raise StateError(f"cannot run nft: {error}") from None
     if done.returncode == 0:
         return done.stdout.decode(errors="replace")
-    said = done.stderr.decode(errors="replace").strip()
-    if found := re.search(r":(\d+):[\d-]+: Error: (.*)(?:\n(.*)\n[ \t~]*(\^+))?", said):
+    stderr = done.stderr.decode(errors="replace").strip()
+    if found := re.search(r":(\d+):[\d-]+: Error: (.*)(?:\n(.*)\n[ \t~]*(\^+))?", stderr):
         origin = lines[min(int(found[1]), len(lines)) - 1]
         hint = "import what `nft list ruleset` prints on the old router"
         if re.search(r"\bxt (match|target)\b", origin.text):
             hint = "iptables made this table: import what `iptables-save` prints"
         for gap in [note.origin for note in report.notes() if note.why == _NO_FILES][:1]:
             hint = f"the include at {gap.file}:{gap.line} found no files: copy them, or {hint}"
-        # Under the line that it repeats, nft marks what it means.
+        # nft repeats the line and marks the offending word below it.
         marked = found[0].rpartition("\n")[2]
         word = (found[3] or "")[marked.find("^") : marked.rfind("^") + 1].strip()
         raise origin.error(f"nft refuses this: {found[2]}" + f" (at `{word}`)" * bool(word), hint)
-    raise StateError(f"nft cannot be asked in a namespace of its own ({said[:200]}): be root")
+    raise StateError(f"cannot run nft in a new network namespace ({stderr[:200]}): run as root")
 
 
-def _block(lines: Iterator[str]) -> list[str]:
-    """Up to the brace that closes it."""
+def _read_block(lines: Iterator[str]) -> list[str]:
+    """Consume and return the lines up to the brace that closes the current block."""
     found, depth = [], 1
     for line in lines:
         bare = re.sub(QUOTED, "", line)
@@ -144,8 +159,9 @@ def _block(lines: Iterator[str]) -> list[str]:
     return found
 
 
-def _table(file: str, head: str, rest: Iterator[str]) -> Table | None:
-    table, body = Table(head.split()[1], head.split()[2]), _block(rest)
+def _parse_table(file: str, head: str, rest: Iterator[str]) -> Table | None:
+    """Parse one table of an nft listing, or return None if it is dormant."""
+    table, body = Table(head.split()[1], head.split()[2]), _read_block(rest)
     if "flags dormant" in body:
         return None
     lines, table.written = iter(body), written_sets(body)
@@ -153,16 +169,17 @@ def _table(file: str, head: str, rest: Iterator[str]) -> Table | None:
         if not line.endswith("{"):
             continue
         kind, name, _ = line.rsplit(" ", 2)
-        inside = _block(lines)
+        inside = _read_block(lines)
         if kind == "chain":
-            _chain(file, table, name, inside)
+            _parse_chain(file, table, name, inside)
         else:
             before, _, listed = "\n".join(inside).partition("elements = ")
             table.named[name] = Named(kind, before.splitlines(), elements(listed))
     return table
 
 
-def _chain(file: str, table: Table, name: str, body: list[str]) -> None:
+def _parse_chain(file: str, table: Table, name: str, body: list[str]) -> None:
+    """Parse one chain of an nft listing and add it to the table, with any anonymous subchains."""
     chain = table.chains[name] = Chain()
     lines = iter(body)
     for line in lines:
@@ -172,18 +189,21 @@ def _chain(file: str, table: Table, name: str, body: list[str]) -> None:
         elif not line.startswith("comment "):
             if line.endswith("{"):
                 inner = table.add_chain(f"{name}_inner", Chain())
-                _chain(file, table, inner, _block(lines))
+                _parse_chain(file, table, inner, _read_block(lines))
                 line = line[:-1] + inner
-            said = re.fullmatch(r'(.*) comment "([^"]*)"', line)
-            text, comment = said.groups() if said else (line, "")
+            commented = re.fullmatch(r'(.*) comment "([^"]*)"', line)
+            text, comment = commented.groups() if commented else (line, "")
             origin = Origin(file, None, f"{table.family} {table.name} {name}: {text}")
-            rules = _spelled_out(text, table)
+            rules = _expand_lookups(text, table)
             chain.rules += [parse_rule(rule, origin, comment) for rule in rules]
 
 
-def _spelled_out(text: str, table: Table) -> list[str]:
-    """Rules without maps, tuples and named sets, but for those of addresses. No packet has two
-    elements, so one rule for each says the same."""
+def _expand_lookups(text: str, table: Table) -> list[str]:
+    """Expand a rule's maps, concatenations and named sets into equivalent plain rules.
+
+    Named address sets are kept. A packet matches at most one element, so one rule per element is
+    equivalent.
+    """
     for found in _LOOK_UP.finditer(text):
         keys, how, name = found[1].split(" . "), found[2] or "", found[3]
         before, after = text[: found.start()], text[found.end() :]
@@ -199,11 +219,12 @@ def _spelled_out(text: str, table: Table) -> list[str]:
             continue
         else:
             rules = [_for_element(before, keys, how, element) + after for element in listed]
-        return [rule for each in rules for rule in _spelled_out(each, table)]
+        return [rule for each in rules for rule in _expand_lookups(each, table)]
     return [text]
 
 
 def _for_element(before: str, keys: list[str], how: str, element: str) -> str:
+    """Return the rule text that replaces a lookup for one element of its set or map."""
     values, _, result = element.partition(" : ")
     asked = " ".join(f"{k} {v}" for k, v in zip(keys, values.split(" . "), strict=True))
     if how != "map":

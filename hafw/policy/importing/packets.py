@@ -1,4 +1,6 @@
-"""Sets of packets of one family that can be cut, joined and compared. Pure."""
+"""Set arithmetic on packets of one address family, represented as ranges of header fields.
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +8,12 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 Spans = tuple[tuple[int, int], ...]
-"""Numbers as sorted ranges that do not touch."""
+"""A set of integers as sorted, inclusive ranges that neither overlap nor touch."""
 PORTS: Spans = ((0, 0xFFFF),)
 
 
 def joined(ranges: Iterable[tuple[int, int]]) -> Spans:
+    """Sort integer ranges and merge those that overlap or touch."""
     found: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
         if found and first <= found[-1][1] + 1:
@@ -21,6 +24,7 @@ def joined(ranges: Iterable[tuple[int, int]]) -> Spans:
 
 
 def common(one: Spans, other: Spans) -> Spans:
+    """Return the intersection of two sets of ranges."""
     if one is other:
         return one
     found, here, there = [], 0, 0
@@ -33,58 +37,74 @@ def common(one: Spans, other: Spans) -> Spans:
 
 
 def without(one: Spans, other: Spans) -> Spans:
+    """Return the parts of the ranges in `one` that are not in `other`."""
     firsts = [0, *(last + 1 for _, last in other)]
     lasts = [*(first - 1 for first, _ in other), 1 << 128]
     return common(one, tuple(zip(firsts, lasts, strict=True)))
 
 
 def each(spans: Spans) -> list[int]:
+    """Return every integer in the ranges."""
     return [number for first, last in spans for number in range(first, last + 1)]
 
 
 def just(numbers: Iterable[int]) -> Spans:
+    """Return the ranges that contain exactly the given integers."""
     return joined((number, number) for number in numbers)
 
 
 def service(protocols: Iterable[int], ports: Spans = PORTS) -> Spans:
+    """Encode the given ports of each protocol as ranges of ``protocol << 16 | port``."""
     return joined((p << 16 | first, p << 16 | last) for p in protocols for first, last in ports)
 
 
 def protocols_of(services: Spans) -> list[int]:
+    """Return the protocol numbers that occur in a set of service ranges."""
     return each(joined((first >> 16, last >> 16) for first, last in services))
 
 
 def ports_of(services: Spans, protocol: int) -> Spans:
+    """Return the ports (or ICMP types) of one protocol in a set of service ranges."""
     return tuple((a & 0xFFFF, b & 0xFFFF) for a, b in common(services, service([protocol])))
 
 
 class Packets(NamedTuple):
-    """All that have one of the numbers of each field."""
+    """The set of all packets whose header fields each lie in the given ranges.
+
+    `came` and `goes` are the input and output interfaces, as indexes into
+    `ClusterInterfaces.names`.
+    """
 
     came: Spans
     goes: Spans
     source: Spans
     destination: Spans
     services: Spans
-    """The protocol in bits 23:16, below it the destination port or the ICMP type."""
+    """The protocol in bits 23:16, and the destination port or ICMP type in the bits below."""
     source_ports: Spans
 
     def meets(self, other: Packets) -> bool:
+        """Return True if the two sets have a packet in common."""
         return all(map(common, self, other))
 
     def both(self, other: Packets) -> Packets:
+        """Return the intersection of the two sets."""
         return Packets(*map(common, self, other))
 
     def within(self, other: Packets) -> bool:
+        """Return True if this set is a subset of `other`."""
         return all(common(a, b) == a for a, b in zip(self, other, strict=True))
 
     def cut(self, field: str, spans: Spans, *, negated: bool = False) -> Packets:
+        """Return this set with one field restricted to `spans`, or with `spans` excluded if
+        negated.
+        """
         return self._replace(
             **{field: (without if negated else common)(getattr(self, field), spans)}
         )
 
     def minus(self, other: Packets) -> list[Packets]:
-        """Pieces that do not meet."""
+        """Return the packets that are not in `other`, as disjoint sets."""
         if not self.meets(other):
             return [self]
         pieces, rest = [], self
@@ -94,7 +114,7 @@ class Packets(NamedTuple):
         return [piece for piece in pieces if all(piece)]
 
     def plus(self, other: Packets) -> Packets | None:
-        """Both as one, if they differ in one field at most."""
+        """Return the union of the two sets, or None if they differ in more than one field."""
         pairs = list(zip(self, other, strict=True))
         if sum(a != b for a, b in pairs) > 1:
             return None
@@ -104,7 +124,10 @@ class Packets(NamedTuple):
 def remainder(
     packets: Packets, others: Iterable[Packets], pieces_max: int
 ) -> list[Packets] | None:
-    """None if it falls into more pieces."""
+    """Subtract all `others` from a packet set, and return the rest as disjoint sets.
+
+    Return None if that takes more than `pieces_max` sets.
+    """
     pieces = [packets]
     for other in others:
         pieces = [smaller for piece in pieces for smaller in piece.minus(other)]

@@ -1,7 +1,7 @@
-"""Steps as `rules` of policy.yaml. Pure.
+"""Conversion of flattened filter rules to the `rules` of policy.yaml. Pure.
 
-What a rule's keys cannot say is its `nft` condition. What acts, needs a set, or shares a bucket
-with another rule is a chain in hafw's own table, and the rule jumps there.
+A condition that has no key becomes the rule's `nft` condition. A rule that has side effects, needs
+a set or shares a rate limit with another rule becomes a jump to a chain in hafw's own table.
 """
 
 from __future__ import annotations
@@ -30,18 +30,20 @@ from hafw.policy.importing.wording import Keys, Wording, comment_text, plain, sa
 from hafw.policy.tables.names import POLICY_TABLE
 
 LOOKED_BACK_MAX = 100
-"""Earlier steps that are asked whether one is ever reached."""
+"""The number of earlier rules that are checked to see whether a rule is shadowed."""
 
 _RATE = re.compile(r"limit rate ((\d+)/(?:second|minute|hour|day))(?: burst (\d+) packets)?")
 _TITLES = {"input": "To the gateway", "forward": "Through it", "output": "From it"}
 
 
 class Rules:
+    """A builder of the `rules` of policy.yaml, and of the nftables chains that they jump to."""
+
     def __init__(self, wording: Wording, report: Report) -> None:
         self.table = Table("inet", POLICY_TABLE)
-        """What the rules jump to."""
+        """The table with the chains that the rules jump to."""
         self.moved: dict[tuple[Table, str], str] = {}
-        """Chains and sets that it has of other tables, and their names there."""
+        """The new names of the chains and sets that were copied from other tables into `table`."""
         self._wording, self._report = wording, report
         self._chains: dict[tuple[Rule, str], str] = {}
 
@@ -50,11 +52,14 @@ class Rules:
         judged: dict[tuple[str, int], Judged],
         published: dict[tuple[str, int], list[Packets]],
     ) -> Iterator[Keys | str]:
-        """With a title before those of each hook. `published`: what `nat` accepts by itself."""
+        """Yield the policy rules of each hook, preceded by a heading for that hook.
+
+        `published` holds the packets that port forwards accept implicitly.
+        """
         lines = {
-            hook: _aligned(
+            hook: _pair_families(
                 {
-                    family: self._needed(
+                    family: self._simplify(
                         hook, family, judged[hook, family].steps, published.get((hook, family), [])
                     )
                     for family in self._wording.families
@@ -74,7 +79,8 @@ class Rules:
                     step.packets.came, spelled=spelled and step.verb == "accept"
                 )
                 goes = self._wording.zones(step.packets.goes)
-                # No zone has the devices that nobody has named: `any` must not let them past this.
+                # Undeclared interfaces are in no zone, so a later `any` must not let them bypass
+                # this rule.
                 other = len(self._wording.places.names)
                 is_wide = other in (
                     step.packets.came[-1][1],
@@ -88,14 +94,19 @@ class Rules:
                     "to": ["self"] if hook == "input" else goes,
                 }
                 keys |= self._wording.conditions({f: s.packets for f, s in line.items()})
-                self._rest(keys, step, judged[hook, family].table, shared=uses[step.rule] > 1)
+                self._add_remaining_keys(
+                    keys, step, judged[hook, family].table, shared=uses[step.rule] > 1
+                )
                 yield keys | (
                     {"comment": comment_text(step.rule.comment)} if step.rule.comment else {}
                 )
 
-    def _needed(
+    def _simplify(
         self, hook: str, family: int, steps: list[Step], published: list[Packets]
     ) -> list[Step]:
+        """Simplify a hook's flat rules: drop shadowed and redundant ones, and merge adjacent
+        ones.
+        """
         found: list[Step] = []
         for step in steps:
             before = (s.packets for s in found[-LOOKED_BACK_MAX:] if s.decides)
@@ -104,28 +115,31 @@ class Rules:
                 if step.verb != "jump" and not step.has("effect"):
                     self._report.add(step.rule.origin, "yaml")
                 found.append(replace(step, verdict="reject") if step.verb == "reject" else step)
-                while len(found) > 1 and (both := _as_one(*found[-2:])):
+                while len(found) > 1 and (both := _merge_steps(*found[-2:])):
                     found[-2:] = [both]
         last = found[-1]
-        judging = [
+        deciding = [
             s.packets for s in found[:-1]
             if s.decides or (s.verb == "accept" and [*map(str, s.rest)] == ["ct status dnat"])
         ]  # fmt: skip
         if (
-            hook != "input"  # Or what is forwarded might reach a standby.
+            hook != "input"  # Otherwise forwarded packets might reach a standby.
             and last.packets == everything(self._wording.places, family)
             and (last.verdict, last.rest) == ("accept" if hook == "output" else "drop", ())
-            and all(remainder(packets, judging, PIECES_MAX) == [] for packets in published)
+            and all(remainder(packets, deciding, PIECES_MAX) == [] for packets in published)
         ):
-            found.pop()  # hafw does that by itself.
+            found.pop()  # This is hafw's default.
         return [replace(step, packets=piece) for step in found for piece in sayable(step.packets)]
 
-    def _rest(self, keys: Keys, step: Step, table: Table, *, shared: bool) -> None:
+    def _add_remaining_keys(self, keys: Keys, step: Step, table: Table, *, shared: bool) -> None:
+        """Add a rule's remaining conditions, logging and action to `keys`, as a jump if
+        necessary.
+        """
         rest = list(step.rest)
-        while rest and self._live(keys, rest[0], table):
+        while rest and self._use_live_list(keys, rest[0], table):
             del rest[0]
         kinds = [kind_of(part) for part in rest]
-        log = _log(str(rest[-1])) if kinds[-1:] == ["log"] else None
+        log = _log_keys(str(rest[-1])) if kinds[-1:] == ["log"] else None
         asked = rest[:-1] if log else rest
         if log and asked and not step.verdict and (rate := _RATE.fullmatch(str(asked[-1]))):
             log["rate"], asked = rate[1], asked[:-1]
@@ -137,18 +151,23 @@ class Rules:
             or (shared and "limit" in kinds)
         ):
             keys |= {
-                "jump": self._chain(replace(step, rest=tuple(rest)), table),
+                "jump": self._chain_for(replace(step, rest=tuple(rest)), table),
                 "action": "continue",
             }
             return
-        if (rate := _RATE.fullmatch(text)) and rate[2] == (rate[3] or "5"):  # Its burst.
+        # The burst must equal the rate.
+        if (rate := _RATE.fullmatch(text)) and rate[2] == (rate[3] or "5"):
             keys["limit"] = rate[1]
         elif text:
             keys["nft"] = f"{keys.get('nft', '')} {text}".strip()
         keys |= ({"log": log} if log else {}) | {"action": step.verb or "continue"}
 
-    def _live(self, keys: Keys, part: Part, table: Table) -> bool:
-        """An empty set of addresses is filled by some program."""
+    def _use_live_list(self, keys: Keys, part: Part, table: Table) -> bool:
+        """Turn a match on an empty address set into a live list in `keys`, and return True if
+        done.
+
+        A set that is empty in the ruleset is presumably filled by another program.
+        """
         if not (
             isinstance(part, Match) and part.key.endswith("addr") and part.values[0][0] == "@"
         ):
@@ -165,19 +184,27 @@ class Rules:
         keys[key], self._wording.live_sets[live] = [live], table.named[name]
         return True
 
-    def _chain(self, step: Step, table: Table) -> str:
+    def _chain_for(self, step: Step, table: Table) -> str:
+        """Return the name of a chain in hafw's table that runs the rest of a rule, creating it
+        once.
+        """
         rule = replace(step.rule, parts=step.rest, verdict=step.verdict)
         if step.verb == "jump" and not step.rest:
-            return self._move(table, step.verdict.split()[1])
+            return self._copy_object(table, step.verdict.split()[1])
         key = step.rule, str(rule)
         if key not in self._chains:
             name = f"line_{rule.origin.line}" if rule.origin.line else "old_rule"
-            self._chains[key] = self.table.add_chain(name, Chain([self._moved(table, rule)]))
+            self._chains[key] = self.table.add_chain(name, Chain([self._copy_rule(table, rule)]))
         return self._chains[key]
 
-    def _moved(self, table: Table, rule: Rule) -> Rule:
+    def _copy_rule(self, table: Table, rule: Rule) -> Rule:
+        """Copy the chains and sets that a rule uses to hafw's table, and return it with their new
+        names.
+        """
+
         def new(text: str) -> str:
-            return renamed(text, lambda name: self._move(table, name))
+            """Return the text with its chains and sets copied and renamed."""
+            return renamed(text, lambda name: self._copy_object(table, name))
 
         parts = [
             replace(p, values=tuple(map(new, p.values)))
@@ -187,7 +214,10 @@ class Rules:
         ]
         return replace(rule, parts=tuple(parts), verdict=new(rule.verdict))
 
-    def _move(self, table: Table, name: str) -> str:
+    def _copy_object(self, table: Table, name: str) -> str:
+        """Copy a chain or named object and its dependencies to hafw's table, and return its new
+        name.
+        """
         if name not in table.chains and name not in table.named:
             return name
         if (table, name) not in self.moved:
@@ -196,15 +226,18 @@ class Rules:
                 wanted, [*self.moved.values(), *self.table.chains]
             )
             if named := table.named.get(name):
-                listed = [renamed(e, lambda n: self._move(table, n)) for e in named.elements]
+                listed = [
+                    renamed(e, lambda n: self._copy_object(table, n)) for e in named.elements
+                ]
                 self.table.named[new] = replace(named, elements=listed)
                 self.table.written |= {new} if name in table.written else set()
             if chain := table.chains.get(name):
-                self.table.chains[new] = Chain([self._moved(table, r) for r in chain.rules])
+                self.table.chains[new] = Chain([self._copy_rule(table, r) for r in chain.rules])
         return self.moved[table, name]
 
 
-def _log(text: str) -> Keys:
+def _log_keys(text: str) -> Keys:
+    """Convert an nft `log` statement to the `log` keys of a policy rule."""
     prefix = re.search(r'prefix " *([^" ][^"]*)"', text)
     keys: Keys = {"prefix": plain(prefix[1]).strip() if prefix else "hafw"}
     text = re.sub('".*"', "", text)
@@ -215,7 +248,10 @@ def _log(text: str) -> Keys:
     return keys
 
 
-def _as_one(one: Step, other: Step) -> Step | None:
+def _merge_steps(one: Step, other: Step) -> Step | None:
+    """Merge two consecutive rules into one equivalent rule, or return None if that is
+    impossible.
+    """
     if one.packets == other.packets and other.decides and not (one.verdict or other.rest):
         is_log = [kind_of(part) for part in one.rest] == ["log"]
         return replace(other, rest=one.rest) if is_log else None
@@ -230,10 +266,11 @@ def _as_one(one: Step, other: Step) -> Step | None:
     return replace(one, packets=both) if both else None
 
 
-def _aligned(steps: dict[int, list[Step]]) -> list[dict[int, Step]]:
-    """Steps that both families have are one rule."""
+def _pair_families(steps: dict[int, list[Step]]) -> list[dict[int, Step]]:
+    """Interleave the IPv4 and IPv6 rules, pairing those that can become one policy rule."""
 
-    def likeness(step: Step) -> Hashable:
+    def pairing_key(step: Step) -> Hashable:
+        """Return the key that is equal for an IPv4 and an IPv6 rule that can be paired."""
         packets = step.packets
         is_own = step.verb == "jump" or step.has("limit", "effect") or "@" in str(step.rest)
         return (
@@ -243,7 +280,7 @@ def _aligned(steps: dict[int, list[Step]]) -> list[dict[int, Step]]:
         )
 
     four, six = steps.get(4, []), steps.get(6, [])
-    matcher = SequenceMatcher(None, [*map(likeness, four)], [*map(likeness, six)])
+    matcher = SequenceMatcher(None, [*map(pairing_key, four)], [*map(pairing_key, six)])
     lines: list[dict[int, Step]] = []
     for how, a, b, c, d in matcher.get_opcodes():
         if how == "equal":

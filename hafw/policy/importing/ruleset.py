@@ -1,7 +1,7 @@
-"""Tables, chains and rules in nft's words, understood as far as an import needs it. Pure.
+"""A model of nftables tables, chains and rules, as detailed as an import needs it. Pure.
 
-A rule is read as `nft list` spells it. Conditions on devices, addresses, protocols, ports and the
-state become a `Match`; all other words are kept as they are.
+Rules are parsed in the syntax that `nft list` prints. Conditions on interfaces, addresses,
+protocols, ports and the conntrack state become a `Match`. Everything else is kept as text.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from hafw.policy.importing.report import Origin
 
 DEVICE_KEYS = ("iifname", "oifname")
 GROUP = "group:"
-"""Before the number of a group of devices, which stands for a name."""
+"""The prefix that marks an interface group's number where an interface name is expected."""
 KEY = (
     r"(?:[io]if(?:name|group)|ip6? [sd]addr|ip protocol|ip6 nexthdr"
     r"|meta (?:l4proto|nfproto|protocol)|(?:tcp|udp|sctp|th) [sd]port|icmp(?:v6)? type|ct state)"
@@ -35,11 +35,11 @@ _LOG = re.compile(rf"log\b(?: prefix {QUOTED}| flags (?:tcp |ip )?\S+"
 _LIMIT = re.compile(r"limit rate (?:over )?\d+(?: \w+)?/\w+(?: burst \d+ \w+)?")
 _COUNTER = re.compile(r"counter(?=$| (?!name))")
 _VERDICT = re.compile(rf"(accept|drop|reject|return|continue|jump|goto|{'|'.join(TRANSLATIONS)})")
-_GOES_ON = re.compile(
+_CONTINUES = re.compile(
     r"[.:&|^/!(]|[!=]=|set|to|original|reply|jhash|in|out|[sd]addr|[io]if|mark|status|type"
 )
-"""After such a word nothing new begins, but for `_WHOLE`."""
-_WHOLE = re.compile(r"(?:meta|ct) mark$|(?:set|to) ip6? [sd]addr$")
+"""Words after which no new expression starts, unless the text so far matches `_COMPLETE`."""
+_COMPLETE = re.compile(r"(?:meta|ct) mark$|(?:set|to) ip6? [sd]addr$")
 _EFFECT = re.compile(
     r"(?<!\S)(set|add|update|delete|meter|dup|fwd|queue|notrack|tproxy|synproxy|vmap|name|reset)\b"
 )
@@ -47,12 +47,15 @@ _COUNTS = re.compile(r"\b(quota|numgen|random|count)\b")
 _NAMED = re.compile(r'(\b(?:jump|goto) |@|\bmeter |\b(?:name|helper set|timeout set) ")([\w./-]+)')
 
 Kind = Literal["condition", "limit", "effect", "log", "counter"]
-"""A `limit` is a condition that counts how often it is asked."""
+"""The kinds of rule parts. A `limit` is a condition that counts how often it is evaluated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """Of devices the values are names; once mapped, of segments and of cluster.yaml's devices."""
+    """A parsed nft condition that compares one packet field with a list of values.
+
+    Interface values are the old names at first, and segment or device names after mapping.
+    """
 
     key: str
     values: tuple[str, ...]
@@ -68,6 +71,8 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Words:
+    """A part of an nft rule that is kept as unparsed text, with its kind."""
+
     kind: Kind
     text: str
 
@@ -80,22 +85,26 @@ Part = Match | Words
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rule:
+    """One nftables rule: its conditions and statements, its verdict, and where it came from."""
+
     origin: Origin
     parts: tuple[Part, ...]
     verdict: str = ""
-    """With its arguments; a translation is one, too."""
+    """The verdict with its arguments. A NAT statement also counts as a verdict."""
     comment: str = ""
 
     @property
     def verb(self) -> str:
+        """The first word of the verdict, such as `accept` or `jump`."""
         return self.verdict.partition(" ")[0]
 
     @property
     def only_asks(self) -> bool:
-        """Before its verdict it does nothing but count."""
+        """True if the rule has only conditions and counters before its verdict."""
         return all(kind_of(part) in ("condition", "counter") for part in self.parts)
 
     def matches(self, *keys: str) -> list[Match]:
+        """Return the rule's matches whose key ends with one of `keys`."""
         return [p for p in self.parts if isinstance(p, Match) and p.key.endswith(keys)]
 
     def __str__(self) -> str:
@@ -104,7 +113,7 @@ class Rule:
 
 @dataclass(slots=True, eq=False)
 class Chain:
-    """Without a `hook` it is one that others jump to."""
+    """An nftables chain. It is a base chain if it has a `hook`, or else a jump target."""
 
     rules: list[Rule] = field(default_factory=list)
     hook: str = ""
@@ -115,7 +124,7 @@ class Chain:
 
 @dataclass(slots=True)
 class Named:
-    """A set, map, counter, helper and the like."""
+    """A named nftables object, such as a set, map, counter or conntrack helper."""
 
     kind: str
     lines: list[str]
@@ -129,39 +138,46 @@ class Named:
 
 @dataclass(slots=True, eq=False)
 class Table:
+    """An nftables table with its chains and named objects."""
+
     family: str
     name: str
     chains: dict[str, Chain] = field(default_factory=dict)
     named: dict[str, Named] = field(default_factory=dict)
     written: set[str] = field(default_factory=set)
-    """Sets that rules change."""
+    """The names of the sets that rules modify."""
 
     @property
     def families(self) -> tuple[int, ...]:
+        """The IP versions that the table applies to."""
         return {"ip": (4,), "ip6": (6,), "inet": (4, 6)}.get(self.family, ())
 
     def rules(self) -> Iterator[Rule]:
+        """Yield the rules of all chains."""
         for chain in self.chains.values():
             yield from chain.rules
 
     def rewrite(self, change: Callable[[Rule], Iterable[Rule]]) -> None:
+        """Replace every rule with the zero or more rules that `change` returns for it."""
         for chain in list(self.chains.values()):
             chain.rules = [new for rule in chain.rules for new in change(rule)]
 
     def add_chain(self, name: str, chain: Chain) -> str:
-        """Under that name or a like one."""
+        """Add a chain, with a number appended to the name if it is taken, and return the name."""
         name = unused(name, self.chains)
         self.chains[name] = chain
         return name
 
     def reached(self, rules: Iterable[Rule]) -> set[str]:
-        """The chains and named things that some rules need."""
+        """Return the names of all chains and objects that the rules use, directly or
+        indirectly.
+        """
         found: set[str] = set()
         texts = [str(rule) for rule in rules]
         while texts:
             text = texts.pop()
             names = {name for _, name in _NAMED.findall(text)}
-            names |= set(re.findall(r': "([^"]+)"', text))  # In a map to counters.
+            names |= set(re.findall(r': "([^"]+)"', text))  # A map may refer to counters this way.
             for name in names - found:
                 found.add(name)
                 if name in self.chains:
@@ -171,72 +187,81 @@ class Table:
         return found
 
     def under(self, chains: Iterable[Chain]) -> list[Rule]:
-        """The rules of some chains, and of all that they jump to."""
+        """Return the rules of the given chains and of all chains that they jump to."""
         rules = [rule for chain in chains for rule in chain.rules]
         names = self.reached(rules)
         return rules + [r for name, c in self.chains.items() if name in names for r in c.rules]
 
 
 def written_sets(rules: Iterable[str]) -> set[str]:
+    """Return the names of the sets that the given rules add to, update or delete from."""
     return {name for rule in rules for name in re.findall(r"(?:add|update|delete) @(\S+)", rule)}
 
 
 def renamed(text: str, new: Callable[[str], str]) -> str:
-    """With other names for chains and named things."""
+    """Return rule text with the name of each chain and named object replaced by `new(name)`."""
     return _NAMED.sub(lambda found: found[1] + new(found[2]), text)
 
 
 def base_chains(tables: list[Table], hook: str, family: int) -> list[tuple[Table, Chain]]:
-    """In the order in which packets meet them."""
+    """Return the base chains of one hook and family in the order that packets traverse them."""
     found = [(t, c) for t in tables for c in t.chains.values() if c.hook == hook]
     return sorted((p for p in found if family in p[0].families), key=lambda p: p[1].priority)
 
 
 def unused(name: str, *taken: Container[str]) -> str:
+    """Return the name, with a number appended if any of the `taken` containers has it."""
     names = (f"{name}-{number}" if number > 1 else name for number in count(1))
     return next(new for new in names if not any(new in some for some in taken))
 
 
 def variable(place: str, what: str) -> str:
+    """Return the name of hafw's nft variable for a segment or device, such as `$lan_in`."""
     return f"${place.replace('-', '_')}_{what}"
 
 
 def one_of(values: Iterable[str]) -> str:
+    """Format values for nft without duplicates: one as it is, and several as `{ a, b }`."""
     found = list(dict.fromkeys(values))
     return found[0] if len(found) == 1 else f"{{ {', '.join(found)} }}"
 
 
 def elements(text: str) -> list[str]:
-    """Of ``{ a, b }``, ``a,b`` or ``a``, without what is noted beside them."""
+    """Split ``{ a, b }``, ``a,b`` or ``a`` into elements, without comments, counters and
+    expiry.
+    """
     text = re.sub(rf" (comment {QUOTED}|counter\b|expires \w+)", "", text)
     found = re.findall(rf'(?:{QUOTED}|[^,"])+', text.strip("{} "))
     return [element.strip() for element in found]
 
 
 def kind_of(part: Part) -> Kind:
+    """Return the kind of a rule part. A parsed match is a condition."""
     return part.kind if isinstance(part, Words) else "condition"
 
 
 def parse_rule(text: str, origin: Origin, comment: str = "") -> Rule:
+    """Parse the text of one nft rule into its matches, its other parts and its verdict."""
     parts: list[Part] = []
     other: list[str] = []
     verdict, done = "", 0
     for word in _WORD.finditer(text):
         if word.start() < done:
             continue
-        if not other or not _GOES_ON.fullmatch(other[-1]) or _WHOLE.search(" ".join(other)):
+        if not other or not _CONTINUES.fullmatch(other[-1]) or _COMPLETE.search(" ".join(other)):
             if _VERDICT.fullmatch(word[0]):
                 verdict = text[word.start() :].strip().removeprefix("continue")
                 break
-            if known := _known(text, word.start()):
-                parts += [*_words(other), known[0]]
+            if known := _parse_known_part(text, word.start()):
+                parts += [*_unparsed_part(other), known[0]]
                 other, done = [], known[1]
                 continue
         other.append(word[0])
-    return Rule(origin, (*parts, *_words(other)), verdict, comment)
+    return Rule(origin, (*parts, *_unparsed_part(other)), verdict, comment)
 
 
-def _known(text: str, at: int) -> tuple[Part, int] | None:
+def _parse_known_part(text: str, at: int) -> tuple[Part, int] | None:
+    """Parse the match, log, limit or counter at an offset, and return it with its end, or None."""
     if found := _MATCH.match(text, at):
         key, relation, value = found.groups(default="")
         if relation.startswith(("<", ">")):
@@ -255,7 +280,8 @@ def _known(text: str, at: int) -> tuple[Part, int] | None:
     return None
 
 
-def _words(words: list[str]) -> list[Words]:
+def _unparsed_part(words: list[str]) -> list[Words]:
+    """Join unparsed words into at most one rule part, classified as effect, limit or condition."""
     text = " ".join(words)
     if _EFFECT.search(text):
         return [Words("effect", text)]

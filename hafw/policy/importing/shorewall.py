@@ -1,7 +1,8 @@
-"""A simple shorewall setup as rules of iptables, by shorewall's manual pages.
+"""Translation of a simple Shorewall configuration to iptables rules, per Shorewall's manual pages.
 
-Simple: zones are whole devices, and all is said in `policy`, `rules`, `blrules`, `masq` or `snat`.
-Anything else that bears on packets is refused, for there is a sure way: iptables-save.
+In a simple configuration, zones are whole interfaces and all rules are in `policy`, `rules`,
+`blrules`, `masq` or `snat`. Anything else that affects packets is refused, because the output of
+iptables-save can always be imported instead.
 """
 
 from __future__ import annotations
@@ -11,21 +12,25 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
+from hafw.config.text_file import read_text
+from hafw.errors import ConfigError
 from hafw.policy.file.services import BUILT_IN
 from hafw.policy.importing.iptables import read_commands
-from hafw.policy.importing.report import WHOLE, Origin, Report
+from hafw.policy.importing.report import WHOLE, Origin, Report, numbered_lines
 from hafw.policy.importing.ruleset import Named, Table
-from hafw.policy.importing.shorewall_files import Folder, too_hard
 
 MACROS = Path("/usr/share/shorewall")
 MACROS_DEEP_MAX = 5
+INCLUDES_DEEP_MAX = 4
 
-_HARD_FILES = (
+Row = tuple[Origin, list[str]]
+
+_UNSUPPORTED_FILES = (
     "hosts", "nat", "netmap", "tunnels", "maclist", "blacklist", "providers", "mangle", "tcrules",
     "notrack", "arprules",
 )  # fmt: skip
 _SCRIPTS = ("compile", "init", "initdone", "start", "started", "refreshed")
-_USUAL = {
+_BUILT_IN_MACROS = {
     "https": [("tcp", "443")], "web": [("tcp", "80,443")], "submission": [("tcp", "587")],
     "rdp": [("tcp", "3389")], "ping": [("icmp", "echo-request")], "smtps": [("tcp", "465")],
     **{
@@ -36,16 +41,99 @@ _USUAL = {
         )
     },
 }  # fmt: skip
-"""Macros that need no file."""
+"""Common macros that are known without their macro file."""
 _VERDICTS = ("ACCEPT", "DROP", "REJECT")
 
 
+def too_hard(origin: Origin, what: str) -> ConfigError:
+    """Return the error for a Shorewall feature that the importer does not support."""
+    hint = "import what `iptables-save` prints while shorewall runs"
+    return origin.error(f"{what} is not supported by the shorewall importer", hint)
+
+
+class Folder:
+    """A Shorewall configuration directory, whose files can be read as lines or as table rows.
+
+    The files may contain shell and Perl code. None of it is run, and what depends on it is
+    refused.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.variables: dict[str, str] = {}
+        for name in ("params", "shorewall.conf", "shorewall6.conf"):
+            for origin in self.lines(name):
+                found = re.fullmatch(r"(?:export )?(\w+)=(.*)", origin.text)
+                if not found:
+                    raise too_hard(origin, "a shell command")
+                self.variables[found[1]] = self._substitute(found[2].strip("\"'"))
+
+    def is_on(self, option: str) -> bool:
+        """Return True if a shorewall.conf option is set to Yes or On."""
+        return self.variables.get(option, "").lower() in ("yes", "on")
+
+    def _substitute(self, text: str) -> str:
+        """Replace `$NAME` and `${NAME}` with their values, leaving unknown variables as they
+        are.
+        """
+        return re.sub(
+            r"\$\{(\w+)\}|\$(\w+)", lambda f: self.variables.get(f[1] or f[2], f[0]), text
+        )
+
+    def lines(self, name: str | Path, depth: int = 0) -> Iterator[Origin]:
+        """Yield a file's logical lines, without comments and with includes resolved.
+
+        A missing file has no lines, unless it was included.
+        """
+        file, begun = self.path / name, ""
+        is_there = depth or file.exists() or file.is_symlink()
+        text = read_text(file, fallback="latin-1") if is_there else ""
+        for numbered in numbered_lines(str(file), text.rstrip()):
+            line = numbered.text.partition("#")[0].rstrip()
+            line = begun + (line.lstrip() if begun.endswith((",", ":")) else line)
+            begun = line[:-1] if line.endswith("\\") else ""
+            origin = Origin(str(file), numbered.line, " ".join(line.split()))
+            if begun or not origin.text or re.match(r"(?i)\??(comment|format)\b", origin.text):
+                continue
+            if found := re.fullmatch(r"(?i)\??include (\S+)", origin.text):
+                if depth >= INCLUDES_DEEP_MAX:
+                    raise origin.error("files include each other too deeply")
+                yield from self.lines(re.sub(r"^/etc/shorewall6?/", "", found[1]), depth + 1)
+            else:
+                yield origin
+        if begun:
+            raise origin.error("the last line ends with a backslash", "is the file cut off?")
+
+    def rows(self, name: str | Path, columns: int) -> Iterator[Row]:
+        """Yield a file's rows with variables substituted, each padded with "" to `columns`
+        columns.
+        """
+        section, skipping = "NEW", []
+        for origin in self.lines(name):
+            words = self._substitute(origin.text).split() or [""]
+            directive = words[0].lower().lstrip("?")
+            if directive == "section":
+                section = words[-1]
+            # Macros test for helpers this way.
+            elif directive == "if" and "_HELPER" in origin.text:
+                skipping.append(True)
+            elif directive in ("else", "endif") and skipping:
+                skipping[-1:] = [False] * (directive == "else")
+            elif not any(skipping):
+                if section != "NEW":
+                    raise too_hard(origin, f"section {section}")
+                unsupported = [w for w in words if re.search(r"^\?|[$`{;%^]", w)] + words[columns:]
+                if set(unsupported) - {"-"}:
+                    raise too_hard(origin, next(word for word in unsupported if word != "-"))
+                yield origin, [*("" if w == "-" else w for w in words), *[""] * columns][:columns]
+
+
 def read_shorewall(path: Path, sets: dict[str, Named | None], report: Report) -> list[Table]:
-    """Raises ConfigError."""
+    """Translate a Shorewall configuration directory to nftables tables. Raises ConfigError."""
     if not (path / "zones").exists():
-        raise Origin(str(path)).error("is no folder of shorewall: it has no file `zones`")
+        raise Origin(str(path)).error("is not a shorewall directory: it has no file `zones`")
     folder = Folder(path)
-    for name in _HARD_FILES:
+    for name in _UNSUPPORTED_FILES:
         for origin in folder.lines(name):
             raise too_hard(origin, f"the file {name}")
     for name in ("zones", "interfaces", "policy"):
@@ -55,15 +143,15 @@ def read_shorewall(path: Path, sets: dict[str, Named | None], report: Report) ->
                 "copy the whole directory again",
             )
     _report_unread(folder, report)
-    setup = _Setup(folder, report)
+    setup = _ShorewallCompiler(folder, report)
     why = (
         "shorewall's helpers, scripts, default actions and options of interfaces (but dhcp and "
         "routeback) are not read: see `helpers` for FTP and SIP"
     )
     report.add(WHOLE, "differs", why)
     why = (
-        "a device in no zone meets the policy for `all`, as in shorewall; but answers "
-        "pass there, and one that cluster.yaml lacks may get a drop for a reject"
+        "an interface in no zone gets the policy for `all`, as in shorewall, but "
+        "replies pass there, and one that is not in cluster.yaml may get a drop instead of reject"
     )
     report.add(WHOLE, "differs", why)
     return read_commands(setup.commands(), setup.family, sets, report)
@@ -85,28 +173,32 @@ def _report_unread(folder: Folder, report: Report) -> None:
                 )
                 report.add(origin, "more open", why)
     if folder.variables.get("IP_FORWARDING", "").lower() in ("off", "no"):
-        report.add(WHOLE, "more open", "IP_FORWARDING is off, but a gateway of hafw forwards")
+        report.add(WHOLE, "more open", "IP_FORWARDING is off, but a hafw gateway always forwards")
 
 
-class _Setup:
+class _ShorewallCompiler:
+    """A compiler from a Shorewall configuration to iptables commands."""
+
     def __init__(self, folder: Folder, report: Report) -> None:
         self._folder, self._report = folder, report
         self._at = WHOLE
         self._lines: dict[str, list[tuple[Origin, str]]] = {"filter": [], "nat": []}
         self._zones: dict[str, list[str]] = {}
-        """Their devices; the firewall's is ""."""
+        """The interfaces of each zone. The firewall zone has the single interface ""."""
         self._devices: dict[str, str] = {}
         self.family = 6 if (folder.path / "shorewall6.conf").exists() else 4
         for origin, (name, kind) in folder.rows("zones", 2):
             if ":" in name or kind not in ("firewall", "ipv4", "ipv6", "ip", ""):
-                raise too_hard(origin, "such a zone")
+                raise too_hard(origin, "this kind of zone")
             self._zones[name] = [""] * (kind == "firewall")
             self.family = 6 if kind == "ipv6" else self.family
             if kind == "firewall":
                 folder.variables["FW"] = name
 
-    def _last(self, chain: str) -> list[str]:
-        """Verdict and level for a device in no zone, as shorewall 5.2.8 was seen to treat it."""
+    def _default_verdict(self, chain: str) -> list[str]:
+        """Return the verdict and log level for an interface in no zone, as seen in Shorewall
+        5.2.8.
+        """
         own = {"all", self._folder.variables.get("FW")}
         sources, destinations = (own if chain == c else {"all"} for c in ("OUTPUT", "INPUT"))
         rows = (row for _, row in self._folder.rows("policy", 4))
@@ -114,6 +206,7 @@ class _Setup:
         return next(found, ["DROP" if chain == "INPUT" else "REJECT", "info"])
 
     def commands(self) -> Iterator[tuple[Origin, str]]:
+        """Yield the whole configuration as iptables-save lines, each with its origin."""
         folder = self._folder
         if folder.is_on("CLAMPMSS"):
             self._add("-A FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --clamp-mss-to-pmtu")
@@ -125,33 +218,37 @@ class _Setup:
         interfaces = list(folder.rows("interfaces", 4))
         for self._at, (zone, name, *options) in interfaces:
             alone = sum(row[0] == zone for _, row in interfaces) == 1
-            self._interface(zone, name, ",".join(options).split(","), alone=alone)
-        is_open = any(self._last(chain)[0] == "ACCEPT" for chain in ("INPUT", "FORWARD"))
+            self._add_interface(zone, name, ",".join(options).split(","), alone=alone)
+        is_open = any(
+            self._default_verdict(chain)[0] == "ACCEPT" for chain in ("INPUT", "FORWARD")
+        )
         for zone in (zone for zone, devices in self._zones.items() if not devices):
             why = f"zone {zone} has no interface, so its rules and policies are left out"
             self._report.add(WHOLE, "more open" if is_open else "differs", why)
         for self._at, columns in (*folder.rows("blrules", 8), *folder.rows("rules", 8)):
-            self._rule(columns, 0)
-        self._policies()
+            self._add_rule(columns, 0)
+        self._add_policies()
         masq = [
             (origin, [f"SNAT({to})" if to else "MASQUERADE", source, way, *more])
             for origin, (way, source, to, *more) in folder.rows("masq", 5)
         ]
         for self._at, columns in masq or folder.rows("snat", 5):
-            self._snat(*columns)
+            self._add_snat(*columns)
         for table, lines in self._lines.items():
             yield from ((WHOLE, f"*{table}"), *lines, (WHOLE, "COMMIT"))
 
     def _add(self, text: str, table: str = "filter") -> None:
+        """Append an iptables command, attributed to the Shorewall line being processed."""
         self._lines[table].append((self._at, text))
 
-    def _interface(self, zone: str, name: str, options: list[str], *, alone: bool) -> None:
+    def _add_interface(self, zone: str, name: str, options: list[str], *, alone: bool) -> None:
+        """Add an interface to its zone, with the rules for its dhcp and routeback options."""
         if (
             zone not in self._zones
             or ":" in name
             or any(o.startswith(("nets", "maclist", "sfilter")) for o in options)
         ):
-            raise too_hard(self._at, "an interface that is not one zone's as a whole")
+            raise too_hard(self._at, "an interface that is not entirely in one zone")
         device = next((o[9:] for o in options if o.startswith("physical=")), name)
         self._devices[name] = self._devices[device] = device
         self._zones[zone].append(device)
@@ -162,12 +259,12 @@ class _Setup:
         if not {"routeback", "routeback=1", "bridge"} & set(options) and "+" not in device:
             asked = {"routefilter", "routefilter=1", "rpfilter"} & set(options)
             is_filtered = asked or self._folder.is_on("ROUTE_FILTER")
-            verdict = self._last("FORWARD")[0] if is_filtered else "DROP"
-            if alone or not is_filtered:  # Else it is traffic within its zone.
+            verdict = self._default_verdict("FORWARD")[0] if is_filtered else "DROP"
+            if alone or not is_filtered:  # Otherwise this is traffic within the zone.
                 self._add(f"-A FORWARD -i {device} -o {device} -j {verdict}")
 
-    def _named(self, text: str) -> list[str]:
-        """Zones."""
+    def _resolve_zones(self, text: str) -> list[str]:
+        """Resolve a zone list such as `all!net` or `loc,dmz` to zone names."""
         names, _, but = text.partition("!")
         found = names.split(",")
         if re.fullmatch(r"(all|any)[+-]*", names):
@@ -178,20 +275,26 @@ class _Setup:
             raise self._at.error(f"there is no zone {min(unknown)}")
         return [zone for zone in found if zone not in ("none", *but.split(","))]
 
-    def _ways(self, source: str, destination: str) -> Iterator[str]:
-        """Chain and devices. `all` leaves out a zone's own traffic, unless it has a +."""
+    def _interface_matches(self, source: str, destination: str) -> Iterator[str]:
+        """Yield `-A CHAIN -i IN -o OUT` for each pair of interfaces between two zone lists.
+
+        `all` excludes traffic within a zone, unless it is written with a `+`.
+        """
         both = f"{source} {destination}"
         is_wide = re.search(r"\b(all|any)\b|,", both) and "+" not in both
-        for one, other in product(self._named(source), self._named(destination)):
+        for one, other in product(self._resolve_zones(source), self._resolve_zones(destination)):
             for came, goes in product(self._zones[one], self._zones[other]):
                 if (came or goes) and not (is_wide and one == other):
                     chain = "FORWARD" if came and goes else "INPUT" if came else "OUTPUT"
                     yield f"-A {chain} {came and f'-i {came}'} {goes and f'-o {goes}'}"
 
-    def _hosts(self, text: str, end: str) -> list[str]:
-        """Conditions of which one must hold. `end` is src or dst."""
+    def _host_matches(self, text: str, end: str) -> list[str]:
+        """Translate a host list to iptables matches, of which one must hold. `end` is src or
+        dst.
+        """
 
         def one(host: str, is_not: str = "") -> str:
+            """Translate one ipset, MAC address, interface or address to an iptables match."""
             if host[0] == "+":
                 return f"-m set {is_not} --match-set {host[1:]} {end}"
             if host[0] == "~":
@@ -208,7 +311,10 @@ class _Setup:
         others = " ".join(one(host, "!") for host in but.split(",") if host)
         return [f"{host and one(host)} {others}" for host in only.split(",")]
 
-    def _services(self, protocols: str, ports: str, source_ports: str = "") -> Iterator[str]:
+    def _service_matches(
+        self, protocols: str, ports: str, source_ports: str = ""
+    ) -> Iterator[str]:
+        """Yield the iptables protocol and port matches for Shorewall's PROTO and port columns."""
         for protocol in protocols.lower().split(","):
             if protocol in ("icmp", "1", "ipv6-icmp", "icmpv6", "58"):
                 name = "icmp" if self.family == 4 else "icmpv6"
@@ -218,7 +324,10 @@ class _Setup:
             text = " ".join(f"{key} {value}" for key, value in given.items() if value)
             yield re.sub(r"(?<=\d)-(?=\d)", ":", text).replace("!", "! ")
 
-    def _judge(self, conditions: str, verdict: str, level: str) -> None:
+    def _add_verdict(self, conditions: str, verdict: str, level: str) -> None:
+        """Add an iptables rule with the verdict, preceded by a logging rule if a level is
+        given.
+        """
         level = level.partition(":")[0].rstrip("!")
         if level.startswith(("NFLOG", "ULOG")):
             group = re.search(r"\d+", level)
@@ -228,21 +337,22 @@ class _Setup:
         if verdict != "LOG":
             self._add(f"{conditions} -j {verdict}")
 
-    def _rule(self, columns: list[str], depth: int) -> None:
+    def _add_rule(self, columns: list[str], depth: int) -> None:
+        """Add the iptables rules for one row of `rules`, expanding macros recursively."""
         action, source, destination, protocol, ports, source_ports, asked, rate = columns
         found = re.fullmatch(r"([\w-]+)!?(?:[(/]([\w:-]+)\)?)?(?::(.*))?", action)
         if not found or depth > MACROS_DEEP_MAX:
             raise too_hard(self._at, action)
         name, parameter, level = found.groups(default="")
         if (name, parameter) in (("Invalid", "DROP"), ("NotSyn", "DROP"), ("dropInvalid", "")):
-            self._report.add(self._at, "not needed", "hafw forwards nothing invalid")
+            self._report.add(self._at, "not needed", "hafw never forwards invalid packets")
         elif name == "AllowICMPs" and parameter in ("", "ACCEPT"):
             self._report.add(self._at, "not needed", "ICMP errors and neighbour discovery pass")
         elif name in ("DNAT", "DNAT-", "REDIRECT", "REDIRECT-"):
-            self._translate(name, level, columns)
+            self._add_dnat(name, level, columns)
         elif name not in (*_VERDICTS, "LOG"):
             for row in self._macro(name):
-                self._rule(_merged(row, columns, parameter, level), depth + 1)
+                self._add_rule(_merge_macro_row(row, columns, parameter, level), depth + 1)
         else:
             (came, _, sources), (goes, _, hosts) = (
                 source.partition(":"),
@@ -250,14 +360,15 @@ class _Setup:
             )
             original = asked and f"-m conntrack --ctorigdst {asked.replace('!', '! ')}"
             for parts in product(
-                self._ways(came, goes),
-                self._hosts(sources, "src"),
-                self._hosts(hosts, "dst"),
-                self._services(protocol, ports, source_ports),
+                self._interface_matches(came, goes),
+                self._host_matches(sources, "src"),
+                self._host_matches(hosts, "dst"),
+                self._service_matches(protocol, ports, source_ports),
             ):
-                self._judge(" ".join([*parts, original, self._limit(rate)]), name, level)
+                self._add_verdict(" ".join([*parts, original, self._limit(rate)]), name, level)
 
     def _limit(self, rate: str) -> str:
+        """Translate Shorewall's RATE column to a hashlimit match, or to "" if it is empty."""
         found = re.fullmatch(r"(?:([sd]):(?:(\w*):)?)?(\d+/\w+)(?::(\d+))?", rate)
         if not found:
             if rate:
@@ -270,84 +381,97 @@ class _Setup:
         )
 
     def _macro(self, name: str) -> list[list[str]]:
+        """Return the rows of a Shorewall macro from its file, or else from the built-in ones."""
         shared = [Path(f"{MACROS}6")] * (self.family == 6) + [MACROS]
         for folder in (self._folder.path, *shared):
             if (file := folder.absolute() / f"macro.{name}").exists():
                 return [row for _, row in self._folder.rows(file, 8)]
-        if name.lower() not in _USUAL:
+        if name.lower() not in _BUILT_IN_MACROS:
             hint = f"copy {MACROS}/macro.{name} beside it, or import what `iptables-save` prints"
-            raise self._at.error(f"{name} is no action or macro that is known here", hint)
-        return [["PARAM", "", "", *pair, "", "", ""] for pair in _USUAL[name.lower()]]
+            raise self._at.error(f"{name} is not a known action or macro", hint)
+        return [["PARAM", "", "", *pair, "", "", ""] for pair in _BUILT_IN_MACROS[name.lower()]]
 
-    def _translate(self, action: str, level: str, columns: list[str]) -> None:
+    def _add_dnat(self, action: str, level: str, columns: list[str]) -> None:
+        """Add the NAT rules of a DNAT or REDIRECT row, and the filter rules that accept its
+        traffic.
+        """
         _, source, destination, protocol, ports, source_ports, asked, rate = columns
         came, _, sources = source.partition(":")
         if action.startswith("REDIRECT"):
             destination = f"{self._folder.variables.get('FW')}::{destination.rpartition(':')[2]}"
         found = re.fullmatch(r"(\w*):(\[.*\]|[\d.-]*)(?::([\d-]*))?", destination)
         if not found or (not asked and self._folder.is_on("DETECT_DNAT_IPADDRS")):
-            raise too_hard(self._at, f"such a target ({destination})")
+            raise too_hard(self._at, f"the target {destination}")
         zone, host, port = found.groups(default="")
         target = f"DNAT --to {host}{port and f':{port}'}"
         target = target if action.startswith("DNAT") else f"REDIRECT {port and f'--to {port}'}"
         is_wide = re.search(r"\b(all|any)\b|,", came) and "+" not in came
         devices = [
-            d for z in self._named(came) for d in self._zones[z] if z != zone or not is_wide
+            d
+            for z in self._resolve_zones(came)
+            for d in self._zones[z]
+            if z != zone or not is_wide
         ]
         for parts in product(
             [f"-A PREROUTING -i {device}" if device else "-A OUTPUT" for device in devices],
-            self._hosts(sources, "src"),
-            self._hosts(asked, "dst"),
-            self._services(protocol, ports, source_ports),
+            self._host_matches(sources, "src"),
+            self._host_matches(asked, "dst"),
+            self._service_matches(protocol, ports, source_ports),
         ):
             self._add(f"{' '.join(parts)} {self._limit(rate)} -j {target}", "nat")
         for parts in () if action.endswith("-") else product(
-            self._ways(came, zone),
-            self._hosts(sources, "src"),
-            self._hosts(host, "dst"),
-            self._services(protocol, port or ports, source_ports),
+            self._interface_matches(came, zone),
+            self._host_matches(sources, "src"),
+            self._host_matches(host, "dst"),
+            self._service_matches(protocol, port or ports, source_ports),
         ):  # fmt: skip
             is_all = not (asked or rate) and port in ("", ports)
-            self._judge(
+            self._add_verdict(
                 " ".join(parts) + " -m conntrack --ctstate DNAT" * (not is_all), "ACCEPT", level
             )
 
-    def _policies(self) -> None:
-        """Within a zone all is accepted, unless a policy speaks of just that."""
+    def _add_policies(self) -> None:
+        """Add the default rules from the `policy` file.
+
+        Traffic within a zone is accepted, unless a policy covers it explicitly.
+        """
         for origin, (source, destination, verdict, level) in self._folder.rows("policy", 4):
             self._at = origin
             if verdict not in (*_VERDICTS, "NONE"):
                 raise too_hard(self._at, f"the policy {verdict}")
-            for way in self._ways(source, destination):
-                self._judge(way, verdict.replace("NONE", "DROP"), level)
+            for way in self._interface_matches(source, destination):
+                self._add_verdict(way, verdict.replace("NONE", "DROP"), level)
         self._at = WHOLE
         for zone in self._zones:
-            for way in self._ways(zone, zone):
-                self._judge(way, "ACCEPT", "")
+            for way in self._interface_matches(zone, zone):
+                self._add_verdict(way, "ACCEPT", "")
         for chain in ("INPUT", "FORWARD", "OUTPUT"):
-            self._judge(f"-A {chain}", *self._last(chain))
+            self._add_verdict(f"-A {chain}", *self._default_verdict(chain))
 
-    def _snat(self, action: str, source: str, destination: str, protocol: str, ports: str) -> None:
+    def _add_snat(
+        self, action: str, source: str, destination: str, protocol: str, ports: str
+    ) -> None:
+        """Add the POSTROUTING rules for one row of `snat` or `masq`."""
         found = re.fullmatch(r"MASQUERADE|CONTINUE|SNAT\((NONAT|detect|[][\da-f.:-]+)\)", action)
         names, _, hosts = re.sub(r"^([^:]+):\d*(?=:|$)", r"\1", destination).partition(":")
         patterns = tuple(name[:-1] for name in self._devices.values() if name.endswith("+"))
         devices = {n: n for n in names.split(",") if n.startswith(patterns)} | self._devices
         if not found or not set(names.split(",")) <= set(devices):
-            raise too_hard(self._at, f"{action} by {names}")
-        said = found[1] or action
+            raise too_hard(self._at, f"{action} via {names}")
+        argument = found[1] or action
         targets = {"CONTINUE": "ACCEPT", "NONAT": "ACCEPT", "detect": "MASQUERADE"}
-        target = targets.get(said, f"SNAT --to {said}" if found[1] else said)
+        target = targets.get(argument, f"SNAT --to {argument}" if found[1] else argument)
         for parts in product(
             [f"-A POSTROUTING -o {devices[name]}" for name in names.split(",")],
-            self._hosts(source, "src"),
-            self._hosts(hosts, "dst"),
-            self._services(protocol, ports),
+            self._host_matches(source, "src"),
+            self._host_matches(hosts, "dst"),
+            self._service_matches(protocol, ports),
         ):
             self._add(f"{' '.join(parts)} -j {target}", "nat")
 
 
-def _merged(row: list[str], call: list[str], parameter: str, level: str) -> list[str]:
-    """A row of a macro with the columns of the rule that names it."""
+def _merge_macro_row(row: list[str], call: list[str], parameter: str, level: str) -> list[str]:
+    """Merge one row of a macro with the columns of the rule that calls the macro."""
     action = (
         row[0].replace("PARAM", parameter)
         if row[0].isupper() or "(" in row[0]

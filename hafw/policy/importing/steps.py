@@ -1,8 +1,8 @@
-"""Chains that jump and return, as one list in which the first match decides. Pure.
+"""Flattening of chains with jumps and returns into one list where the first match decides. Pure.
 
-The list is for one family and one state of conntrack. A jump becomes the steps of its chain, each
-narrowed by the jump's conditions; what returns is cut out of the steps after it. Where that
-cannot be done the jump stays a step.
+A list is valid for one family and one conntrack state. A jump is replaced by the rules of its
+chain, each narrowed by the jump's conditions. Packets that return are subtracted from the rules
+that follow. Where that is impossible, the jump stays in the list.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ from hafw.policy.importing.report import WHOLE
 from hafw.policy.importing.ruleset import DEVICE_KEYS, Chain, Match, Part, Rule, Table, kind_of
 
 PIECES_MAX = 6
-"""Rules of policy.yaml that one of the original may fall into."""
+"""The most policy rules that one original rule may be split into."""
 SHORT_MAX, COPIES_MAX = 4, 100
-"""Steps of a filter's chain, and of its copies for all jumps to it. Above both it stays one."""
+"""Limits on the length of a filter chain and on the total length of its inlined copies. A chain
+that exceeds both is not inlined.
+"""
 JUMPS_DEEP_MAX = 16
-"""As in the kernel."""
+"""The kernel's limit on nested jumps."""
 STEPS_MAX = 200_000
 ICMP = {4: (1, "icmp", ICMP_TYPES), 6: (58, "icmpv6", ICMPV6_TYPES)}
 PORTED = {6: "tcp", 17: "udp", 132: "sctp"}
@@ -47,44 +49,52 @@ _SYN = re.compile(r"tcp flags (& \(fin\|syn\|rst\|ack\) == syn|syn / fin,syn,rst
 
 
 class TangledError(Exception):
-    """A chain is no such list."""
+    """The error for a chain that cannot be flattened into a first-match list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
+    """One rule of a flattened chain: the packets it matches, its other parts and its verdict."""
+
     packets: Packets
     rest: tuple[Part, ...]
-    """The other conditions, and what it does before the verdict."""
+    """The conditions that `packets` cannot express, and the statements before the verdict."""
     verdict: str
     rule: Rule
 
     @property
     def verb(self) -> str:
+        """The first word of the verdict, such as `accept` or `jump`."""
         return self.verdict.partition(" ")[0]
 
     def has(self, *kinds: str) -> bool:
+        """Return True if one of the remaining parts is of one of the given kinds."""
         return any(kind_of(part) in kinds for part in self.rest)
 
     @property
     def decides(self) -> bool:
-        """For every one of its packets."""
+        """True if the rule gives a final verdict to every packet in `packets`, unconditionally."""
         return self.verb not in ("", "jump") and not self.has("condition", "limit", "effect")
 
 
 def everything(places: Places, family: int) -> Packets:
-    """The last of the places is all devices that cluster.yaml does not name."""
+    """Return the set of all packets of one family.
+
+    The last interface index stands for all interfaces that cluster.yaml does not declare.
+    """
     ways, hosts = ((0, len(places.names)),), ((0, (1 << (32 if family == 4 else 128)) - 1),)
     services = without(((0, 0xFF_FFFF),), service([ICMP[10 - family][0]]))
     return Packets(ways, ways, hosts, hosts, services, PORTS)
 
 
 def addresses(texts: Iterable[str], family: int) -> Spans | None:
+    """Parse addresses, networks and ranges into one family's ranges, or None if one is invalid."""
     found, problems = read_lines("\n".join(texts))
     return None if problems else joined(found.of(family))
 
 
 class Walk:
-    """Through one base chain."""
+    """A flattener of one base chain and its subchains, for one family and conntrack state."""
 
     def __init__(self, table: Table, base: Chain, places: Places, family: int, state: str) -> None:
         self._table, self._base, self._places = table, base, places
@@ -100,13 +110,16 @@ class Walk:
         self._jumps = Counter(rule.verdict.split()[1] for rule in jumps)
 
     def steps(self) -> list[Step]:
-        """The last one decides of all packets. Raises TangledError."""
+        """Return the flattened rules, the last of which decides all packets.
+
+        Raises CannotFlattenError.
+        """
         return [step for _, step in self.by_rule()]
 
     def by_rule(self) -> Iterator[tuple[Rule, Step]]:
-        """Each step with the rule of the base chain that leads to it."""
+        """Yield each flattened rule together with the rule of the base chain that leads to it."""
         for rule in (*self._base.rules, Rule(WHOLE, (), self._base.policy)):
-            for step in self._rule(rule, self._all, 0):
+            for step in self._flatten_rule(rule, self._all, 0):
                 yield (
                     rule,
                     replace(step, verdict=self._base.policy) if step.verb == "return" else step,
@@ -114,7 +127,10 @@ class Walk:
                 if step.decides and step.packets == self._all:
                     return
 
-    def _rule(self, rule: Rule, packets: Packets, depth: int) -> list[Step]:
+    def _flatten_rule(self, rule: Rule, packets: Packets, depth: int) -> list[Step]:
+        """Flatten one rule for the given packets, inlining the chain that it jumps to if
+        possible.
+        """
         self._count += 1
         step = self._step(rule, packets)
         if step is None or not (step.verdict or step.has("log", "effect")):
@@ -124,14 +140,16 @@ class Walk:
         if step.verb not in ("jump", "goto"):
             return [step]
         if depth > JUMPS_DEEP_MAX:
-            raise rule.origin.error("chains jump to each other in a circle")
+            raise rule.origin.error("chains jump to each other in a loop")
         name = step.verdict.split()[1]
         try:
-            inner = self._chain(self._table.chains[name], step.packets, depth + 1)
+            inner = self._flatten_chain(self._table.chains[name], step.packets, depth + 1)
             changes = any(s.has("effect") or s.verb == "jump" for s in inner)
             if step.has("limit", "effect", "log") or (step.rest and changes):
                 raise TangledError
-            if not (step.verb == "goto" and step.rest) and self._is_too_often(name, len(inner)):
+            if not (step.verb == "goto" and step.rest) and self._is_too_large_to_inline(
+                name, len(inner)
+            ):
                 raise TangledError
             found = [replace(s, rest=(*step.rest, *s.rest)) for s in inner]
         except TangledError:
@@ -140,14 +158,20 @@ class Walk:
             found = [replace(step, verdict=f"jump {name}")]
         return [*found, replace(step, verdict="return")] if step.verb == "goto" else found
 
-    def _is_too_often(self, chain: str, steps: int) -> bool:
+    def _is_too_large_to_inline(self, chain: str, steps: int) -> bool:
+        """Return True if inlining a chain at every jump to it would create too many policy
+        rules.
+        """
         is_written = (self._base.type, self._state) == ("filter", "new")
         return is_written and steps > SHORT_MAX and (self._jumps[chain] - 1) * steps > COPIES_MAX
 
-    def _chain(self, chain: Chain, packets: Packets, depth: int) -> list[Step]:
+    def _flatten_chain(self, chain: Chain, packets: Packets, depth: int) -> list[Step]:
+        """Flatten a subchain for the given packets, subtracting those that have already
+        returned.
+        """
         found: list[Step] = []
         returns: list[Step] = []
-        for step in (s for rule in chain.rules for s in self._rule(rule, packets, depth)):
+        for step in (s for rule in chain.rules for s in self._flatten_rule(rule, packets, depth)):
             if step.verb != "return" or step.has("log", "effect"):
                 met = [back for back in returns if back.packets.meets(step.packets)]
                 pieces = remainder(step.packets, (back.packets for back in met), PIECES_MAX)
@@ -162,7 +186,9 @@ class Walk:
         return found
 
     def _step(self, rule: Rule, packets: Packets) -> Step | None:
-        """None if no packet meets the rule."""
+        """Narrow the packets by a rule's conditions, or return None if no packet can match the
+        rule.
+        """
         other = _OF_FAMILY[10 - self._family]
         if other.search(rule.verdict):
             return None
@@ -170,7 +196,7 @@ class Walk:
             packets = packets.cut("services", service([6]))
         rest: list[Part] = []
         for part in rule.parts:
-            # What counts or acts must go on seeing the packets that later conditions turn away.
+            # A part that counts or acts must still see the packets that later conditions exclude.
             is_free = all(kind_of(before) == "condition" for before in rest)
             if isinstance(part, Match):
                 narrowed = self._narrowed(packets, part)
@@ -191,7 +217,7 @@ class Walk:
         return Step(packets, tuple(rest), rule.verdict, rule) if all(packets) else None
 
     def _narrowed(self, packets: Packets, match: Match) -> Packets | None:
-        """None if `Packets` cannot say it."""
+        """Return the packets that satisfy a match, or None if a packet set cannot express it."""
         head, _, field = match.key.partition(" ")
         values, negated, nothing = match.values, match.negated, packets.cut("came", ())
         if _OF_FAMILY[10 - self._family].match(match.key):
@@ -228,6 +254,7 @@ class Walk:
 
 
 def numbers(values: Iterable[str], names: dict[str, int]) -> Spans | None:
+    """Parse numbers, `a-b` ranges and the given names into ranges, or None if one is unknown."""
     ends = [str(names.get(value, value)).split("-") for value in values]
     if not all(end.isdecimal() for pair in ends for end in pair):
         return None

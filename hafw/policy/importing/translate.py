@@ -1,5 +1,4 @@
-"""An import from beginning to end: files in, texts and a report out. Reads the files it is given,
-and writes none."""
+"""The entry point of the firewall import. It reads the given files and writes none."""
 
 from __future__ import annotations
 
@@ -29,18 +28,20 @@ from hafw.policy.importing.writing import nft_text, yaml_text
 from hafw.policy.load import validate_policy
 
 LISTED_MAX = 20
-"""Addresses of a list in policy.yaml; a longer one has a file."""
+"""The most addresses of a list inside policy.yaml. A longer list gets its own file."""
 ALWAYS = (
     "as in any policy: loopback, neighbour discovery, IGMP, ICMP errors and related flows pass; "
     "forged sources and invalid packets are not forwarded; a VIP rejects silently; the nodes' own "
-    "flows are not translated; devices that cluster.yaml lacks meet only rules for `any`"
+    "flows are not translated; interfaces that are not in cluster.yaml match only `any`"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
+    """The result of a firewall import: the generated files and the notes of the report."""
+
     files: dict[str, str]
-    """Texts by name; the first is the policy."""
+    """The text of each file by name. The policy comes first."""
     notes: list[Note]
 
 
@@ -53,10 +54,13 @@ def import_policy(
     name: str = "policy.yaml",
     only_nft: bool = False,
 ) -> Imported:
-    """Raises ConfigError for a file that is none of the three kinds, RefusedError for devices and
-    addresses that cannot be told."""
+    """Convert iptables, nftables or Shorewall files to a policy for the cluster, with a report.
+
+    Raises ConfigError for a file of none of these kinds, and RefusedError if an interface or
+    address cannot be mapped.
+    """
     report, places, stem = Report(), Places(cluster), re.sub(r"[^\w.-]", "-", Path(name).stem)
-    tables = _read(files, report)
+    tables = _read_tables(files, report)
     rules = [rule for table in tables for rule in table.rules()]
     families = tuple(sorted({family for table in tables for family in table.families}))
     if not families or not any(chain.hook for t in tables for chain in t.chains.values()):
@@ -71,7 +75,7 @@ def import_policy(
     for table in tables:
         fit(table, places, report)
     wording = Wording(places, tables, families)
-    policy, tables = _policy(tables, wording, report, only_nft=only_nft)
+    policy, tables = _extract_policy(tables, wording, report, only_nft=only_nft)
     more = {f"{stem}.nft": nft_text(tables)} if tables else {}
     policy["nft"] = list(more)
     for key, value in policy["addresses"].items():
@@ -79,7 +83,7 @@ def import_policy(
             more |= _list_with_timeouts(key, value, wording.live_sets[key], stem, report)
         elif isinstance(value, dict):
             report.add(
-                WHOLE, "differs", f"list {key} is empty: fill it by `hafwctl set add {key}`"
+                WHOLE, "differs", f"list {key} is empty: fill it with `hafwctl set add {key}`"
             )
         elif len(value) > LISTED_MAX:
             more[f"{stem}-{key}.txt"] = "\n".join(value) + "\n"
@@ -95,7 +99,7 @@ def import_policy(
     for rule in (rule for rule in rules if comment_text(rule.comment) != rule.comment):
         why = "a comment has at most 100 characters, and no double quote or backslash"
         report.add(rule.origin, "differs", why)
-    _tell_the_rest(rules, report)
+    _report_remaining_rules(rules, report)
     report.add(WHOLE, "differs", ALWAYS)
     notes = [note for note in report.notes() if note.why or note.origin != WHOLE]
     head = [f"Imported from {', '.join(file.name for file in files)}."]
@@ -110,8 +114,11 @@ def import_policy(
 def _list_with_timeouts(
     key: str, value: Keys, named: Named, stem: str, report: Report
 ) -> dict[str, str]:
-    """Return the files for a live list that was an ipset with timeouts, and name the lasting
-    entries in `value`. Entries that run out must not be in the policy, where they never would."""
+    """Return the files for a live list that was an ipset with timeouts.
+
+    `value` gets the name of the file with the permanent entries. Expiring entries go to a separate
+    file, because they would never expire in the policy.
+    """
     files = {}
     if lasting := [entry for entry, left_s in named.expiring.items() if not left_s]:
         value["file"] = f"{stem}-{key}.txt"
@@ -128,7 +135,9 @@ def _list_with_timeouts(
 
 
 def _fill_set_with_timeouts(named: Named) -> None:
-    """Give a set of the nft file the entries of its ipset that do not become permanent there."""
+    """Fill a set of the nft file from its ipset, omitting entries that would lose their
+    timeout.
+    """
     takes_timeouts = "flags dynamic,timeout" in named.lines
     named.elements = [
         f"{entry} timeout {left_s}s" if left_s else entry
@@ -137,19 +146,20 @@ def _fill_set_with_timeouts(named: Named) -> None:
     ]
 
 
-def _tell_the_rest(rules: list[Rule], report: Report) -> None:
-    """Of the original's rules, those that are in no file now."""
-    told = {n.origin for n in report.notes() if n.outcome != "differs"}
+def _report_remaining_rules(rules: list[Rule], report: Report) -> None:
+    """Report the original rules that have no outcome yet, as "not needed" or "left out"."""
+    reported = {n.origin for n in report.notes() if n.outcome != "differs"}
     acting = {rule.origin for rule in rules if rule.verdict or not rule.only_asks}
-    for origin in (rule.origin for rule in rules if rule.origin not in told):
+    for origin in (rule.origin for rule in rules if rule.origin not in reported):
         if origin in acting:
-            why = "it only leads to others, hafw does it, or no packet meets it"
+            why = "it only jumps to other rules, hafw does the same, or it never matches"
             report.add(origin, "not needed", why)
         else:
             report.add(origin, "left out", "it only counts: see `accounting` of cluster.yaml")
 
 
-def _read(files: Sequence[Path], report: Report) -> list[Table]:
+def _read_tables(files: Sequence[Path], report: Report) -> list[Table]:
+    """Detect the format of each input file, and parse all of them into nftables tables."""
     texts = {file: read_text(file, fallback="latin-1") for file in files if not file.is_dir()}
     lines = {file: iptables.lines_of(str(file), text) for file, text in texts.items()}
     for file, text in texts.items():
@@ -177,9 +187,10 @@ def _read(files: Sequence[Path], report: Report) -> list[Table]:
             continue
         else:
             raise Origin(str(file)).error(
-                "is no ruleset",
-                "name what `iptables-save` or `nft list ruleset` prints, a file for `nft -f`, or "
-                "shorewall's folder. Of a script: run it on the old router, and save the result",
+                "is not a ruleset",
+                "pass the output of `iptables-save` or `nft list ruleset`, a file for `nft -f`, "
+                "or shorewall's directory. For a script, run it on the old router and save "
+                "the result",
             )
         for table in found:
             if table.name.startswith("hafw"):
@@ -192,10 +203,10 @@ def _read(files: Sequence[Path], report: Report) -> list[Table]:
     return tables
 
 
-def _policy(
+def _extract_policy(
     tables: list[Table], wording: Wording, report: Report, *, only_nft: bool
 ) -> tuple[Keys, list[Table]]:
-    """And the tables that are left."""
+    """Extract the policy from the tables, and return it with the tables left for the nft file."""
     places, families = wording.places, wording.families
     named: Keys = {
         "zones": {place: [place] for place in places.names},
@@ -203,7 +214,8 @@ def _policy(
         "addresses": wording.lists,
     }
 
-    def is_right(entry: Entry) -> bool:
+    def is_valid(entry: Entry) -> bool:
+        """Return True if a policy with this NAT entry is valid for the cluster."""
         lists: Keys = {name: [] for name in wording.lists}
         text = json.dumps(named | {"addresses": lists, "nat": {entry[0]: [entry[1]]}})
         try:
@@ -212,19 +224,19 @@ def _policy(
             return False
         return True
 
-    nat = Nat(wording, is_right, report)
+    nat = Nat(wording, is_valid, report)
     nat.take([] if only_nft else tables)
     clamp = not only_nft and take_clamp(tables, report)
-    if whole := "--nft" if only_nft else _why_whole(tables, wording):
+    if whole := "--nft" if only_nft else _reason_to_keep_filters(tables, wording):
         report.add(WHOLE, "nft", f"the nft file filters, and policy.yaml accepts all: {whole}")
     rules = Rules(wording, report)
     judged = take_filters([] if whole else tables, places, families, report)
-    said = list(rules.of(judged, nat.published))
+    policy_rules = list(rules.of(judged, nat.published))
     shorten_for_later(judged.values())
     for family in {4, 6} - set(families):
         why = f"the original has no rules for IPv{family}"
         everybody = "::/0" if family == 6 else "0.0.0.0/0"
-        said.insert(
+        policy_rules.insert(
             0, {"to": ["any", "self"], "source": everybody, "action": "drop", "comment": why}
         )
         report.add(WHOLE, "differs", f"{why}: the first rule drops it")
@@ -242,24 +254,30 @@ def _policy(
         if table.families and verbs & {"drop", "reject"}:
             shield_standbys(table, places, report)
     fit_verdicts([*tables, rules.table], places)
-    used = set(re.findall(r'"([\w-]+)"', json.dumps([said, nat.entries])))
+    used = set(re.findall(r'"([\w-]+)"', json.dumps([policy_rules, nat.entries])))
     named |= {
         k: {n: v for n, v in named[k].items() if n in used} for k in ("services", "addresses")
     }
-    policy = named | {"rules": said, "clamp_mss": clamp, "nat": nat.entries}
+    policy = named | {"rules": policy_rules, "clamp_mss": clamp, "nat": nat.entries}
     return policy, tables + [rules.table] * bool(rules.table.chains)
 
 
-def _why_whole(tables: list[Table], wording: Wording) -> str:
-    """Why the filter chains must stay as they are, if so."""
+def _reason_to_keep_filters(tables: list[Table], wording: Wording) -> str:
+    """Return the reason why the filter chains must stay in the nft file, or "" if they can
+    move.
+    """
     texts = (str(rule) for table in tables for rule in table.rules())
     if any(re.search(r"\b(notrack|synproxy)\b", t) and 'ifname "lo"' not in t for t in texts):
         return "its rules cannot tell untracked packets from first ones"
-    return "a set that rules fill would be two" if _would_split_a_set(tables, wording) else ""
+    return (
+        "a set that rules fill would be split in two"
+        if _would_split_a_set(tables, wording)
+        else ""
+    )
 
 
 def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
-    """Whether one that rules fill would be needed in hafw's table and in its own."""
+    """Return True if a set that rules modify would be needed both in hafw's table and its own."""
     if not any(table.written for table in tables):
         return False
     tried, rules = deepcopy(tables), Rules(deepcopy(wording), Report())
@@ -271,7 +289,7 @@ def _would_split_a_set(tables: list[Table], wording: Wording) -> bool:
 
 
 def _is_for_logs(table: Table, name: str) -> bool:
-    """Whether a set decides of nothing else."""
+    """Return True if a set is used only by rules that do nothing but log."""
     using = (rule for rule in table.rules() if f"@{name}" in str(rule).split())
     return all(
         not rule.verdict and kind_of(rule.parts[-1]) == "log" and str(rule).count("@") == 1
@@ -280,7 +298,9 @@ def _is_for_logs(table: Table, name: str) -> bool:
 
 
 def _prune(table: Table) -> bool:
-    """Takes out what does nothing. Whether anything is left."""
+    """Remove the chains, jumps and objects that have no effect. Return True if anything is
+    left.
+    """
     idle: set[str] = set()
     while idle != (empty := {f"jump {n}" for n, c in table.chains.items() if not c.rules}):
         idle = empty

@@ -1,4 +1,4 @@
-"""Sets of packets in the keys of policy.yaml, and the services and lists that they name. Pure."""
+"""Conversion of packet sets to policy.yaml keys, with the services and lists they need. Pure."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from hafw.policy.importing.steps import ICMP, PORTED, addresses, everything, num
 
 Keys = dict[str, Any]
 INLINE_MAX = 6
-"""Addresses in a rule; more are a list."""
+"""The most addresses that are written inside a rule. More become a named list."""
 COMMENT_LENGTH_MAX = 100
 
 _TYPED = {number: (key, types) for number, key, types in ICMP.values()}
@@ -37,6 +37,7 @@ _DETAILED = service([*PORTED, *_TYPED])
 
 
 def _built_in(keys: dict[str, list[Any]]) -> Spans:
+    """Return the service ranges for the definition of a built-in service."""
     found = service(PROTOCOLS[name] for name in keys.get("protocols", ()))
     for number in (*PORTED, *_TYPED):
         if values := keys.get(_NAMES[number]):
@@ -49,10 +50,12 @@ _BUILT_IN = {name: _built_in(keys) for name, keys in BUILT_IN.items()}
 
 
 def port_texts(ports: Spans) -> list[int | str]:
+    """Format port ranges for policy.yaml, as numbers and `first-last` strings."""
     return [first if first == last else f"{first}-{last}" for first, last in ports]
 
 
 def address_texts(spans: Spans, family: int) -> list[str]:
+    """Format address ranges as the entries of an address list in policy.yaml."""
     return (AddressList(ipv4=spans) if family == 4 else AddressList(ipv6=spans)).texts()
 
 
@@ -63,16 +66,20 @@ def plain(text: str, length_max: int = 64) -> str:
 
 
 def comment_text(text: str) -> str:
-    """Return a rule's comment as policy.yaml takes it."""
+    """Shorten and sanitize a rule's comment, so that policy.yaml accepts it."""
     return plain(text, COMMENT_LENGTH_MAX)
 
 
-def _is_most(services: Spans) -> bool:
+def _covers_most_protocols(services: Spans) -> bool:
+    """Return True if the services cover more than half of all IP protocols."""
     return len(protocols_of(services)) > 128
 
 
-def _nameless(services: Spans) -> Spans:
-    """The protocols of which it has some part that no service can name: port 0, odd ICMP types."""
+def _unnameable_protocols(services: Spans) -> Spans:
+    """Return the whole protocols of which `services` has a part that no service can name.
+
+    Such parts are port 0 and unnamed ICMP types.
+    """
     found = []
     for number in (*PORTED, *_TYPED):
         named = just(_TYPED[number][1].values()) if number in _TYPED else ((1, 0xFFFF),)
@@ -82,20 +89,27 @@ def _nameless(services: Spans) -> Spans:
 
 
 def sayable(packets: Packets) -> list[Packets]:
-    """In pieces that are one rule each."""
-    if _is_most(packets.services) and _nameless(without(_DETAILED, packets.services)):
+    """Split a packet set, if necessary, into sets that one policy rule each can express."""
+    if _covers_most_protocols(packets.services) and _unnameable_protocols(
+        without(_DETAILED, packets.services)
+    ):
         return [packets.cut("services", _DETAILED, negated=other) for other in (False, True)]
     return [packets]
 
 
 class Wording:
+    """A converter from packet sets to the match keys of policy.yaml.
+
+    It collects the named services and address lists that those keys refer to.
+    """
+
     def __init__(self, places: Places, tables: list[Table], families: tuple[int, ...]) -> None:
-        """`families`: of which packets come as far as the rules."""
+        """`families` lists the IP versions whose packets reach the rules."""
         self.places, self.families = places, families
         self.services: dict[str, Keys] = {}
         self.lists: dict[str, list[str] | Keys] = {}
         self.live_sets: dict[str, Named] = {}
-        """The set of the original that each live list stands for."""
+        """The original set that each live list stands for."""
         self._service_names: dict[Spans, str] = {}
         self._list_names: dict[tuple[int, Spans | str], str] = {}
         self._sets = {
@@ -106,15 +120,24 @@ class Wording:
         }
 
     def zones(self, spans: Spans, *, spelled: bool = False) -> list[str]:
+        """Return the zone names for interface ranges. All interfaces are `any`, unless
+        `spelled`.
+        """
         names = self.places.names
         if spans == ((0, len(names)),) and not spelled:
             return ["any"]
         return [names[number] for number in each(spans) if number < len(names)]
 
     def live_list(self, name: str, family: int) -> str:
-        return self._list((family, name), name, {"live": True})
+        """Declare a live list for an nftables set, and return the list's name."""
+        return self._declare_list((family, name), name, {"live": True})
 
-    def _list(self, key: tuple[int, Spans | str], name: str, value: list[str] | Keys) -> str:
+    def _declare_list(
+        self, key: tuple[int, Spans | str], name: str, value: list[str] | Keys
+    ) -> str:
+        """Declare an address list once per key, under a valid unused name, and return that
+        name.
+        """
         if key not in self._list_names:
             name = re.sub(r"^[^a-z]*", "", re.sub(r"[^a-z0-9]+", "-", name.lower()))[:26].strip(
                 "-"
@@ -123,14 +146,19 @@ class Wording:
             self.lists[self._list_names[key]] = value
         return self._list_names[key]
 
-    def _hosts(self, spans: Spans, family: int) -> list[str]:
+    def _address_values(self, spans: Spans, family: int) -> list[str]:
+        """Return addresses as literals, or as a list's name if they are many or were a named
+        set.
+        """
         texts, name = address_texts(spans, family), self._sets.get((family, spans))
         if spans and (name or len(texts) > INLINE_MAX):
-            return [self._list((family, spans), name or "hosts", texts)]
+            return [self._declare_list((family, spans), name or "hosts", texts)]
         return texts
 
     def hosts(self, packets: Mapping[int, Packets], end: str) -> Keys:
-        """`end` is source or destination."""
+        """Return the address keys for one `end` (source or destination), using `except_` if
+        shorter.
+        """
         only: list[str] = []
         but: list[str] = []
         is_all = True
@@ -140,28 +168,37 @@ class Wording:
             if (family, spans) not in self._sets and sum(b - a + 1 for a, b in rest) < every[0][
                 1
             ] // 2:
-                spans, but = every, but + self._hosts(rest, family)
+                spans, but = every, but + self._address_values(rest, family)
             is_all &= spans == every
-            only += self._hosts(spans, family)
+            only += self._address_values(spans, family)
         return {k: v for k, v in ((end, [] if is_all else only), (f"except_{end}", but)) if v}
 
     def conditions(self, packets: Mapping[int, Packets], *, of_families: bool = True) -> Keys:
-        """Of one family, or of two that differ in addresses and ICMP alone."""
+        """Return the address, service and source port keys that match the packets.
+
+        `packets` has one family, or two that differ only in addresses and ICMP.
+        """
         keys = self.hosts(packets, "source") | self.hosts(packets, "destination")
         services = joined(span for some in packets.values() for span in some.services)
-        is_told = keys.keys() & {"source", "destination"} or not without(services, service(_TYPED))
-        if of_families and not is_told and set(self.families) - set(packets):
+        implies_family = keys.keys() & {"source", "destination"} or not without(
+            services, service(_TYPED)
+        )
+        if of_families and not implies_family and set(self.families) - set(packets):
             keys = {"source": ["0.0.0.0/0" if 4 in packets else "::/0"]} | keys
         every = joined(span for f in packets for span in everything(self.places, f).services)
-        whole = every if _is_most(services) else joined(services + _nameless(services))
-        # Where another family comes to the rule, `ping` would be more than was said.
+        whole = (
+            every
+            if _covers_most_protocols(services)
+            else joined(services + _unnameable_protocols(services))
+        )
+        # If the other family reaches the rule, `ping` would match more than the original did.
         meant = (
             every if "source" in keys or "destination" in keys or len(self.families) == 1 else None
         )
         if whole != every:
-            keys["services"] = self._named(whole, meant)
+            keys["services"] = self._name_services(whole, meant)
         if rest := without(whole, services):
-            keys["except_services"] = self._named(rest, meant)
+            keys["except_services"] = self._name_services(rest, meant)
         ports = next(iter(packets.values())).source_ports
         if ports[0][0] > 0:
             keys["source_ports"] = port_texts(ports)
@@ -170,17 +207,26 @@ class Wording:
             keys["nft"] = f"th sport != {{ {others} }}"
         return keys
 
-    def _named(self, services: Spans, meant: Spans | None) -> list[str]:
-        """Built-in services where they are just that, and one of its own for each protocol."""
+    def _name_services(self, services: Spans, meant: Spans | None) -> list[str]:
+        """Return service names that cover the ranges exactly.
+
+        Built-in services are used where they fit, and one service per protocol is declared for the
+        rest.
+        """
         names = []
         for name, spans in _BUILT_IN.items():
             spans = common(spans, meant) if meant else spans
             if all(span in services for span in spans):
                 names.append(name)
                 services = without(services, spans)
-        return names + [self._service(p, ports_of(services, p)) for p in protocols_of(services)]
+        return names + [
+            self._declare_service(p, ports_of(services, p)) for p in protocols_of(services)
+        ]
 
-    def _service(self, protocol: int, ports: Spans) -> str:
+    def _declare_service(self, protocol: int, ports: Spans) -> str:
+        """Declare a service for the ports of one protocol unless it exists, and return its
+        name.
+        """
         spans, key = service([protocol], ports), _NAMES.get(protocol, f"protocol-{protocol}")
         if spans not in self._service_names:
             values: list[Any] = ["any"] if ports == PORTS else port_texts(ports)

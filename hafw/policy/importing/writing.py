@@ -1,4 +1,4 @@
-"""policy.yaml and the nft file as people would write them. Pure."""
+"""Rendering of the imported policy.yaml and nft file in a readable layout. Pure."""
 
 from __future__ import annotations
 
@@ -18,47 +18,52 @@ _BARE = re.compile(
 )
 
 
-def _flow(value: Any) -> str:
+def _flow_style(value: Any) -> str:
+    """Render a value in YAML flow style. A list of one item is written as that item."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_flow(each)}" for key, each in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_flow_style(each)}" for key, each in value.items()) + "}"
     if isinstance(value, list):
-        return _flow(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow, value))}]"
+        return (
+            _flow_style(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow_style, value))}]"
+        )
     is_bare = isinstance(value, str) and value.isascii() and _BARE.fullmatch(value)
     return str(value) if is_bare else json.dumps(value, ensure_ascii=False)
 
 
-def _items(items: list[Keys | str], indent: str) -> Iterator[str]:
-    """A text among them is a comment."""
+def _list_lines(items: list[Keys | str], indent: str) -> Iterator[str]:
+    """Yield the lines of a YAML list. String items become comments."""
     for item in items:
         if isinstance(item, str):
             yield f"{indent}# {item}"
-        elif len(line := f"{indent}- {_flow(item)}") <= COLUMNS:
+        elif len(line := f"{indent}- {_flow_style(item)}") <= COLUMNS:
             yield line
         else:
             for number, (key, value) in enumerate(item.items()):
-                yield f"{indent}{' ' if number else '-'} {key}: {_flow(value)}"
+                yield f"{indent}{' ' if number else '-'} {key}: {_flow_style(value)}"
 
 
 def yaml_text(policy: Keys, head: list[str]) -> str:
+    """Render a policy as the text of policy.yaml, with the `head` lines as a comment on top."""
     lines = [f"# {plain(line, 300)}" for line in head]
     for key, value in policy.items():
         if value and key == "rules":
-            lines += ["rules:", *_items(value, "  ")]
+            lines += ["rules:", *_list_lines(value, "  ")]
         elif value and isinstance(value, dict):
             lines.append(f"{key}:")
             for name, each in value.items():
                 if key == "nat":
-                    lines += [f"  {name}:", *_items(each, "    ")]
+                    lines += [f"  {name}:", *_list_lines(each, "    ")]
                 elif isinstance(each, list):
-                    lines.append(f"  {_flow(name)}: [{', '.join(map(_flow, each))}]")
+                    lines.append(f"  {_flow_style(name)}: [{', '.join(map(_flow_style, each))}]")
                 else:
-                    lines.append(f"  {_flow(name)}: {_flow(each)}")
+                    lines.append(f"  {_flow_style(name)}: {_flow_style(each)}")
         elif value:
-            lines.append(f"{key}: {_flow(value)}")
+            lines.append(f"{key}: {_flow_style(value)}")
     return "\n".join(lines) + "\n"
 
 
 def nft_text(tables: list[Table]) -> str:
+    """Render tables as the text of a file for `nft -f`."""
     lines = []
     for table in tables:
         lines.append(f"table {table.family} {table.name} {{")
@@ -79,8 +84,8 @@ def nft_text(tables: list[Table]) -> str:
                 hook = f"hook {chain.hook} priority {chain.priority}"
                 lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
             for rule in chain.rules:
-                said = cut_bytes(plain(rule.comment, 120), 120)
-                comment = f' comment "{said}"' if said else ""
+                shortened = cut_bytes(plain(rule.comment, 120), 120)
+                comment = f' comment "{shortened}"' if shortened else ""
                 text = re.sub(r"meta l4proto (tcp|udp) (?=\1 )", "", str(rule))
                 lines.append(f"    {text or 'continue'}{comment}")
             lines.append("  }")

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from hafw.accounting import interfaces
+from hafw.accounting import ipfix
 from hafw.accounting.files import LOG_GROUP, LineFile
 from hafw.accounting.flows import Flow, PartStarts
 from hafw.accounting.ipfix import data_sets
@@ -55,7 +55,7 @@ def test_plain_records_count_the_flow_once(protocol, dport, counts, expected):
 
 
 def test_the_uplink_is_read_where_the_policy_writes_it():
-    ours = interfaces._UPLINK_SHIFT, interfaces._UPLINK_ID_MAX
+    ours = ipfix._UPLINK_SHIFT, ipfix._UPLINK_ID_MAX
     assert ours == (marks.UPLINK_SHIFT, marks.UPLINK_ID_MAX)
 
 

@@ -325,9 +325,11 @@ def test_setup_can_fit_the_file_to_a_node_with_other_devices(imported):
 def test_a_link_that_may_be_the_other_nodes_is_asked_about(imported):
     one, two = (re.sub(r"unicast_src_ip .*", "", text) for text in (GW1, GW2))
     sync = SYNC1.replace("192.0.2.1", "192.0.2.9")
-    assert imported({"a": one, "b": two, "c": sync}).text.count("is it this node's?") == 2
-    assert "is it this" not in imported({"gw1/a": one, "gw2/a": two, "gw2/c": sync}).text
-    assert "is it this" not in imported(PAIR).text
+    assert (
+        imported({"a": one, "b": two, "c": sync}).text.count("check that it is this node's") == 2
+    )
+    assert "check that it is" not in imported({"gw1/a": one, "gw2/a": two, "gw2/c": sync}).text
+    assert "check that it is" not in imported(PAIR).text
 
 
 def test_a_link_on_a_segments_device_is_to_fill_in(imported):
@@ -386,10 +388,10 @@ def test_an_include_is_read_with_the_users_rights(imported, tmp_path):
         ({"k.conf": "include conf.d/a\n", "conf.d/a": "include ../k.conf"}, r"k\.conf -> .*/a ->"),
         ({"k.conf": "#\n" * (sources.BYTES_MAX // 2 + 1)}, "larger than 4 MiB"),
         ({"k.conf": "include conf.d/*\n", **{f"conf.d/{n}": "#" * (1 << 20) for n in range(5)}},
-         "larger than 4 MiB with what it includes"),
+         "larger than 4 MiB with its includes"),
         ({"k.conf": "include conf.d/0\n",
           **{f"conf.d/{n}": f"include {n + 1}\n" for n in range(20)}}, "more than 16 deep"),
-        ({"k.conf": "$A=$A$A \n$A=${A}${A}\nvrrp_instance $A {\n"}, "stand for each other"),
+        ({"k.conf": "$A=$A$A \n$A=${A}${A}\nvrrp_instance $A {\n"}, "are circular"),
         ({"k.conf": "vrrp_instance {\n" + "a {\n" * 40}, "deeper than 32"),
         ({"k.conf": "~SEQ(A,1,9999) ~SEQ(B,1,9999) $A\n"}, "more than 200000 lines|too much"),
         ({"k.conf": "server { listen 80; }\n"}, "neither a keepalived.conf nor"),

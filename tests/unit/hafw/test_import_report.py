@@ -42,10 +42,10 @@ WAN = {"name": "WAN", "device": "eth0", "vip": "198.51.100.254/24"}
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (instance(TRACKS), "eth0 is no segment of the group"),
+        (instance(TRACKS), "eth0 is not a segment of the group"),
         (instance() + f"vrrp_sync_group G {{\ngroup {{\nLAN\n}}\n{TRACKS}\n}}", "eth0 is no"),
         (instance(f"state MASTER\n{TRACKS}") + instance("state BACKUP", **WAN), "eth0 is no"),
-        (instance(TRACKS) + instance(**WAN), "by itself"),
+        (instance(TRACKS) + instance(**WAN), "automatically"),
         (instance("track_interface {\neth1 weight -5\n}"), "no weights"),
     ],
     ids=["no VIP", "of a sync group", "another group's", "watched", "weight"],
