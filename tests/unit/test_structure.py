@@ -34,7 +34,7 @@ hafw.kernel
 hafw.attraction
 hafw.config sync.wire
 cluster hafw sync.native
-hafw.conditions
+hafw.conditions hafw.migrate
 """
 """A package imports from those on lower lines."""
 FUNCTION_LINES_MAX = 70
