@@ -97,7 +97,7 @@ def test_a_lab_on_such_a_machine_is_refused_in_one_line(monkeypatch):
     monkeypatch.setattr(machine, "missing_features", lambda _role: ["no tcx", "no macvlan"])
     with pytest.raises(StateError) as refusal:
         machine.require_machine()
-    assert str(refusal.value) == "this machine cannot carry a gateway: no tcx; no macvlan"
+    assert str(refusal.value) == "this machine cannot run a gateway: no tcx; no macvlan"
 
 
 def test_ipv6_is_needed_only_by_who_has_addresses_of_it():
