@@ -14,7 +14,7 @@ the encoding of `cluster.raft.state_machine`.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -183,8 +183,10 @@ class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True
     """The base of messages to and from hafw-raftd, tagged by class name."""
 
 
-class RaftStatusRequest(_Message, frozen=True):
-    """A request for hafw-raftd's `RaftStatus`."""
+class RaftStatusRequest(_Message, frozen=True, omit_defaults=True):
+    """A request for hafw-raftd's `RaftStatus`. `conditions` is as in `StatusRequest`."""
+
+    conditions: bool = False
 
 
 class ProposeRequest(_Message, frozen=True):
@@ -240,7 +242,7 @@ class RaftStatus(_Message, frozen=True, omit_defaults=True):
     counters: dict[str, int]
     alarms: list[str]
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order. Older releases send none."""
+    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
 
 
 class ReportsRequest(_Message, frozen=True):
@@ -396,8 +398,15 @@ class PositionRequest(Message, frozen=True):
 # ---- hafwd or hafwctl -> leased, syncd ---------------------------------------------------------
 
 
-class StatusRequest(Message, frozen=True):
-    """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`."""
+class StatusRequest(Message, frozen=True, omit_defaults=True):
+    """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`.
+
+    The reply has `conditions` only if they are asked for, because an older hafwd, which adopts
+    this daemon in a downgrade, refuses unknown fields. An older daemon drops such a request, so a
+    client asks only after a reply that `has_conditions`.
+    """
+
+    conditions: bool = False
 
 
 class Standing(Message, frozen=True, tag="Standing"):
@@ -538,7 +547,7 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     unfit: list[str] = []
     """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order. Older releases send none."""
+    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -667,7 +676,26 @@ class SyncdStatus(Message, frozen=True, omit_defaults=True):
     """The fingerprints of the keys that this node can decrypt with, by key id."""
     balance: list[BalanceStatus] = []
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order. Older releases send none."""
+    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+
+
+Status = TypeVar("Status", LeasedStatus, SyncdStatus, RaftStatus)
+
+
+def without_conditions(status: Status) -> Status:
+    """Return a status that every release can read, with a counter instead of its conditions."""
+    if not status.conditions:
+        return status
+    counters = status.counters | {"conditions": len(status.conditions)}
+    return msgspec.structs.replace(status, conditions=[], counters=counters)
+
+
+def has_conditions(answer: object) -> bool:
+    """Return True if the answer is a status whose conditions the daemon has left out."""
+    return (
+        isinstance(answer, LeasedStatus | SyncdStatus | RaftStatus)
+        and "conditions" in answer.counters
+    )
 
 
 class VerifyRequest(Message, frozen=True):

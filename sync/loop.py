@@ -47,6 +47,7 @@ from hafw.messages import (
     VerifyReply,
     VerifyRequest,
     Weights,
+    without_conditions,
 )
 from hafw.paths import NodePaths
 from sync.assembly import Parts
@@ -275,8 +276,9 @@ class Syncd:
                 position = Position(self._node_id, self._outbox.session, self._outbox.position)
                 self._bus.answer(PositionReply(group, epoch, position), sender)
                 self._beacon_at = 0.0  # The beacon ends the native wait of the move's target.
-            case StatusRequest():
-                self._bus.answer(self._status(), sender)
+            case StatusRequest(conditions):
+                status = self._status()
+                self._bus.answer(status if conditions else without_conditions(status), sender)
             case VerifyRequest():
                 self._parts.verifier.ask(sender)
             case ResyncRequest():

@@ -106,6 +106,7 @@ from hafw.messages import (
     VotersRequest,
     decode_leased,
     encode,
+    without_conditions,
 )
 from hafw.paths import NodePaths
 from hafw.privileges import Capability, drop_privileges, needed_to_bind, user_of
@@ -390,20 +391,21 @@ class Leased:
 
     def _receive_local(self) -> None:
         """Handle the pending messages from this node's other daemons and from hafwctl."""
-        clients: list[str] = []
+        clients: list[tuple[str, bool]] = []
         for message, sender in self._local.receive():
             now_ns = now_boottime_ns()
             event = local_event(message, sender, now_ns)
             if event is not None:
                 self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
-                clients.append(sender)
+                clients.append((sender, message.conditions))
             else:
                 self._core.view.counters["local_unexpected"] += 1
         if clients:  # Build the status once, so that a flood of requests cannot stall the loop.
-            status = encode(self._status(now_boottime_ns()))
-            for client in clients:
-                self._local.send(status, client)
+            status = self._status(now_boottime_ns())
+            replies = {True: encode(status), False: encode(without_conditions(status))}
+            for client, with_conditions in clients:
+                self._local.send(replies[with_conditions], client)
 
     def _handle_wakeups(self) -> None:
         """Drain the wake-up socket, and pass the results of finished disk writes to the core."""

@@ -57,6 +57,7 @@ from hafw.messages import (
     RaftStatusRequest,
     ReportsReply,
     ReportsRequest,
+    without_conditions,
 )
 from hafw.paths import NodePaths
 from hafw.privileges import drop_privileges, user_of
@@ -311,8 +312,9 @@ class Raftd:
     def _answer(self, connection: Connection, message: RaftMessage) -> None:
         """Handle a local client's request: status, a proposal, or an exchange of reports."""
         match message:
-            case RaftStatusRequest():
-                connection.answer(self._status(time.monotonic()))
+            case RaftStatusRequest(conditions):
+                status = self._status(time.monotonic())
+                connection.answer(status if conditions else without_conditions(status))
             case ProposeRequest(data):
                 try:
                     command = decode_command(data)

@@ -19,7 +19,7 @@ DAMPED = Kind(
 DAMPED_BY_PEERS = Kind(
     "damped_by_peers",
     WARNING,
-    "group {group}: {peer} is damped, as {peers} has counted",
+    "group {group}: {peer} is damped, as counted by {peers}",
     follows=[Follows("damped", group="group", peer="peer")],
 )
 HELD_ALONE = Kind(

@@ -28,6 +28,7 @@ from hafw.messages import (
     decode_leased,
     decode_syncd,
     encode,
+    has_conditions,
 )
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete, build_update
@@ -190,8 +191,11 @@ class Gateway:
             sock.bind(str(address))
             sock.settimeout(timeout_s)
             try:
-                sock.sendto(encode(StatusRequest()), str(self.paths.syncd_socket))
-                message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
+                for typed in (False, True):
+                    sock.sendto(encode(StatusRequest(typed)), str(self.paths.syncd_socket))
+                    message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
+                    if not has_conditions(message):
+                        break
             except (TimeoutError, OSError):
                 return None
             finally:

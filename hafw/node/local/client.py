@@ -46,6 +46,7 @@ from hafw.messages import (
     decode_leased,
     decode_syncd,
     encode,
+    has_conditions,
 )
 from hafw.node.local.api import Ping, Reply, Request, decode_reply
 from hafw.node.local.api import encode as encode_request
@@ -135,11 +136,11 @@ class LocalClient:
 
     def ask_leased(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
         """Return the status of hafw-leased."""
-        return self._ask(self._leased_question(), timeout_s)
+        return self._ask_status(self._leased_question(), timeout_s)
 
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd."""
-        return self._ask(self._syncd_question(), timeout_s)
+        return self._ask_status(self._syncd_question(), timeout_s)
 
     def ask_flow(self, key: FlowKey) -> FlowReply | Unavailable:
         """Return what hafw-syncd knows about one flow."""
@@ -206,11 +207,11 @@ class LocalClient:
 
     async def ask_leased_async(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
         """Return the status of hafw-leased, in asyncio."""
-        return await self._ask_async(self._leased_question(), timeout_s)
+        return await self._ask_status_async(self._leased_question(), timeout_s)
 
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd, in asyncio."""
-        return await self._ask_async(self._syncd_question(), timeout_s)
+        return await self._ask_status_async(self._syncd_question(), timeout_s)
 
     async def move_async(self, request: MoveRequest) -> MoveReply | Unavailable:
         """Ask hafw-leased for a planned move and wait for its result, in asyncio."""
@@ -252,6 +253,22 @@ class LocalClient:
         return _Question(
             "hafw-leased", self._paths.leased_socket, encode(request), decode_leased, MoveReply
         )
+
+    def _ask_status(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
+        """Ask a daemon for its status and, if it has conditions, again with those."""
+        answer = self._ask(question, timeout_s)
+        if has_conditions(answer):
+            return self._ask(question.with_conditions(), timeout_s)
+        return answer
+
+    async def _ask_status_async(
+        self, question: _Question[Answer], timeout_s: float
+    ) -> Answer | Unavailable:
+        """Ask a daemon for its status and, if it has conditions, again with those, in asyncio."""
+        answer = await self._ask_async(question, timeout_s)
+        if has_conditions(answer):
+            return await self._ask_async(question.with_conditions(), timeout_s)
+        return answer
 
     def _ask(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
         """Send a request from a new socket, and block until its answer arrives or the time is
@@ -325,6 +342,10 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
     datagram: bytes
     decoder: Callable[[bytes], object]
     kind: type[Answer]
+
+    def with_conditions(self) -> _Question[Answer]:
+        """Return this request for a status as one that asks for the conditions as well."""
+        return msgspec.structs.replace(self, datagram=encode(StatusRequest(conditions=True)))
 
     def decode(self, datagram: bytes) -> Answer | None:
         """Decode a datagram; return None if it is not an answer of the expected type."""

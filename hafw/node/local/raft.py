@@ -36,6 +36,7 @@ from hafw.messages import (
     ReportsReply,
     ReportsRequest,
     encode_raft,
+    has_conditions,
 )
 from hafw.node.local.client import ASK_S, Unavailable, readable
 from hafw.node.local.raft_answers import accept_answer
@@ -63,7 +64,10 @@ class RaftClient:
 
     def status(self, timeout_s: float = ASK_S) -> RaftStatus | Unavailable:
         """Return the status of hafw-raftd, which includes the agreed state."""
-        return self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
+        answer = self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
+        if has_conditions(answer):
+            return self._ask(RaftStatusRequest(conditions=True), RaftStatus, timeout_s)
+        return answer
 
     def reports(self, request: ReportsRequest) -> ReportsReply | Unavailable:
         """Give hafw-raftd this node's report, if the request has one, and return the others'
@@ -129,7 +133,10 @@ class RaftClient:
 
     async def status_async(self) -> RaftStatus | Unavailable:
         """Return the status of hafw-raftd, in asyncio."""
-        return await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
+        answer = await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
+        if has_conditions(answer):
+            return await self._ask_async(RaftStatusRequest(conditions=True), RaftStatus, ASK_S)
+        return answer
 
     async def reports_async(self, request: ReportsRequest) -> ReportsReply | Unavailable:
         """Exchange this node's report for those of the others, in asyncio."""

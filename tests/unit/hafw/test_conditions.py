@@ -2,9 +2,12 @@
 
 import ast
 import graphlib
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -15,7 +18,8 @@ from hafw.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
-from hafw.messages import encode, encode_raft
+from hafw.messages import decode_leased, encode, has_conditions, without_conditions
+from hafw.node.local.client import LocalClient
 from hafw.node.machine.uplinks import upstream_check_fails
 from hafw.node.status.changes import ProblemTracker
 from hafw.node.status.condition_rows import problem_row
@@ -147,9 +151,11 @@ def test_the_tables_of_a_released_hafwd_have_no_codes():
     )
 
 
-def test_a_daemon_without_alarms_sends_no_field_that_a_released_reader_refuses():
-    for packed in (encode(leased("gw1")), encode(syncd("gw1")), encode_raft(raft("gw1"))):
-        assert "conditions" not in msgspec.msgpack.decode(packed)
+def test_a_status_without_conditions_has_no_field_that_a_released_reader_refuses():
+    for answer in (leased("gw1"), syncd("gw1"), raft("gw1")):
+        plain = without_conditions(replace(answer, alarms=["a"], conditions=[NO_CARRIER]))
+        assert "conditions" not in msgspec.to_builtins(plain)
+        assert (has_conditions(plain), has_conditions(answer)) == (True, False)
 
 
 def test_a_report_with_many_long_problems_fits_and_counts_them():
@@ -191,3 +197,23 @@ def test_an_uplink_follows_the_upstream_check_of_a_new_and_of_a_released_daemon(
     for answer in (reworded, released):
         assert [upstream_check_fails(answer, name) for name in ("wan", "lan")] == [True, False]
     assert not upstream_check_fails(leased("gw1"), "wan")
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_the_client_gets_conditions_from_a_daemon_that_has_them(tmp_path, is_released):
+    plain = replace(leased("gw1"), alarms=[str(NO_CARRIER)])
+    typed = replace(plain, conditions=[NO_CARRIER])
+    paths = SimpleNamespace(run=tmp_path, leased_socket=tmp_path / "leased")
+
+    def serve():
+        for _ in range(1 if is_released else 2):
+            datagram, client = daemon.recvfrom(100)
+            answer = typed if decode_leased(datagram).conditions else without_conditions(typed)
+            daemon.sendto(encode(plain if is_released else answer), client)
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon, ThreadPoolExecutor() as pool:
+        daemon.bind(str(paths.leased_socket))
+        daemon.settimeout(10)
+        served = pool.submit(serve)
+        assert LocalClient(paths).ask_leased(10) == (plain if is_released else typed)
+        served.result()
