@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from hafw.attraction import attraction_method
 from hafw.config.balance import balance_notes
 from hafw.config.document import Document, read_document, validate
 from hafw.config.model import ClusterConfig, GroupConfig
@@ -141,7 +142,8 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
     ]
     for name, group in cluster.groups.items():
         vips = "; ".join(f"{segment} {first_few(vips)}" for segment, vips in group.vips.items())
-        facts.append((f"group {name}", f"{group.virtual_mac}, {' > '.join(group.order)}: {vips}"))
+        summary = attraction_method(cluster, name).summary()
+        facts.append((f"group {name}", f"{summary}, {' > '.join(group.order)}: {vips}"))
         if group.is_balanced:
             total = sum(map(group.weight, group.order))
             shares = ", ".join(f"{one} {group.weight(one) / total:.0%}" for one in group.order)

@@ -7,9 +7,9 @@ import re
 from pathlib import Path
 from shlex import quote
 
+from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE
 from hafw.config.model import DRIFT
-from hafw.config.virtual_devices import virtual_devices
 from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of
@@ -51,7 +51,7 @@ def kernel(examined: Examined) -> Said:
 def sysctls(examined: Examined) -> Said:
     """Check the sysctls that hafwd needs, and conntrack, neighbour and backlog settings."""
     wanted = node_sysctls(examined.node)
-    made = [at for at in virtual_devices(examined.config, examined.name) if index_of(at.name)]
+    made = [at for at in group_interfaces(examined.config, examined.name) if index_of(at.name)]
     if made:  # Otherwise other software may be the gateway here and need the current values.
         wanted += [setting for device in made for setting in virtual_sysctls(device)]
         yield f"{len(wanted)} that hafwd sets"

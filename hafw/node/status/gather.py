@@ -13,6 +13,8 @@ from pathlib import Path
 
 from cluster.gate.attach import attached
 from cluster.gate.deadlines import GateReader
+from hafw.attraction import node_methods
+from hafw.attraction.model import GroupInterface
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.instance import process_state, running_pid
@@ -174,17 +176,19 @@ def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
     return TrafficReport(round(now_ns() / 1e9, 3), packets, size, conntrack_size("count"))
 
 
+def _configured_interfaces(config: ClusterConfig, node: str) -> list[GroupInterface]:
+    """Return the interfaces of a node's groups, in the order of cluster.yaml."""
+    methods = node_methods(config, node).values()
+    return [one for method in methods for one in method.interfaces(config.nodes[node])]
+
+
 def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:
     """Return the state of the node's virtual MAC interfaces in this thread's network namespace."""
     facts = []
-    for name, group in config.groups.items():
-        if node not in group.order:
-            continue
-        for segment in group.vips:
-            device = group.device(segment)
-            up = is_up(device)
-            gated = _has_gate(paths, device) if up is not None else False
-            facts.append(DeviceFacts(name, segment, device, up is not None, bool(up), gated))
+    for at in _configured_interfaces(config, node):
+        up = is_up(at.name)
+        gated = _has_gate(paths, at.name) if up is not None else False
+        facts.append(DeviceFacts(at.group, at.segment, at.name, up is not None, bool(up), gated))
     return facts
 
 
@@ -195,10 +199,8 @@ def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) ->
             return read_devices(config, node, paths)
     except HafwError:
         return [
-            DeviceFacts(name, segment, group.device(segment), None, None, None)
-            for name, group in config.groups.items()
-            if node in group.order
-            for segment in group.vips
+            DeviceFacts(at.group, at.segment, at.name, None, None, None)
+            for at in _configured_interfaces(config, node)
         ]
 
 

@@ -1,0 +1,204 @@
+"""The users of `hafw.attraction` work with a method that has no virtual MAC.
+
+A structure test lists the modules that may know about virtual MACs."""
+
+import ast
+import json
+import re
+from dataclasses import astuple
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+
+from cluster.gate.vmac import AddAddress, Attach, Create, Delete, Found, Raise, plan
+from cluster.machine.needs import Machine, Needs
+from hafw import attraction
+from hafw._compat import attraction as released
+from hafw.attraction import gated_device_groups, group_interfaces, node_methods
+from hafw.attraction.model import AttractionMethod, GroupInterface, Ingress
+from hafw.attraction.virtual_mac import VirtualMac
+from hafw.config.load import load_cluster
+from hafw.kernel.device_list import DeviceState
+from hafw.kernel.rtnetlink import LinkMessage
+from hafw.node.machine.devices import devices_used
+from hafw.node.status.gather import read_devices
+from hafw.paths import NodePaths
+from hafw.policy.compile import compile_policy
+from hafw.policy.load import load_policy
+from sync.handoff import site as handoff
+
+ROOT = Path(__file__).resolve().parents[3]
+LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")
+POLICY = load_policy(ROOT / "hafw/lab/policy.yaml", LAB)
+ANYCAST = "203.0.113.77"
+
+
+class Routed:
+    """A method whose packets come to the node's own address, but on `wan` through a tunnel."""
+
+    def __init__(self, name, group):
+        self._name, self._group = name, group
+
+    @staticmethod
+    def applies_to(group):
+        return group.index == 1
+
+    @staticmethod
+    def created(name, kind, mac):
+        return kind == "vxlan" and name.startswith("relay")
+
+    def summary(self):
+        return "routed"
+
+    def ingress(self, node):
+        lan, wan = node.segments["lan"].device, node.segments["wan"].device
+        return {
+            "lan": Ingress(lan, lan, next_hop=True, required_families=frozenset({4})),
+            "wan": Ingress("relay1", wan, next_hop=False, required_families=frozenset()),
+        }
+
+    def interfaces(self, node):
+        parent, vips = node.segments["wan"].device, tuple(self._group.vips["wan"][:1])
+        mac = "02:00:00:00:00:01"
+        return [GroupInterface("relay1", self._name, 1, "wan", parent, mac, vips, "vxlan", "")]
+
+    def implicit_addresses(self):
+        return [ip_address(ANYCAST)]
+
+    def announcements(self, node):
+        return {}
+
+
+@pytest.fixture
+def routed(monkeypatch):
+    methods: tuple[type[AttractionMethod], ...] = (Routed, VirtualMac)
+    monkeypatch.setattr(attraction, "_METHODS", methods)
+
+
+def test_the_ruleset_follows_the_method(routed):
+    document = compile_policy(POLICY, LAB, "gw1")
+    text = json.dumps(document)
+    assert "hv1-" not in text
+    assert "fe80::200:5eff" not in text
+    assert ANYCAST in text
+    rules = [json.dumps(command) for command in document["nftables"]]
+    (marking,) = [r for r in rules if '"first_packets"' in r and '"original"' in r]
+    assert '"relay1"' in marking
+    assert '"lan0"' in marking
+    assert '"wan0"' not in marking
+
+
+def test_the_gate_marks_where_the_node_is_a_next_hop(routed):
+    assert gated_device_groups(LAB, "gw1") == {"lan0": 1}
+    assert node_methods(LAB, "gw1")["main"].announcements(LAB.nodes["gw1"]) == {}
+
+
+def test_an_interface_of_any_kind_is_gated_before_it_is_up_and_leftovers_are_deleted(routed):
+    (relay,) = group_interfaces(LAB, "gw1")
+    existing = (
+        DeviceState("hv1-lan", 7, False, "00:00:5e:00:01:01", "macvlan", "private", 2),
+        DeviceState("relay9", 8, False, "02:00:00:00:00:09", "vxlan", "", 3),
+    )
+    assert plan([relay], Found(existing, {"lan0": 2, "wan0": 3}, frozenset(), (), ())) == [
+        Delete("hv1-lan", "no longer configured"),
+        Delete("relay9", "no longer configured"),
+        Create(relay),
+        Attach(relay),
+        Raise(relay),
+        AddAddress("relay1", "198.51.100.254/32"),
+    ]
+    made = DeviceState("relay1", 9, False, relay.mac, "vxlan", "", 3)
+    steps = plan([relay], Found((made,), {"wan0": 3}, frozenset(), (), ()))
+    assert steps[0] == Attach(relay), "an interface that matches is kept"
+
+
+def test_fitness_requires_what_the_method_asks_for(routed):
+    machine = Machine(Needs.from_config(LAB, "gw1"))
+    machine.take([LinkMessage(2, "lan0", True, True), LinkMessage(3, "wan0", True, True)])
+    assert [(why.code, why.fields["interface"]) for _, why in machine.unfit()] == [
+        ("address_missing", "lan0"),
+        ("vmac_missing", "relay1"),
+    ]
+
+
+def test_forwarding_status_and_handoff_use_the_interfaces_of_the_method(routed):
+    assert devices_used(LAB, "gw1") == ["lan0", "wan0", "relay1"]
+    assert [facts.device for facts in read_devices(LAB, "gw1", NodePaths("gw1"))] == ["relay1"]
+    segments = handoff.Site(LAB, "gw1", "main").segments
+    assert [(at.device, at.virtual) for at in segments] == [("lan0", "lan0"), ("wan0", "relay1")]
+
+
+KNOWLEDGE = re.compile(
+    r"macvlan|virtual_mac|VirtualMac|\bvrid\b|00:00:5e|\bown_next_hop\b|group\.device\(",
+    re.IGNORECASE,
+)
+MAY_KNOW = {
+    "hafw.attraction.virtual_mac": "the implementation",
+    "hafw.attraction": "chooses the method",
+    "hafw.config.model": "declares and checks the keys",
+    "hafw.node.machine.strict_routers": "asks ARP from the virtual MAC",
+}
+MAY_KNOW_PACKAGES = {
+    "hafw.kernel": "encodes every link type",
+    "hafw.keepalived": "converts VRRP instances",
+    "hafw.cli.setup": "writes the key `vrid`",
+    "hafw.lab": "builds and checks Ethernet clusters",
+    "hafw._compat": "has the released names",
+}
+
+
+def code_knowing_virtual_macs(source):
+    """Return the names and literals that concern virtual MACs. Sentences do not count."""
+    words = []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Name(word) | ast.alias(word) | ast.ImportFrom(str(word)):
+                words.append(word)
+            case ast.Call(ast.Attribute(_, "device") as function):
+                words.append(f"{ast.unparse(function)}(")
+            case ast.Attribute(_, word):
+                words.append(word)
+            case ast.Constant(str(word)) if " " not in word and word != "vrid":  # A key of status.
+                words.append(word)
+    return sorted({word for word in words if KNOWLEDGE.search(word)})
+
+
+def test_only_the_listed_modules_know_about_virtual_macs():
+    found = {}
+    for top in ("hafw", "cluster", "sync"):
+        for path in (ROOT / top).rglob("*.py"):
+            name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+            if name.startswith(tuple(f"{package}." for package in MAY_KNOW_PACKAGES)):
+                continue
+            words = code_knowing_virtual_macs(path.read_text())
+            if name.startswith("hafw.node.status"):  # Status repeats the configured key.
+                words = [word for word in words if word != "vrid"]
+            if words:
+                found[name.removesuffix(".__init__")] = words
+    assert set(found) == set(MAY_KNOW), found
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "group.vrid",
+        "group.virtual_mac",
+        "group.device(segment)",
+        "segment in group.own_next_hop",
+        'kind == "macvlan"',
+        'mac.startswith("00:00:5e")',
+        "from hafw.attraction.virtual_mac import arp_frames",
+    ],
+)
+def test_such_knowledge_is_noticed(mistake):
+    assert code_knowing_virtual_macs(mistake)
+
+
+def test_the_released_functions_agree_with_the_method():
+    devices, wanted = released.virtual_devices(LAB, "gw1"), group_interfaces(LAB, "gw1")
+    assert [astuple(one) for one in devices] == [astuple(one) for one in wanted]
+    assert devices[0].link_local == released.virtual_link_local(1)
+    ports = released.announced_ports(LAB, "main", "gw1")
+    frames = node_methods(LAB, "gw1")["main"].announcements(LAB.nodes["gw1"])
+    assert {port.ifname: released.port_frames(port) for port in ports} == frames
