@@ -95,7 +95,7 @@ def test_a_follower_reads_and_ends_the_holders_flows_over_the_link_that_is_left(
         assert set(keys) == {entry.key for entry in flows}
         assert [entry.reply for entry in table.get([flows[1].key])] == [flows[1].reply]
         assert b"sync1\0" in b"".join(table.network())
-        with pytest.raises(PeerError, match="no flow can have"):
+        with pytest.raises(PeerError, match="invalid flow tuple"):
             table.delete([FlowKey(0, replace(keys[0].orig, src=b""))])
         assert table.delete([*SENTINELS.values(), *keys]) == len(flows)
     wait_for("the replicas go", lambda: not second.table())

@@ -105,8 +105,8 @@ def _problem(node: str) -> tuple[str, bool]:
         return str(error).splitlines()[0], False
     # Without a policy everything else fails too, and would hide the cause.
     for row in document["problems"]:
-        if row["code"] in _POLICY_CODES and (error := row["fields"]["error"]):
-            return f"{row['scope']}: the policy does not load: {error}", True
+        if row["code"] in _POLICY_CODES and (cause := row["fields"]["error"]):
+            return f"{row['scope']}: the policy does not load: {cause}", True
     broken = [row for row in causes(document["problems"]) if row["severity"] == FAILURE]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
