@@ -35,15 +35,23 @@ MEND = "copy it from another node, or replace the keys of all nodes with: hafwct
 FLOW_HASH_LABEL = b"hafw flow hash 1"
 
 
-class KeyAccessError(StateError):
+class KeyFileError(StateError):
+    """A key file that cannot be used. `cause` is the message without the advice."""
+
+    def __init__(self, cause: str, advice: str) -> None:
+        self.cause = cause
+        super().__init__(f"{cause}; {advice}")
+
+
+class KeyAccessError(KeyFileError):
     """A key file that others may read, or that does not belong to the uid `owner`."""
 
     def __init__(self, path: Path, cause: str, *, owner: int | None = None) -> None:
-        self.cause, self.wrong_owner = cause, owner is not None
+        self.wrong_owner = owner is not None
         self.command = f"chown {owner}" if self.wrong_owner else "chmod 0600"
         """The command that corrects the file, without the path."""
         first = "after making sure who wrote it: " if self.wrong_owner else ""
-        super().__init__(f"{cause}; {first}{self.command} {path}")
+        super().__init__(cause, f"{first}{self.command} {path}")
 
 
 @lru_cache(maxsize=4)  # Every beacon carries the fingerprints.
@@ -174,7 +182,7 @@ def read_key(path: Path) -> bytes:
     key = _read_private(path)
     if len(key) != KEY_BYTES:
         size = f"{len(key)} bytes"
-        raise StateError(f"key {path} has {size}, a key is {KEY_BYTES} random bytes; {MEND}")
+        raise KeyFileError(f"key {path} has {size}, a key is {KEY_BYTES} random bytes", MEND)
     return key
 
 
@@ -189,7 +197,7 @@ def read_key_file(path: Path) -> bytes:
     try:
         decode_keyring(content)
     except ValueError as error:
-        raise StateError(f"key {path} has {len(content)} bytes: {error}; {MEND}") from None
+        raise KeyFileError(f"key {path} has {len(content)} bytes: {error}", MEND) from None
     return content
 
 
@@ -200,13 +208,13 @@ def _read_private(path: Path) -> bytes:
         # Without O_NONBLOCK, a FIFO would wait for a writer.
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
-        raise StateError(f"key {path} does not exist; {make}") from None
+        raise KeyFileError(f"key {path} does not exist", make) from None
     except OSError as error:
         raise StateError(f"cannot read key {path}: {error.strerror}") from None
     info = os.fstat(fd)
     if not stat.S_ISREG(info.st_mode):
         os.close(fd)
-        raise StateError(f"key {path} is not a regular file; {make}")
+        raise KeyFileError(f"key {path} is not a regular file", make)
     with os.fdopen(fd, "rb") as file:
         if info.st_uid != os.geteuid():
             cause = f"key {path} belongs to uid {info.st_uid}, not to uid {os.geteuid()}"

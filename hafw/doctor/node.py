@@ -14,7 +14,7 @@ from hafw.kernel.device_list import mtu_of
 from hafw.kernel.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft_chains import foreign_base_chains
 from hafw.kernel.nft_tables import OWN_TABLES
-from hafw.keyring import read_key, read_key_file
+from hafw.keyring import KeyAccessError, KeyFileError, read_key, read_key_file
 from hafw.node.keepers.keys import KEY_NAMES
 from hafw.node.machine.blocked import find_dead_ends
 from hafw.paths import NodePaths
@@ -70,11 +70,14 @@ def _key(examined: Examined, file: Path) -> Said:
     try:
         (read_key_file if file.name == "sync.key" else read_key)(file)
     except StateError as error:
-        problem = f"{str(error).partition('; ')[0]}: no daemon starts with it"
-        if fix := re.search(r"(chmod|chown) \d+", str(error)):
-            command, mode = f"{fix[0]} {quote(str(file))}", fix[1] == "chmod"
+        cause = error.cause if isinstance(error, KeyFileError) else error
+        problem = f"{cause}: no daemon starts with it"
+        if isinstance(error, KeyAccessError):
+            command = f"{error.command} {quote(str(file))}"
             advice = "If others had it, replace it: hafwctl key --help."
-            yield Finding("key-mode", problem, [command], advice, FAILURE, safe=mode)
+            yield Finding(
+                "key-mode", problem, [command], advice, FAILURE, safe=not error.wrong_owner
+            )
         else:
             role = "" if examined.is_gateway else " --witness"
             command = f"hafwctl key init --node {examined.name}{role} --force --from COPY"
@@ -86,8 +89,9 @@ def rules(examined: Examined) -> Said:
     """Check for foreign firewall rules and enabled services that interfere with hafw."""
     ends = find_dead_ends(examined.config, examined.name)
     for end in ends:
-        problem, _, command = end.why.rpartition(": ")
-        yield Finding("drops-all", problem, [command], severity=FAILURE)
+        command = end.condition.command(examined.name)
+        assert command is not None, "the remedy of each dead end is a command"
+        yield Finding("drops-all", end.condition.text, [command.line], command.advice, FAILURE)
     chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
     yield f"base chains of others: {len(chains) or 'none'}"
     if not examined.is_gateway:  # A witness has no policy, so it may have its own rules.

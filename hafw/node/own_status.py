@@ -163,7 +163,7 @@ class StatusCollector:
             has_syncd = self._daemons.has_syncd
             daemons.append(self._child_facts("syncd", syncd) if has_syncd else SYNC_DISABLED)
         daemons.append(self._child_facts("raftd", raft))
-        alarms: list[str] = []
+        alarms: list[Condition] = []
         return NodeFacts(
             node=self._node,
             now_ns=now_ns(),
@@ -174,8 +174,7 @@ class StatusCollector:
             raft=None if isinstance(raft, Unavailable) else raft,
             gates=read_gates(self._config, self._node, self._paths, alarms),
             policy=self._generations.facts() if self._is_gateway else None,
-            alarms=alarms,
-            conditions=self._components.conditions(),
+            conditions=[*self._components.conditions(), *alarms],
             counters=self._components.counters(),
             drills=self._drills.summary,
             host=self._reporter.host,

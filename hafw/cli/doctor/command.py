@@ -22,7 +22,8 @@ from hafw.doctor.visit import Visit, visit
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
-from hafw.node.machine.interfaces import interface_problems
+from hafw.node.machine.interfaces import interface_conditions
+from hafw.node.status.condition_rows import problem_row
 from hafw.node.status.gather import inside
 from hafw.node.status.model import ProblemRow
 from hafw.node.status.verdict import newest_reports
@@ -93,12 +94,8 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
             with suppress(KernelError):  # A witness may lack the privilege; `visit` checks.
                 stack.enter_context(inside(name, NodePaths(name)))
             if name in unwatched:  # Do the check that its hafwd would do.
-                interfaces.extend(
-                    {"scope": name, "problem": text, "severity": FAILURE, "do": ""}
-                    for text in dict.fromkeys(
-                        interface_problems(name, examined.node, read_devices())
-                    )
-                )
+                found = interface_conditions(examined.node, read_devices())
+                interfaces.extend(problem_row(name, condition) for condition in found)
             return visit(examined, checks, fix=fix)
 
     diagnosis: Diagnosis = {

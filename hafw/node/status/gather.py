@@ -15,6 +15,8 @@ from cluster.gate.attach import attached
 from cluster.gate.deadlines import GateReader
 from hafw.attraction import node_methods
 from hafw.attraction.model import GroupInterface
+from hafw.conditions import Condition
+from hafw.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.instance import process_state, running_pid
@@ -66,7 +68,7 @@ def gather_directly(
             daemons.append(SYNC_DISABLED)
     raft = RaftClient(paths).status()
     daemons.append(daemon_facts(paths, "raftd", raft))
-    alarms: list[str] = []
+    alarms: list[Condition] = []
     gates = read_gates(config, node, paths, alarms)
     host = HostFacts()
     with suppress(HafwError), inside(node, paths):
@@ -82,7 +84,7 @@ def gather_directly(
         gates=gates,
         devices=_devices_from_outside(config, node, paths),
         policy=_recorded_policy(config, node, paths),
-        alarms=alarms,
+        conditions=alarms,
         drills=Diary(paths).told(),
         host=host,
         heard=_peer_reports(config, RaftClient(paths).reports(ReportsRequest())),
@@ -118,19 +120,19 @@ def daemon_facts(
         return DaemonFacts(daemon, "down", restarts=restarts, reason=reason_down)
     letter, up_s = found
     state: DaemonState = "up"
-    reason = ""
+    reason, stopped = "", False
     if isinstance(answer, Unavailable):
         reason = answer.reason
         state = "silent"
         if letter in "Tt":
-            reason = "the process is stopped (SIGSTOP or a debugger)"
+            reason, stopped = "the process is stopped (SIGSTOP or a debugger)", True
         elif answer.state == "down":
             state = "starting"
-    return DaemonFacts(daemon, state, pid, up_s, restarts, reason)
+    return DaemonFacts(daemon, state, pid, up_s, restarts, reason, stopped)
 
 
 def read_gates(
-    config: ClusterConfig, node: str, paths: NodePaths, alarms: list[str]
+    config: ClusterConfig, node: str, paths: NodePaths, alarms: list[Condition]
 ) -> dict[int, GateFacts] | None:
     """Read each group's gate deadlines and counters from the kernel, by group index.
 
@@ -141,11 +143,11 @@ def read_gates(
     try:
         reader = GateReader.open(paths)
     except (HafwError, OSError) as error:
-        alarms.append(f"the gate cannot be read: {error}")
+        alarms.append(GATE_UNREADABLE(error=str(error)))
         return None
     try:
         if reader.always_pass:
-            alarms.append("UNSAFE: this gate always passes (a drill's variant): no exclusivity")
+            alarms.append(GATE_ALWAYS_PASSES())
         gates = {}
         for group in config.groups.values():
             deadlines = reader.read(group.index)
