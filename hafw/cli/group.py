@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cluster.raft.state import Command
     from hafw.config.model import ClusterConfig
     from hafw.node.local import api
-    from hafw.node.status.document import Document
+    from hafw.node.status.model import Document, GroupRow
 
 
 REPORT_S, POLL_S = 5.0, 0.25
@@ -280,7 +280,7 @@ def _propose(node: str | None, config_file: Path | None, command: Command) -> No
     propose(asked, command)
 
 
-def _holder(name: str, rows: list[dict[str, Any]]) -> str:
+def _holder(name: str, rows: list[GroupRow]) -> str:
     """Return the group's ACTIVE node according to its status rows.
 
     A node with an open gate counts before the holder that the nodes report. Raises RefusedError
@@ -295,9 +295,7 @@ def _holder(name: str, rows: list[dict[str, Any]]) -> str:
     return str(candidates[0])
 
 
-def _describe_move(
-    document: Document, name: str, holder: str, target: str, row: dict[str, Any]
-) -> str:
+def _describe_move(document: Document, name: str, holder: str, target: str, row: GroupRow) -> str:
     """Describe a planned move in one line: the group, its VIPs and flows, and both nodes."""
     owned = next(
         (r["owned"] for r in document["sync"] if r["node"] == holder and r["group"] == name), None

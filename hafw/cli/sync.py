@@ -17,9 +17,9 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.node.local.api import SyncResync, SyncVerify
+    from hafw.node.status.sync_rows import VerifyRow
 
 
-Rows = list[dict[str, Any]]
 RESYNC_WAIT_S = 300.0
 LOOK_EVERY_S = 0.3
 
@@ -135,7 +135,7 @@ def _no_gateway(scope: Scope) -> RefusedError:
     return RefusedError(f"{', '.join(scope.nodes)} is not a gateway: it holds no flows")
 
 
-def _verify(scope: Scope, node: str) -> Rows:
+def _verify(scope: Scope, node: str) -> list[VerifyRow]:
     """Have one node verify its flows, and return a row for each group or one row with the
     error.
     """

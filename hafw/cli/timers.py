@@ -15,6 +15,7 @@ from hafw.human import format_duration_s
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
+    from hafw.node.status.model import LinkRow, PeerRow, Tables
     from hafw.node.status.worst_case import Fault, Measured, Votes
 
 
@@ -47,8 +48,9 @@ def timers(
     code is 0 if every relation between the timers holds, and 1 otherwise.
     """
     from hafw.config.load import load_cluster
+    from hafw.node.status.document import empty_tables
 
-    status: Document = {"peers": [], "links": [], "lease": []}
+    status = empty_tables()
     if file is not None:
         config = load_cluster(file)
     else:
@@ -70,7 +72,7 @@ def timers(
 
 
 def timers_document(
-    config: ClusterConfig, status: Document, rtt_ms: float | None = None
+    config: ClusterConfig, status: Tables, rtt_ms: float | None = None
 ) -> Document:
     """Build the JSON document of `hafwctl timers`: profiles, relations and worst-case outages.
 
@@ -137,15 +139,18 @@ def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
     return rows
 
 
-def _round_trips(status: Document) -> Rows:
+def _round_trips(status: Tables) -> Rows:
     """Return a row of measured round-trip times for each peer and each link."""
-    keys = ("rtt_min_ms", "rtt_p50_ms", "rtt_p99_ms")
+    paths: list[tuple[str, PeerRow | LinkRow]] = [("fastest", row) for row in status["peers"]]
+    paths += [(row["link"], row) for row in status["links"]]
     return [
-        {"node": row["node"], "peer": row["peer"], "path": path, **{key: row[key] for key in keys}}
-        for table, path_key in (("peers", None), ("links", "link"))
-        for row in status[table]
-        for path in ["fastest" if path_key is None else row[path_key]]
-    ]
+        {
+            "node": row["node"], "peer": row["peer"], "path": path,
+            "rtt_min_ms": row["rtt_min_ms"], "rtt_p50_ms": row["rtt_p50_ms"],
+            "rtt_p99_ms": row["rtt_p99_ms"],
+        }
+        for path, row in paths
+    ]  # fmt: skip
 
 
 def _fault_row(fault: Fault) -> dict[str, Any]:

@@ -107,7 +107,7 @@ def on_a_made_machine(test):
             patch.setattr(conntrack, "WATCH_S", 0.001)
             patch.setattr(cards, "usable_cpus", lambda: frozenset(range(5)))
             patch.setattr(visit, "_FIRST_PID_NAMESPACE", os.stat("/proc/self/ns/pid").st_ino)
-            patch.setattr(visit, "_OF_CONTAINERS", ("/run/systemd/container",))
+            patch.setattr(visit, "_CONTAINER_MARKERS", ("/run/systemd/container",))
             pool.submit(there, **given).result()
 
     return in_a_thread

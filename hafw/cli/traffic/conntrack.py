@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,7 +18,7 @@ from hafw import flow
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.filters import filter_options, some_of
 from hafw.cli.traffic.gateways import Cluster, end_flows
-from hafw.cli.traffic.rows import COLUMNS, flow_row, flows_in_words, stream, tsv_line
+from hafw.cli.traffic.rows import COLUMNS, FlowRow, flow_row, flows_in_words, stream, tsv_line
 from hafw.cli.traffic.typed_flow import PROTOCOLS, End
 from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.errors import RefusedError
@@ -29,9 +29,6 @@ from sync.conntrack.attributes import PROTOS_WITH_PORTS
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.selection import ICMP, Filter, state_of
 from sync.conntrack.sockets import EventSocket, Overrun
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Row
 
 SHOWN_BEFORE_ASKING = 5
 ANEW_S = 0.02
@@ -274,7 +271,7 @@ def _group_and_owner(cluster: Cluster, node: str, mark: int) -> tuple[str | None
     return group, node if group is None else cluster.owner(group, mark)
 
 
-def _row(cluster: Cluster, node: str, entry: FlowEntry) -> Row:
+def _row(cluster: Cluster, node: str, entry: FlowEntry) -> FlowRow:
     """Build a flow's TSV or JSON row, including its timeout, mark, assured flag and helper."""
     more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
     row = flow_row(*_group_and_owner(cluster, node, entry.mark), entry)

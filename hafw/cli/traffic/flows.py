@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,7 +18,7 @@ from hafw import flow
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.filters import parse_network
 from hafw.cli.traffic.gateways import Cluster, mark_of, scan
-from hafw.cli.traffic.rows import between, flow_row, labelled, stream
+from hafw.cli.traffic.rows import FlowRow, between, flow_row, labelled, stream
 from hafw.cli.traffic.typed_flow import (
     Wanted,
     parse_flow,
@@ -35,9 +34,6 @@ from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from sync.conntrack.selection import entry_of
 from sync.conntrack.table import DumpFilter
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Row
 
 SHOWN = 40
 EXPLAINED_MAX = 5
@@ -134,7 +130,7 @@ def _flows(
                 yield group, owner, message
 
 
-def _summary(cluster: Cluster, counts: Counter[tuple[str, str]]) -> list[Row]:
+def _summary(cluster: Cluster, counts: Counter[tuple[str, str]]) -> list[FlowRow]:
     """Return a row for each group and owner, with its number and share of the flows."""
     rows = []
     for (group, owner), count in sorted(counts.items()):
@@ -199,7 +195,7 @@ def _search(cluster: Cluster, wanted: Wanted) -> list[dict[str, FlowEntry]]:
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
-def _explain_row(cluster: Cluster, entries: dict[str, FlowEntry]) -> Row:
+def _explain_row(cluster: Cluster, entries: dict[str, FlowEntry]) -> FlowRow:
     """Build the row of `hafwctl explain` for one flow: its owner, the reason, and its replicas."""
     node, entry = next(iter(entries.items()))
     groups = cluster.config.groups
@@ -258,7 +254,7 @@ def _why_balanced(
     return why, None
 
 
-def _format_explanation(row: Row) -> str:
+def _format_explanation(row: FlowRow) -> str:
     """Format a row of `hafwctl explain` for a terminal."""
     replicas = [
         *row["replicas"],

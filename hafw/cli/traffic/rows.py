@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import Any
 
 from hafw import flow
 from hafw.cli.show.layout import paragraph
@@ -13,8 +13,8 @@ from hafw.cli.show.render import terminal_width
 from hafw.cli.traffic.typed_flow import PROTOCOLS, ends_of
 from hafw.flow import FlowEntry
 
-if TYPE_CHECKING:
-    from hafw.node.status.document import Row
+FlowRow = dict[str, Any]
+"""A row about flows. Each command adds its own columns to those in `COLUMNS`."""
 
 COLUMNS = (
     "group", "owner", "protocol", "state", "src", "sport", "dst", "dport", "nat_src", "nat_sport",
@@ -22,7 +22,7 @@ COLUMNS = (
 )  # fmt: skip
 
 
-def flow_row(group: str | None, owner: str, entry: FlowEntry) -> Row:
+def flow_row(group: str | None, owner: str, entry: FlowEntry) -> FlowRow:
     """Convert a conntrack entry to a table row with the keys in `COLUMNS`."""
     proto = entry.key.orig.proto
     state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
@@ -33,7 +33,7 @@ def flow_row(group: str | None, owner: str, entry: FlowEntry) -> Row:
     return dict(zip(COLUMNS, values, strict=True))
 
 
-def between(row: Row, prefix: str = "") -> str:
+def between(row: FlowRow, prefix: str = "") -> str:
     """Format a flow row as "SRC:PORT to DST:PORT". The prefix ``nat_`` selects the NAT columns."""
     ends = (
         (row[f"{prefix}src"], row[f"{prefix}sport"]),
@@ -61,13 +61,13 @@ def flows_in_words(count: int) -> str:
     return f"{count} flow{'s' * (count != 1)}"
 
 
-def tsv_line(row: Row) -> str:
+def tsv_line(row: FlowRow) -> str:
     """Format a row's values as one tab-separated line."""
     cells = ["yes" if c is True else "no" if c is False else c for c in row.values()]
     return "\t".join(["-" if cell is None else str(cell) for cell in cells]) + "\n"
 
 
-def stream(rows: Iterable[Row], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
+def stream(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
     """Write rows to stdout as TSV or JSON one at a time, without keeping them in memory."""
     write = sys.stdout.write
     if fmt == "tsv":

@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,7 +16,7 @@ from hafw.cli.show.layout import paragraph
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import some_of
 from hafw.cli.traffic.gateways import Cluster
-from hafw.cli.traffic.rows import between, flow_row, labelled
+from hafw.cli.traffic.rows import FlowRow, between, flow_row, labelled
 from hafw.cli.traffic.typed_flow import parse_flow
 from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.config.gated_devices import named
@@ -32,9 +32,6 @@ from hafw.trace.follow import Journey, follow
 from hafw.trace.packets import WITH_PORTS, build
 from hafw.trace.twin import SELF, SOME_MAC, Twin, live_elements, twin_of
 from sync.conntrack.selection import ICMP
-
-if TYPE_CHECKING:
-    from hafw.node.status.document import Row
 
 SOME_PORT = 49152
 _FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
@@ -202,7 +199,7 @@ def _ingress_device(twin: Twin, of: Tuple, name: str | None, group: str | None) 
     return name
 
 
-def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> Row:
+def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> FlowRow:
     """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
@@ -219,7 +216,7 @@ def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> 
     }  # fmt: skip
 
 
-def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
+def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> FlowRow:
     """Derive a traced flow's group, owner, sync mode and hand-off from its ct mark."""
     mark = entry.mark if entry else 0
     at_once = cluster.groups.get(flow.mark_group(mark))
@@ -241,7 +238,7 @@ def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> Row:
     }
 
 
-def _format_trace(row: Row, *, every: bool) -> str:
+def _format_trace(row: FlowRow, *, every: bool) -> str:
     """Format the result of a trace for a terminal; with `every`, include hafw's own rules."""
     came = f"sent by {row['node']}" if row["in"] == SELF else f"to {row['node']} by {row['in']}"
     lines = [f"{row['protocol']} {between(row)}, {came}"]

@@ -7,15 +7,13 @@ tables does not import the code that builds them.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import cast
 
 from hafw.conditions import status
 from hafw.node.status.condition_rows import alarm_row, note_row
 from hafw.node.status.differs import different_releases
 from hafw.node.status.model import COLUMNS, Document, Tables
 from hafw.node.status.verdict import find_problems, newest_reports
-
-Row = dict[str, Any]
 
 
 def empty_tables() -> Tables:

@@ -28,7 +28,8 @@ from hafw.node.local import api
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.status.asking import collect_status
-from hafw.node.status.document import Document, merge
+from hafw.node.status.document import merge
+from hafw.node.status.model import Document
 from hafw.paths import NodePaths
 from hafw.report.charts import Span, Timeline
 from hafw.report.diary import Entry

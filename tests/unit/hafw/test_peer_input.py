@@ -19,7 +19,7 @@ from hafw.cli.live.events import Watcher
 from hafw.cli.live.screen import Seen, View, screen
 from hafw.cli.show.causes import causes
 from hafw.cli.show.glance import glance
-from hafw.cli.status import _shown
+from hafw.cli.status import _render_status
 from hafw.conditions import comparison, fitness, keys
 from hafw.conditions import status as kinds
 from hafw.conditions.hafwd import CHAIN_DROPS_HEARTBEATS
@@ -252,7 +252,7 @@ def show_everywhere(config, node, seen):
     Watcher().update(document, None)
     texts = [
         glance(document, width=100, now=datetime.now(UTC)),
-        _shown(document, "tsv", verbose=True).replace("\t", " "),
+        _render_status(document, "tsv", verbose=True).replace("\t", " "),
         exposition("lab", "gw1", samples_of(more_tables(tables))),
         *(finding.problem for finding in findings),
         *(text for text, _ in screen(seen, View("c"), 100, 30)),
