@@ -62,7 +62,7 @@ def test_rows_pass_with_the_worst_that_was_seen_of_them():
         (verdict("must", TAKEN, 500.0, 500.0), "held up for 500 ms"),
         # "Takeover at once": the lease is given up and not waited for.
         (verdict("must", TAKEN, 5000.0, 5000.0, given=True), "held up for 5000 ms"),
-        (verdict("must", TAKEN, 90.0, 90.0, given=False), "did not give its lease up"),
+        (verdict("must", TAKEN, 90.0, 90.0, given=False), "did not release its lease"),
         # hafw-leased of the ACTIVE node was killed: a new epoch, in time.
         (verdict("anew", KEPT, None, 5.0), "nobody is ACTIVE in a new epoch"),
         (verdict("anew", RENEWED, None, 2500.0), "held up for 2500 ms"),
