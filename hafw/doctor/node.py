@@ -89,9 +89,9 @@ def rules(examined: Examined) -> Said:
     """Check for foreign firewall rules and enabled services that interfere with hafw."""
     ends = find_dead_ends(examined.config, examined.name)
     for end in ends:
-        command = end.condition.command(examined.name)
-        assert command is not None, "the remedy of each dead end is a command"
-        yield Finding("drops-all", end.condition.text, [command.line], command.advice, FAILURE)
+        remedy = end.condition.command(examined.name)
+        assert remedy is not None, "the remedy of each dead end is a command"
+        yield Finding("drops-all", end.condition.text, [remedy.line], remedy.advice, FAILURE)
     chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
     yield f"base chains of others: {len(chains) or 'none'}"
     if not examined.is_gateway:  # A witness has no policy, so it may have its own rules.

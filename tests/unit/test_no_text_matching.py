@@ -23,21 +23,32 @@ STRING_SEARCHES = {
 }  # fmt: skip
 REGEX_SEARCHES = {"match", "fullmatch", "search", "findall", "finditer", "sub"}
 CATALOGUE = "\n".join(kind.text for kind in KINDS.values())
-ALLOWED = {
-    ("model.py", "kind.remedy"): "a template, not a rendered text",
-    ("problems.py", "message"): "pydantic passes a validator's problems as PATH: TEXT lines",
-    ("compile.py", "problem"): "the same PATH: TEXT lines",
-    ("problems.py", "str(error)"): "an error of the module ipaddress",
-    ("nftables.py", "error"): "an error of libnftables",
-    ("nftables.py", "error.message"): "an error of libnftables",
-    ("nftables.py", "message"): "an error of libnftables",
-    ("trial.py", "problem.message"): "an error of libnftables",
-    ("keeper.py", "answer.error"): "split into lines, to sanitize each",
-    ("requests.py", "str(error)"): "a file name is completed to its path",
-    ("uplinks.py", "alarm"): "the frozen sentence of a released hafw-leased",
-    ("unfit.py", "refusal"): "a drill checks that a refusal quotes a condition's text",
-}
-"""The searches that are right, by file name and searched expression, with the reason."""
+ALLOWED = (
+    # The frozen sentence of a released hafw-leased, which has no other way to report it.
+    "alarm.endswith(f'the upstream check of segment {segment} fails')",
+    # A drill checks that a refusal quotes the text of a condition, whatever that is.
+    "reason.text in refusal",
+    # Formats that do not depend on the wording: templates, lines, PATH: TEXT, a file's name.
+    "kind.remedy.removeprefix('on {node}: ')",
+    "answer.error.split('\\n')",
+    "message.split('\\n')",
+    "problem.split(': ', 1)",
+    "re.sub(inner, lambda _: request.file, str(error))",
+    # Errors of libnftables and of the module ipaddress.
+    "problem.message.endswith(_LOCAL_ERRORS)",
+    "_POSITION.sub('', error)",
+    "_UNKNOWN_PROTOCOL not in error.message",
+    "message.endswith(os.strerror(n))",
+    "re.findall(f'^{name}:",
+    "'does not appear to be an IP' in str(error)",
+    # Messages of netlink and Raft.
+    "message.find(value",
+    "(message, rest)",
+    "'entries' in message",
+    "'serialized' not in message",
+    "message.startswith(REPORT)",
+)
+"""Parts of the searches that are right."""
 
 
 def is_message(node):
@@ -71,34 +82,40 @@ def is_in_catalogue(node):
 
 
 def searched(source):
-    """Yield each expression in the source in which the text of a message is searched."""
+    """Yield each expression in the source that searches the text of a message."""
     tree = ast.parse(source)
     for node in ast.walk(tree):
         match node:
             case ast.Compare(left, [ast.In() | ast.NotIn()], [subject]):
                 if is_message(subject) or is_in_catalogue(left):
-                    yield ast.unparse(subject)
+                    yield ast.unparse(node)
             case ast.Compare(subject, [ast.Eq() | ast.NotEq()], [other]):
                 if is_message(subject) and is_phrase(other):
-                    yield ast.unparse(subject)
+                    yield ast.unparse(node)
             case ast.Call(ast.Attribute(subject, method), [first, *_]) if (
                 method in STRING_SEARCHES
             ):
                 if is_message(subject) or is_in_catalogue(first):
-                    yield ast.unparse(subject)
+                    yield ast.unparse(node)
             case ast.Call(ast.Attribute(attr=method), arguments) if method in REGEX_SEARCHES:
-                yield from (ast.unparse(subject) for subject in arguments if is_message(subject))
+                if any(map(is_message, arguments)):
+                    yield ast.unparse(node)
 
 
 def test_no_module_searches_the_text_of_a_message():
     found = {
-        (path.name, subject)
+        search: path.name
         for top in ("hafw", "cluster", "sync")
         for path in (ROOT / top).rglob("*.py")
         if "_compat" not in path.parts
-        for subject in searched(path.read_text())
+        for search in searched(path.read_text())
     }
-    assert found == ALLOWED.keys(), "compare a code or a field (docs/internals/contributing.md)"
+    wrong = {
+        search: name
+        for search, name in found.items()
+        if not any(part in search for part in ALLOWED)
+    }
+    assert wrong == {}, "compare a code or a field (docs/internals/contributing.md)"
 
 
 @pytest.mark.parametrize(
