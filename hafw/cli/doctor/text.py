@@ -83,7 +83,7 @@ def _verdict(document: Diagnosis) -> str:
     if fixes:
         text = f"{sum(not row['error'] for row in fixes)} fixed. {text} left"
     elif safe := dict.fromkeys(row["check"] for row in document["findings"] if row["safe"]):
-        text += f". hafwctl doctor --fix mends: {', '.join(safe)}"
+        text += f". hafwctl doctor --fix can fix: {', '.join(safe)}"
     if unknown := dict.fromkeys(row["subject"] for row in document["subjects"] if row["unknown"]):
         text += f". Not checked: {', '.join(unknown)}"
     return f"{text}."
