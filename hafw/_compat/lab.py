@@ -6,9 +6,9 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from hafw.lab.judges.numbering import _open_catcher
+from hafw.lab.judges.numbering import _open_capture
 
 
 def open_catcher(port: str, rules: Sequence[tuple[int, int, int, int]]) -> socket.socket:
     """Open a socket for the incoming frames of a port that pass a classic BPF program."""
-    return _open_catcher(port, b"".join(struct.pack("=HBBI", *rule) for rule in rules))
+    return _open_capture(port, b"".join(struct.pack("=HBBI", *rule) for rule in rules))

@@ -103,7 +103,7 @@ def test_the_first_process_buries_the_daemons_of_a_dead_hafwd():
         "import os, subprocess; from pathlib import Path; from hafw.lab.labd import Labd\n"
         "orphan = subprocess.Popen(['true'])\n"
         "os.waitid(os.P_PID, orphan.pid, os.WEXITED | os.WNOWAIT)\n"
-        "Labd(['gw1'], Path(), {}, here=True)._bury_strangers()\n"
+        "Labd(['gw1'], Path(), {}, here=True)._reap_orphans()\n"
         "assert not Path(f'/proc/{orphan.pid}').exists()\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
