@@ -132,8 +132,8 @@ class AwayForgotten(Roles):
 class NotTakenOut(Registry):
     """What a flow added to its digest stays there when the flow goes."""
 
-    def _uncount(self, flow, record):
-        super()._uncount(flow, record)
+    def _delete(self, flow, record):
+        super()._delete(flow, record)
         self._sums[record.group][flow >> 56] += record.contribution
 
 
