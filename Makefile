@@ -108,7 +108,7 @@ $(VENV)/.programs: $(VENV)/.installed
 	@touch $@
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
-	tests/world -m pytest -x tests/integration/test_role_programs.py
+	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py
 
 pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 	tests/vm/package
@@ -138,7 +138,7 @@ schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on
 
 test: install ## unit tests, short simulations, kernel tests and one lab (5 minutes)
 	$(PYTEST) -m "not long and not system and not smoke" $(SPREAD) --tx "3*$(WORLD)" tests/integration tests/simulation tests/unit
-	tests/world -m pytest -m smoke tests/integration/test_drills_fail.py tests/integration/test_smoke.py
+	tests/world -m pytest -m smoke tests/integration/hafw/lab/test_drills_fail.py tests/integration/hafw/test_smoke.py
 
 test-system: install ## the other tests that CI runs: clusters, labs, packages, fuzzing, 10,000 simulations
 	$(PYTEST) -m "not long and system and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS) tests/simulation tests/unit

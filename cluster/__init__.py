@@ -5,4 +5,4 @@ this node can forward at all. `leased` is the daemon that runs the three. `raft`
 operators decide: members and group orders.
 """
 
-import hafw  # noqa: F401  # Registers old module names.
+import hafw  # noqa: F401  # Installs the import hook for released names.

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 QUIET_NS = 600_000_000_000
 
-LEASED = (
+LEASED_REFUSALS = (
     "truncated",
     "oversize",
     "bad_magic",
@@ -27,7 +27,7 @@ LEASED = (
     "not_a_candidate",
 )
 """Counters of hafw-leased that only foreign or forged datagrams, or a misconfiguration, raise."""
-RAFTD = (
+RAFTD_REFUSALS = (
     "wrong_size",
     "wrong_version",
     "wrong_cluster",
@@ -42,7 +42,7 @@ RAFTD = (
 """The corresponding counters of hafw-raftd."""
 
 
-class Refusals:
+class RefusalLogLimiter:
     """A rate limiter that watches rejection counters and picks the increases to log."""
 
     def __init__(self, names: tuple[str, ...]) -> None:

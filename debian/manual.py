@@ -6,7 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from hafw.cli.reference import texts
+from hafw.cli.reference import help_texts
 
 WIDTH = 78
 HAFWCTL = """\
@@ -31,7 +31,7 @@ FILES = """\
 
 def pages(hafwd: Path, version: str) -> dict[str, str]:
     """Return the roff source of each man page by file name. `hafwd` is run for its help."""
-    common, commands = texts(WIDTH)
+    common, commands = help_texts(WIDTH)
     parts = [
         _head("hafwctl", "inspect and control a firewall cluster", version),
         ".SH SYNOPSIS\n.B hafwctl\n.I COMMAND\n[\\fIOPTIONS\\fR]",

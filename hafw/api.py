@@ -6,7 +6,7 @@ The names in `__all__` keep their arguments from release to release. Classifiers
 
 from __future__ import annotations
 
-from hafw.cli.check_file import CheckReport, check_file
+from hafw.check import CheckReport, check_file
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import (
@@ -19,13 +19,13 @@ from hafw.errors import (
     StateError,
 )
 from hafw.lab.lab import Lab
-from hafw.node.status.asking import collect_status
-from hafw.node.status.document import merge
-from hafw.node.status.model import Document as Status
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
-from hafw.policy.file.model import Policy
-from hafw.policy.load import load_policy
+from hafw.policy.reader import load_policy
+from hafw.policy.schema.model import Policy
+from hafw.status.client import collect_status
+from hafw.status.document import merge
+from hafw.status.model import StatusDocument as Status
 
 __all__ = [
     "CheckReport",

@@ -81,7 +81,7 @@ NEVER_MARK = 63 << CHOSEN_SHIFT
 
 HANDOVER_MARK = 0x4841
 """The skb mark ("HA") of a packet that may continue an existing flow but not start one."""
-ASKING_MARK = 0x4842
+HOST_PROBE_MARK = 0x4842
 """The skb mark of the probes that hafw-syncd sends with a host's address as their source. They
 must bypass conntrack.
 """
@@ -118,43 +118,43 @@ def mark_owner(mark: int) -> int:
 
 # The mark of a flow in a balanced group also holds the hand-off hint of a rule or classifier, as
 # "chosen owner" XOR "current owner". A mark that names one node twice has no hint.
-WISH_NONE, WISH_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
+HINT_NONE, HINT_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
 HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 2, 5))
 """The packet counts that a hand-off hint can encode."""
 PINNED_ID_MAX = 32
 
 
-def wish_after(packets: int) -> int:
+def hint_after_packets(packets: int) -> int:
     """Return the hint to hand a flow off after `packets`, rounded up to `HANDOFF_STEPS`."""
     return _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
 
 
-def wish_owner(node_id: int) -> int:
+def hint_for_owner(node_id: int) -> int:
     """Return the hint to hand a flow off to the node `node_id` at once."""
     assert 1 <= node_id <= PINNED_ID_MAX, node_id
     return _WISH_OWNER + node_id - 1
 
 
-def wished_packets(wish: int, default: int) -> int:
+def hinted_packets(wish: int, default: int) -> int:
     """Return after how many packets a hint hands its flow off, or `default` without a hint."""
-    if wish == WISH_NONE:
+    if wish == HINT_NONE:
         return default
     return HANDOFF_STEPS[wish - _WISH_AFTER] if _WISH_AFTER <= wish < _WISH_OWNER else 1
 
 
-def wished_owner(wish: int) -> int:
+def hinted_owner(wish: int) -> int:
     """Return the node id to which a hand-off hint pins its flow, or 0."""
     return max(0, wish - _WISH_OWNER + 1)
 
 
-def mark_wish(mark: int) -> int:
+def mark_hint(mark: int) -> int:
     """Return the hand-off hint that a ct mark encodes."""
     return (mark >> CHOSEN_SHIFT ^ mark >> OWNER_SHIFT) & 0x3F
 
 
 def with_owner(mark: int, owner: int) -> int:
     """Return the ct mark with another owner, keeping its group, hint and user bits."""
-    chosen = owner ^ mark_wish(mark)
+    chosen = owner ^ mark_hint(mark)
     return mark & (GROUP_MASK | USER_MARK_MASK) | owner << OWNER_SHIFT | chosen << CHOSEN_SHIFT
 
 
@@ -214,8 +214,8 @@ SENTINELS = {
     AF_INET6: FlowKey(0, Tuple(AF_INET6, 253, bytes((1, 0)) + bytes(14), bytes(16), 0, 0)),
 }
 """Dummy entries that a node keeps while it holds a group. No packet matches them, so their
-deletion reveals a flush of the whole table (`sync.groups.deleted`). They use the dummy address of
-RFC 7600, the discard prefix of RFC 6666, and an experimental protocol number.
+deletion reveals a flush of the whole table (`sync.groups.flush_guard`). They use the dummy address
+of RFC 7600, the discard prefix of RFC 6666, and an experimental protocol number.
 """
 
 

@@ -93,7 +93,7 @@ class Instance:
 
     def _restore_files(self, lock: tuple[int, int]) -> Descriptor | None:
         """Write the pid file, and return a new lock if the old one was removed."""
-        ensure_run_folder(self._paths)
+        ensure_run_directory(self._paths)
         new = None if self._lock_in_place(lock) else _take_lock(self._paths, self.daemon)
         try:
             write_atomically(self._pid_file, f"{self._pid}\n".encode(), mode=0o644)
@@ -115,7 +115,7 @@ def claim_instance(paths: NodePaths, daemon: str) -> Instance:
 
     Raises StateError if another process holds the lock, or the directory cannot be used.
     """
-    ensure_run_folder(paths)
+    ensure_run_directory(paths)
     fd = _take_lock(paths, daemon)
     try:
         name_fd = _take_name(paths, daemon)
@@ -219,12 +219,12 @@ def _has_open(pid: int, link: str) -> bool:
 
 
 @contextmanager
-def daemon_kept_out(paths: NodePaths, daemon: str) -> Iterator[bool]:
+def prevent_daemon_start(paths: NodePaths, daemon: str) -> Iterator[bool]:
     """Keep a daemon from starting during the block; yield False if it is already running.
 
     Use it only for microseconds: meanwhile `running_pid` takes this process for the daemon.
     """
-    ensure_run_folder(paths)
+    ensure_run_directory(paths)
     fd = os.open(paths.lock(daemon), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         deadline = time.monotonic() + _CLAIM_S_MAX
@@ -273,7 +273,7 @@ def process_state(pid: int) -> tuple[str, float] | None:
     return fields[0], max(0.0, boot_s - int(fields[19]) / ticks)
 
 
-def ensure_run_folder(paths: NodePaths) -> None:
+def ensure_run_directory(paths: NodePaths) -> None:
     """Create /run/hafw/NODE, accessible to its owner only, because its sockets accept commands.
 
     Anybody may list the directory above it. Raises StateError.

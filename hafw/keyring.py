@@ -31,7 +31,9 @@ KEY_BYTES = 32
 KEY_IDS = 256
 """Key ids are one byte on the wire, and wrap around."""
 FILE_BYTES_MAX = 4096
-MEND = "copy it from another node, or replace the keys of all nodes with: hafwctl key init --force"
+KEY_REMEDY = (
+    "copy it from another node, or replace the keys of all nodes with: hafwctl key init --force"
+)
 FLOW_HASH_LABEL = b"hafw flow hash 1"
 
 
@@ -182,7 +184,7 @@ def read_key(path: Path) -> bytes:
     key = _read_private(path)
     if len(key) != KEY_BYTES:
         size = f"{len(key)} bytes"
-        raise KeyFileError(f"key {path} has {size}, a key is {KEY_BYTES} random bytes", MEND)
+        raise KeyFileError(f"key {path} has {size}, a key is {KEY_BYTES} random bytes", KEY_REMEDY)
     return key
 
 
@@ -197,7 +199,7 @@ def read_key_file(path: Path) -> bytes:
     try:
         decode_keyring(content)
     except ValueError as error:
-        raise KeyFileError(f"key {path} has {len(content)} bytes: {error}", MEND) from None
+        raise KeyFileError(f"key {path} has {len(content)} bytes: {error}", KEY_REMEDY) from None
     return content
 
 

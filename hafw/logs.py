@@ -28,7 +28,18 @@ BURST = 10
 AGAIN_S = 60.0
 KINDS_MAX = 512
 """The most kinds that are tracked. Beyond that, the least recently seen one is forgotten."""
-WHOM = ("child", "device", "group", "level", "link", "node", "path", "peer", "reason", "segment")
+SUBJECT_FIELDS = (
+    "child",
+    "device",
+    "group",
+    "level",
+    "link",
+    "node",
+    "path",
+    "peer",
+    "reason",
+    "segment",
+)
 
 
 @dataclass(slots=True)
@@ -40,7 +51,7 @@ class _Kind:
     left_out: int = 0
 
 
-class Repeats:
+class LogRateLimiter:
     """A rate limiter for one process's log lines, by event and subject.
 
     A flapping link makes every daemon log each change, possibly for weeks. So a kind of line may
@@ -53,7 +64,7 @@ class Repeats:
 
     def admit(self, line: Mapping[str, object], *, now: float) -> int | None:
         """Return None to suppress the line, else how many like it were suppressed before it."""
-        key = (line.get("event"), *(str(line.get(name)) for name in WHOM))
+        key = (line.get("event"), *(str(line.get(name)) for name in SUBJECT_FIELDS))
         kind = self._kinds.pop(key, None) or _Kind(BURST, now)
         self._kinds[key] = kind
         if len(self._kinds) > KINDS_MAX:
@@ -70,7 +81,7 @@ class Repeats:
 
 def _drop_repeats() -> Callable[[Any, str, Line], Line]:
     """Return a structlog processor that drops repeats and counts them in ``left_out``."""
-    repeats = Repeats()
+    repeats = LogRateLimiter()
 
     def processor(_logger: Any, _method: str, line: Line) -> Line:
         """Drop the line if it repeats too often, else add the count of dropped ones."""

@@ -22,7 +22,7 @@ from hafw.conditions import Condition
 from hafw.flow import FlowKey
 
 
-class Spread(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DurationStats(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The minimum, percentiles and maximum of the durations measured in the last minute."""
 
     min_ms: float
@@ -59,7 +59,7 @@ class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     alive: bool
     age_ms: float | None
     received: int
-    round_trip: Spread | None = None
+    round_trip: DurationStats | None = None
     returns: int = 0
     """How often the path failed and recovered in the last five minutes, while others worked."""
 
@@ -81,7 +81,7 @@ class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reasons: dict[int, str]
     rtt_ms: float | None
     links: list[LinkStatus]
-    round_trip: Spread | None = None
+    round_trip: DurationStats | None = None
     votes: bool = False
     able: bool = False
     voters_id: int = 0
@@ -248,7 +248,7 @@ class RaftStatus(_Message, frozen=True, omit_defaults=True):
 class ReportsRequest(_Message, frozen=True):
     """hafwd's request to publish its own status report and fetch those of the other nodes.
 
-    `report` (`hafw.node.status.report`) is empty if the client only fetches. A new value of
+    `report` (`hafw.status.report`) is empty if the client only fetches. A new value of
     `change` makes hafw-raftd send the report at once. `have` maps node ids to the numbers of the
     reports that the client already has. The reply is `ReportsReply`.
     """
@@ -258,7 +258,7 @@ class ReportsRequest(_Message, frozen=True):
     have: dict[int, int] = {}
 
 
-class HeardReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReceivedReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The latest status report received from another node, with its age.
 
     `report` is empty if the client already has this `number`. If it is empty under a new number,
@@ -274,7 +274,7 @@ class HeardReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ReportsReply(_Message, frozen=True):
     """The other nodes' reports, as many as fit in a packet. The client asks again for the rest."""
 
-    reports: list[HeardReport]
+    reports: list[ReceivedReport]
 
 
 RaftMessage = (
@@ -409,7 +409,7 @@ class StatusRequest(Message, frozen=True, omit_defaults=True):
     conditions: bool = False
 
 
-class Standing(Message, frozen=True, tag="Standing"):
+class Placement(Message, frozen=True, tag="Standing"):
     """The part of the Raft state that ranks candidates, sent by hafwd to hafw-leased.
 
     `orders` has each group's candidates, best first, by group index. Nodes in `last` are drained
@@ -754,7 +754,7 @@ LeasedMessage = (
     | StatusRequest
     | MoveRequest
     | MoveReply
-    | Standing
+    | Placement
     | HeavyWork
     | Blocked
     | VotersRequest

@@ -125,4 +125,5 @@ class _Finder:
 def install() -> None:
     """Install the import hook, unless it is installed already."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
+        # Other hooks, such as those of coverage tools, keep their precedence.
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())

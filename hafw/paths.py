@@ -110,7 +110,7 @@ class NodePaths:
 
     @property
     def standing(self) -> Path:
-        """The file with Raft's last candidate ranking (`cluster.leased.standing_file`)."""
+        """The file with Raft's last candidate ranking (`cluster.leased.placement_file`)."""
         return self.lib / "standing"
 
     @property

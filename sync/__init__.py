@@ -7,4 +7,4 @@ transfer of a group), `groups` (holding or following a group) and `handoff` (act
 `assembly` connects.
 """
 
-import hafw  # noqa: F401  (old names of modules)
+import hafw  # noqa: F401  # Installs the import hook for released names.

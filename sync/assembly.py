@@ -27,34 +27,34 @@ from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, Gather
-from sync.conntrack.table import Table
-from sync.datagram_reader import Reception
+from sync.conntrack.table import LocalConntrackTable
+from sync.datagram_reader import DatagramReader
 from sync.event_reader import EventReader
-from sync.groups.ask_hosts import Asker
 from sync.groups.clean_epochs import CleanEpochs
 from sync.groups.follower import Follower
-from sync.groups.held import HolderPorts
 from sync.groups.holder import Holder
-from sync.groups.own_pass import TIMEOUT_SYSCTLS
+from sync.groups.holder_state import HolderServices
+from sync.groups.host_probe import TcpHostProber
 from sync.groups.publisher import Publisher, RandomBits
 from sync.groups.replica import ReplicaGroup
-from sync.groups.roles import Roles
+from sync.groups.roles import GroupRoleTracker
+from sync.groups.table_pass import TIMEOUT_SYSCTLS
 from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox
-from sync.peers.link_state import Paths
-from sync.peers.reach import Reach
+from sync.peers.link_state import PeerPaths
+from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.prober import Prober
 from sync.snapshots.client import SnapshotClient
-from sync.snapshots.server import Serving, SnapshotServer
+from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
 from sync.verify import Verifier
-from sync.wire.datagram import Seals
+from sync.wire.datagram import DatagramSealer
 from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
 
 if TYPE_CHECKING:
-    from sync.handoff.balance import Balance
+    from sync.handoff.balance import BalancedGroup
 
 EVENTS_RCVBUF_BYTES = 64 << 20
 FIND_BLANK_S = 1.0
@@ -82,7 +82,7 @@ class LocalBus(LocalSocket[SyncdMessage]):
         self.counters["local_unsent"] += 1
 
 
-class Parts:
+class SyncdParts:
     """All parts of one hafw-syncd, constructed and wired together. `close` works in any state.
 
     The constructor calls `before_threads` as soon as nothing needs root any more.
@@ -110,13 +110,13 @@ class Parts:
         self.registry, random = native.make_registry(FlowHash(ring.flow_secret))
         hold_s = config.sync.hold_s
         self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
-        self.host_prober = Asker()
+        self.host_prober = TcpHostProber()
         self.problems = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
         links, segments = self.transport.shared, self.transport.segments
-        self.reach = Reach(
-            Paths(links, unicast=self.transport.unicast_only, segments=segments),
+        self.reach = PeerReachability(
+            PeerPaths(links, unicast=self.transport.unicast_only, segments=segments),
             Detour(segments, beacon_s=config.sync.beacon_ms / 1e3),
         )
         self.publisher = Publisher(self.registry, random)
@@ -124,7 +124,7 @@ class Parts:
         self._receiver = native.make_receiver(self.registry, self.groups, hold_s=hold_s)
         self._start_raw = partial(self._start_dump, gather=native.gather_slices())
         self._open_stream(config, node.id, ring)
-        self.roles = Roles(node.id, numbers)
+        self.roles = GroupRoleTracker(node.id, numbers)
         self.timeouts_s: dict[str, int] = {}
         self.clean_epochs = CleanEpochs(paths)
         self.holder = Holder(
@@ -166,19 +166,19 @@ class Parts:
             receiver=self._receiver,
         )
         arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
-        self.reception = Reception(self.transport, self.inbox, self.follower, arrivals)
+        self.reception = DatagramReader(self.transport, self.inbox, self.follower, arrivals)
 
-    def _open_balance(self, config: ClusterConfig, node_name: str) -> list[Balance]:
+    def _open_balance(self, config: ClusterConfig, node_name: str) -> list[BalancedGroup]:
         """Set up the hand-off for each balanced group that this node is a candidate for."""
-        self.balanced: dict[int, Balance] = {}
+        self.balanced: dict[int, BalancedGroup] = {}
         names = [n for n, g in config.groups.items() if g.is_balanced and node_name in g.order]
         if not names:
             return []
-        from sync.handoff.balance import Balance
-        from sync.handoff.ports import Ports
-        from sync.handoff.site import Site
+        from sync.handoff.balance import BalancedGroup
+        from sync.handoff.services import HandoffServices
+        from sync.handoff.settings import HandoffSettings
 
-        ports = Ports(
+        ports = HandoffServices(
             self.registry, self.applier, self.holder, self.roles.states, self.timeouts_s,
             send=lambda msg: self.transport.unicast_everywhere(msg.to, self.outbox.seal(msg)),
             datagram_bytes=lambda: self.reach.paths.datagram_bytes,
@@ -186,14 +186,14 @@ class Parts:
             ask_hosts=self.host_prober.ask,
         )  # fmt: skip
         for name in names:
-            site = Site(config, node_name, name)
+            site = HandoffSettings(config, node_name, name)
             try:
-                self.balanced[site.group] = Balance(site, ports)
+                self.balanced[site.group] = BalancedGroup(site, ports)
             except (KernelError, OSError) as error:
                 self.problems.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
         return list(self.balanced.values())
 
-    def _open_reader(self, random: RandomBits, balanced: list[Balance]) -> None:
+    def _open_reader(self, random: RandomBits, balanced: list[BalancedGroup]) -> None:
         """Create the reader of conntrack events."""
         self.reader = EventReader(
             self.events,
@@ -202,7 +202,7 @@ class Parts:
             outbox=self.outbox,
             publisher=self.publisher,
             pump=native.make_pump(self.registry, random, self.applier),
-            sent=native.sending_by_itself(self.outbox),
+            sent=native.native_outbox_of(self.outbox),
             balanced=balanced,
         )
 
@@ -248,7 +248,7 @@ class Parts:
             addresses=[str(link.address.ip) for _, link in sorted(node.links.items())],
             port=port,
             registry=self.registry,
-            serving=Serving(
+            serving=SnapshotServices(
                 self._serve_from,
                 self._start_raw,
                 self._position,
@@ -256,12 +256,12 @@ class Parts:
                 native.make_plain(self.registry),
             ),
             tables=TableServer(
-                Table(native.gather()),
+                LocalConntrackTable(native.gather()),
                 lambda dump: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu, instead=dump),
             ),
         )
 
-    def _new_sealer(self) -> Seals:
+    def _new_sealer(self) -> DatagramSealer:
         """Create a datagram encryptor for a new random session, with the active key."""
         cluster_id, node_id = self._sealing
         return native.make_sealer(
@@ -390,9 +390,9 @@ class Parts:
         self.outbox.flush()
         return self.outbox.session, self.outbox.position, epoch
 
-    def _holder_ports(self) -> HolderPorts:
+    def _holder_ports(self) -> HolderServices:
         """Build the callbacks that the holder needs."""
-        return HolderPorts(
+        return HolderServices(
             self._start_dump,
             lambda: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu),
             partial(self._start_dump, gather=native.gather()),
@@ -401,7 +401,7 @@ class Parts:
             self.clean_epochs.note,
             self.host_prober.ask,
             native.make_strict(self.registry),
-            native.adopters(self.registry),
+            native.make_adopter_factory(self.registry),
         )
 
     def _position(self) -> int:

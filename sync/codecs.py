@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from sync.conntrack.applier import Applier
 from sync.conntrack.sockets import Gather
-from sync.flows.registry import OF_HANDOFF, Flag, FlowRegistry, Registry
+from sync.flows.registry import HANDOFF_FLAGS, Flag, FlowRegistry, Registry
 from sync.groups.publisher import RandomBits
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.peers.outbox import DELTAS_BYTES_MAX, Outbox
 from sync.peers.transport import Transport
 from sync.wire import datagram as wire
-from sync.wire.datagram import Seals
+from sync.wire.datagram import DatagramSealer
 from sync.wire.flow_hash import FlowHash
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def codec_name() -> str:
     return f"native (without {problem})" if problem else "native"
 
 
-def seals() -> bool:
+def encrypts_natively() -> bool:
     """Return True if the native codec is loaded and can encrypt datagrams."""
     module = load()[0]
     return module is not None and not module.crypto_problem()
@@ -62,9 +62,9 @@ def seals() -> bool:
 
 def make_sealer(
     master: bytes, *, key_id: int, cluster_id: int, sender_id: int, session: int
-) -> Seals:
+) -> DatagramSealer:
     """Create the object that encrypts the datagrams of one session, natively if possible."""
-    if not seals():
+    if not encrypts_natively():
         return wire.Sealer(
             master,
             key_id=key_id,
@@ -81,7 +81,7 @@ def make_sealer(
 
 
 def make_outbox(
-    new_sealer: Callable[[], Seals],
+    new_sealer: Callable[[], DatagramSealer],
     transport: Transport,
     *,
     ring_datagrams: int,
@@ -93,7 +93,7 @@ def make_outbox(
     `new_sealer` must return the result of `make_sealer`.
     """
     peers = len(transport.peer_ids)
-    if not seals():
+    if not encrypts_natively():
         return Outbox(
             new_sealer,
             transport.to_all,
@@ -117,9 +117,9 @@ def make_outbox(
     return outbox
 
 
-def sending_by_itself(outbox: Outbox) -> NativeOutbox | None:
+def native_outbox_of(outbox: Outbox) -> NativeOutbox | None:
     """Return the outbox if it is native, so that the event pump can send directly; else None."""
-    if not seals():
+    if not encrypts_natively():
         return None
     from sync.peers.outbox import NativeOutbox
 
@@ -195,7 +195,7 @@ def make_strict(registry: FlowRegistry) -> StrictMaker | None:
     from sync.native._codec import StrictMaker
 
     assert isinstance(registry, NativeRegistry)
-    return StrictMaker(registry.table, Flag.LIBERAL, OF_HANDOFF)
+    return StrictMaker(registry.table, Flag.LIBERAL, HANDOFF_FLAGS)
 
 
 def gather() -> Gather | None:
@@ -213,7 +213,7 @@ def gather_slices() -> Gather | None:
     return None if receive is None else lambda fd, _: receive(fd, SLICE_BYTES)
 
 
-def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
+def make_adopter_factory(registry: FlowRegistry) -> Callable[..., Adopter] | None:
     """Return a factory for the native part of a pass, or None without the codec."""
     if load()[0] is None:
         return None
@@ -221,7 +221,7 @@ def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
     from sync.native._codec import Adopter
 
     assert isinstance(registry, NativeRegistry)
-    slow = Flag.STALE | Flag.PASSED_BY | OF_HANDOFF
+    slow = Flag.STALE | Flag.PASSED_BY | HANDOFF_FLAGS
     return partial(
         Adopter, registry.table, slow_flags=slow, adopted=Flag.ADOPTED, liberal=Flag.LIBERAL
     )
@@ -230,7 +230,8 @@ def adopters(registry: FlowRegistry) -> Callable[..., Adopter] | None:
 def make_plain(
     registry: FlowRegistry,
 ) -> Callable[[bytes, int, Collection[int]], tuple[bytes, int, list[bytes]]] | None:
-    """Return the native function that encodes a dump chunk for a snapshot (`Serving.plain`).
+    """Return the native function that encodes a dump chunk for a snapshot
+    (`SnapshotServices.plain`).
 
     Return None without the codec.
     """

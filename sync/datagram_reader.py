@@ -18,22 +18,22 @@ from typing import TYPE_CHECKING
 from sync.conntrack.applier import Applier
 from sync.groups.follower import Follower
 from sync.groups.replica import Superseded
-from sync.peers.inbox import Arrived, Inbox, Incoming
-from sync.peers.link_state import Way
+from sync.peers.inbox import Inbox, Incoming, ReceivedDeltas
+from sync.peers.link_state import ArrivalPath
 from sync.peers.transport import Transport
 
 if TYPE_CHECKING:
     from sync.native._codec import Arrivals
 
 
-DATAGRAMS_BY_REFERENCE = 8
+DATAGRAMS_IN_PYTHON = 8
 DATAGRAMS_NATIVELY = 16
 """The number of datagrams read from a socket at once: about a millisecond of work if full."""
 _SENDER_FIELDS = struct.Struct(">12xBB2xQ8xQ")
 """Sender, key id, session and seq of a datagram (`sync.wire.datagram`)."""
 
 
-class Reception:
+class DatagramReader:
     """Reads datagrams from the peers' sockets and delivers their deltas to the follower in
     order.
     """
@@ -52,7 +52,7 @@ class Reception:
         """True if `wait` may have left something for `deliver`."""
         self.applied_at: float | None = None
         """When `wait` last wrote deltas to the kernel; None if others were delivered since."""
-        self._way: Way | None = None
+        self._way: ArrivalPath | None = None
         """The path on which the datagrams loaded into `Arrivals` were received."""
         self._waiting: deque[Incoming] = deque()
         """The items waiting to be delivered to the follower."""
@@ -64,7 +64,7 @@ class Reception:
         """
         self._way = self._transport.way(sock)
         if self._arrivals is None:
-            datagrams = self._transport.receive(sock, DATAGRAMS_BY_REFERENCE)
+            datagrams = self._transport.receive(sock, DATAGRAMS_IN_PYTHON)
             for datagram in datagrams:
                 self._open(datagram, now)
             return bool(datagrams)
@@ -110,7 +110,7 @@ class Reception:
             follower.processor.send()
         elif why == arrivals.REST:
             # Its delay has already been measured.
-            self._waiting.append(Arrived(*arrivals.rest(), delay_from_ns=0))
+            self._waiting.append(ReceivedDeltas(*arrivals.rest(), delay_from_ns=0))
         elif why != arrivals.EMPTY:
             datagram = arrivals.last()
             self._open(datagram, now)

@@ -17,11 +17,11 @@ from sync.conntrack.replies import CtEvent
 from sync.conntrack.sockets import EventSocket, Overrun
 from sync.groups.holder import Holder
 from sync.groups.publisher import Publisher
-from sync.groups.repair import Upkeep
+from sync.groups.repair import ReplicaReconciler
 from sync.peers.outbox import Outbox, deltas_room
 
 if TYPE_CHECKING:
-    from sync.handoff.balance import Balance
+    from sync.handoff.balance import BalancedGroup
     from sync.native._codec import Drained, EventPump
     from sync.peers.outbox import NativeOutbox
 
@@ -43,12 +43,12 @@ class EventReader:
         events: EventSocket,
         *,
         holder: Holder,
-        upkeep: Upkeep,
+        upkeep: ReplicaReconciler,
         outbox: Outbox,
         publisher: Publisher,
         pump: EventPump | None,
         sent: NativeOutbox | None = None,
-        balanced: Collection[Balance] = (),
+        balanced: Collection[BalancedGroup] = (),
     ) -> None:
         """`sent` is the outbox if the native pump is to send directly."""
         self._events = events

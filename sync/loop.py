@@ -50,11 +50,11 @@ from hafw.messages import (
     without_conditions,
 )
 from hafw.paths import NodePaths
-from sync.assembly import Parts
+from sync.assembly import SyncdParts
 from sync.conntrack.sockets import Overrun
 from sync.groups.roles import BecomeStale, Follow, RoleEffect, StartHolding, StopHolding
-from sync.status import Reporter
-from sync.waiting import Waiting
+from sync.poller import SyncdPoller
+from sync.status import SyncStatusBuilder
 
 if TYPE_CHECKING:
     import structlog
@@ -69,13 +69,13 @@ publish.
 """
 DRAIN_POSITION_S = 0.02
 IDLE_S_MAX = 0.1
-IN_STEP = 1.15
+BEACON_ALIGN_PERIODS = 1.15
 """How long to wait for a peer's next beacon before sending one anyway, in beacon periods."""
 TRIM_FLOWS = 5_000
 COLLECT_OBJECTS_MAX = 20_000
 """The number of new objects up to which a garbage collection fits into one turn."""
-JUDGE_EVERY_S = 0.001  # The shortest interval between evaluations of "synced".
-APPLIED_NEWS_S = 0.005
+EVALUATE_EVERY_S = 0.001  # The shortest interval between evaluations of "synced".
+APPLIED_REPORT_S = 0.005
 """The shortest interval at which a new applied position is reported to hafw-leased."""
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)  # Only glibc has it.
 
@@ -96,7 +96,7 @@ class Syncd:
         self._log = log
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
-        parts = Parts(config, node_name, ring, paths, before_threads)
+        parts = SyncdParts(config, node_name, ring, paths, before_threads)
         self._parts = parts
         self._bus = parts.bus
         self._events = parts.events
@@ -111,12 +111,12 @@ class Syncd:
         self._follower = parts.follower
         self._reception = parts.reception
         self._server = parts.server
-        self._reporter = Reporter(config, self._node_id, parts)
+        self._reporter = SyncStatusBuilder(config, self._node_id, parts)
         self._stopping = self._reloading = False
         self._key_problem = ""
         self._counters: Counter[str] = Counter()
         self._server_problems: list[Condition] = []
-        self._waiting = Waiting(parts)
+        self._waiting = SyncdPoller(parts)
         self._read_from = 0
         self._beacon_s = config.sync.beacon_ms / 1e3
         self._beacon_at = self._beacon_sent_at = self._work_at = 0.0
@@ -424,7 +424,7 @@ class Syncd:
             if now - self._beacon_sent_at > self._beacon_s / 4 or now >= self._beacon_at:
                 self._beacon_at = now
                 self._beacons()
-            self._beacon_at = now + self._beacon_s * IN_STEP
+            self._beacon_at = now + self._beacon_s * BEACON_ALIGN_PERIODS
 
     def _beacons(self) -> None:
         """Send the beacons to the peers and to hafw-leased if they are due.
@@ -449,7 +449,7 @@ class Syncd:
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
             self._parts.prober.detour(now=now)
-        if not due and now - self._evaluated_at < JUDGE_EVERY_S:
+        if not due and now - self._evaluated_at < EVALUATE_EVERY_S:
             return
         self._evaluated_at = now
         if effects := self._roles.on_told(self._inbox.epochs):
@@ -458,11 +458,11 @@ class Syncd:
         told = self._last_report
         changed = told is None or (news.synced, news.reasons) != (told.synced, told.reasons)
         moved = told is not None and news.applied != told.applied
-        if due or changed or (moved and now - self._reported_at >= APPLIED_NEWS_S):
+        if due or changed or (moved and now - self._reported_at >= APPLIED_REPORT_S):
             self._last_report, self._reported_at = news, now
             self._bus.to_leased(news)
         self._report_at = (
-            self._reported_at + APPLIED_NEWS_S
+            self._reported_at + APPLIED_REPORT_S
             if moved and self._last_report is not news
             else math.inf
         )

@@ -12,10 +12,10 @@ from sync.event_reader import EventReader
 from sync.peers.detour import is_segment, segment_of
 from sync.peers.link_state import HEADERS_BYTES, SIZES, ProbeOver
 from sync.peers.outbox import Outbox
-from sync.peers.reach import Reach
+from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.snapshots.server import SnapshotServer
-from sync.wire.control import Probe, padded
+from sync.wire.control import PathProbe, padded
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 from sync.wire.socket_options import TCP_HEADERS_BYTES as TCP_HEADERS_BYTES  # A released name.
 from sync.wire.socket_options import segment_bytes
@@ -27,7 +27,7 @@ class Prober:
     def __init__(
         self,
         config: ClusterConfig,
-        reach: Reach,
+        reach: PeerReachability,
         transport: Transport,
         outbox: Outbox,
         reader: EventReader,
@@ -71,7 +71,7 @@ class Prober:
 
     def _probe(self, probe: ProbeOver, now: float) -> None:
         """Send one probe, padded to the size under test."""
-        message = Probe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
+        message = PathProbe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
         payload = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
         self._transport.send_over(probe.peer_id, probe.link, self._outbox.seal(payload))
 

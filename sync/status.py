@@ -17,22 +17,22 @@ from hafw.messages import (
     SyncGroupStatus,
     SyncPeerStatus,
 )
-from sync.assembly import Parts
+from sync.assembly import SyncdParts
 from sync.codecs import codec_name
 from sync.flows.digests import FAILURES_MAX
 from sync.flows.registry import Flag
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import RoleState
-from sync.groups.synced import FollowFacts, judge_follower, judge_holder
+from sync.groups.synced import FollowFacts, why_follower_unsynced, why_holder_unsynced
 
 HEARD_S = 3.0
 """A peer whose last beacon is older than this counts as unreachable, as in `hafwctl key show`."""
 
 
-class Reporter:
+class SyncStatusBuilder:
     """A read-only view of hafw-syncd's parts that builds the daemon's beacon and status."""
 
-    def __init__(self, config: ClusterConfig, node_id: int, parts: Parts) -> None:
+    def __init__(self, config: ClusterConfig, node_id: int, parts: SyncdParts) -> None:
         self._config = config
         self._node_id = node_id
         self._roles: dict[int, RoleState] = parts.roles.states
@@ -217,7 +217,7 @@ class Reporter:
         """Return why a group is not synced on this node, or an empty string if it is synced."""
         state, replica = self._roles[number], self._groups[number]
         if state.active:
-            return judge_holder(self._holder.facts(number))
+            return why_holder_unsynced(self._holder.facts(number))
         holder_id = state.last_holder_id
         view = self._inbox.stream.view(holder_id)
         source = self._follower.sources.get(number)
@@ -230,7 +230,7 @@ class Reporter:
         gap_age_s = 0.0
         if view is not None and view.gap_since is not None:
             gap_age_s = view.heard_at - view.gap_since
-        return judge_follower(
+        return why_follower_unsynced(
             FollowFacts(
                 holder=self._config.node_name(holder_id) if holder_id else "",
                 holder_is_self=holder_id == self._node_id,

@@ -23,12 +23,12 @@ from hafw.flow import FlowEntry, FlowKey, mark_group
 from hafw.messages import SyncVerdict, VerifyReply
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
-from sync.flows.digests import DigestWatch
+from sync.flows.digests import DigestState
 from sync.flows.registry import Flag, FlowRegistry
-from sync.groups.publisher import is_reborn, publishable
+from sync.groups.publisher import is_new_incarnation, publishable
 from sync.groups.roles import RoleState
 
-ASKERS_MAX = 8
+VERIFY_CLIENTS_MAX = 8
 SUSPECTS_MAX = 10_000
 """The limit on entries that are looked up again. Further ones are ignored."""
 DUMPS_MAX = 2
@@ -61,7 +61,7 @@ class Verifier:
         node_id: int,
         registry: FlowRegistry,
         roles: Mapping[int, RoleState],
-        watches: Mapping[int, DigestWatch],
+        watches: Mapping[int, DigestState],
         applier: Applier,
         *,
         start_dump: Callable[[int], Dumper],
@@ -83,7 +83,7 @@ class Verifier:
 
     def ask(self, address: str) -> None:
         """Queue a verification for the client at `address`. A running one is not joined."""
-        if len(self._waiting) < ASKERS_MAX:
+        if len(self._waiting) < VERIFY_CLIENTS_MAX:
             self._waiting.append(address)
         else:
             self.counters["verifications_refused"] += 1
@@ -175,7 +175,7 @@ class Verifier:
             # The holder has flows that it does not publish yet.
             return "" if group.active and not publishable(entry) else "left_over"
         stored = self._registry.hashes.contribution(entry, record.incarnation)
-        other_life = stored != record.contribution or is_reborn(entry, record)
+        other_life = stored != record.contribution or is_new_incarnation(entry, record)
         return "stale" if other_life or record.flags & Flag.STALE else ""
 
     def _look_up(self, group: _Group) -> None:

@@ -25,7 +25,7 @@ SPLIT_DIRECTORIES = ("tests/integration/", "tests/simulation/test_lease", *SYSTE
 """Here single tests take long enough to be scheduled one by one; elsewhere whole files are."""
 CLUSTER_FIXTURES = {"_lab_lock", "pair"}
 CLUSTER_IMPORT = re.compile(
-    r"^from tests\.integration\.(\w+_lab|\w+_world|stub_node|syncd_\w+) import", re.MULTILINE
+    r"^from tests\.support\.(\w+_lab|\w+_fixture|stub_node|syncd_\w+) import", re.MULTILINE
 )
 """The helper modules that start hafw's daemons, in a lab or in a smaller cluster."""
 

@@ -1,9 +1,5 @@
-"""What the kernel lets through: the gate on the virtual MAC devices, and what switches are told.
+"""The gate: BPF programs that let a group's packets pass only while this node holds the lease.
 
-A gate compares the clock with a deadline at each packet. When a lease ends nobody has to do
-anything: `program` has the instructions, `page` the deadlines.
+The programs compare the clock with a deadline for each packet, so no process has to act when a
+lease ends. Their source is in bpf/, and `deadlines` writes the deadlines.
 """
-
-from hafw.old_names import names_of
-
-__getattr__ = names_of(__name__, "cluster.gate.attach")

@@ -39,7 +39,7 @@ from cluster.gate.program import (
 )
 from hafw.config.model import LEASE_MS_MAX
 from hafw.errors import KernelError, StateError
-from hafw.instance import daemon_kept_out
+from hafw.instance import prevent_daemon_start
 from hafw.kernel import bpf
 from hafw.paths import NodePaths
 
@@ -356,7 +356,7 @@ def leased_kept_out(paths: NodePaths) -> Iterator[None]:
 
     Raises StateError if hafw-leased is running.
     """
-    with daemon_kept_out(paths, "leased") as free:
+    with prevent_daemon_start(paths, "leased") as free:
         if not free:
             raise StateError(
                 f"the gate of {paths.node} cannot be changed: leased is running; stop it first"

@@ -3,7 +3,7 @@
 A virtual MAC device drops all frames while its group is held elsewhere. A tunnel or a segment's
 own interface cannot, because traffic for the node itself (ssh, routing protocols) must come in on
 a BACKUP too. So ``bpf/open_mark.bpf.c`` writes the group's state into the packet's mark, and the
-ruleset decides after routing (`hafw.policy.tables.cluster_part`):
+ruleset decides after routing (`hafw.policy.compiler.cluster_rules`):
 
 ========================= =========================================================================
 mark                      state of the group on this node
@@ -27,7 +27,7 @@ from contextlib import ExitStack
 
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.program import OPEN_MARK_PREFIX, is_equivalent, load_open_mark_program
-from hafw.config.gated_devices import named
+from hafw.config.gated_devices import name_matches
 from hafw.errors import KernelError
 from hafw.kernel import bpf
 from hafw.paths import NodePaths
@@ -42,7 +42,9 @@ def mark_open(paths: NodePaths, wanted: Mapping[str, int]) -> list[str]:
     programs: dict[int, int] = {}
     with ExitStack() as descriptors:
         for ifindex, name in socket.if_nameindex():
-            group = next((index for names, index in wanted.items() if named(names, name)), None)
+            group = next(
+                (index for names, index in wanted.items() if name_matches(names, name)), None
+            )
             if group is not None and group not in programs:
                 with bpf.closing(bpf.open_pin(paths.bpf / "gate")) as gate_fd:
                     fd = load_open_mark_program(group, gate_fd)

@@ -19,9 +19,10 @@ g*64   u64 announce  group g (1..15): egress is open until this time in ns; 0 cl
 +24    u64 drops out frames dropped at egress
 +32    u64 handover  frames that came in after announce and before accept
 +40    u64 own       the node's own packets from a VIP, dropped by `cluster.gate.own_packets`
-+48    u64 term      the epoch in which this node became ACTIVE, or 0 (`cluster.leased.terms`)
-+56    u64 epoch     the newest known epoch; no program reads term or epoch
-====== ============= =====================================================================
++48    u64 term      the epoch in which this node became ACTIVE, or 0
+(`cluster.leased.role_publisher`) +56    u64 epoch     the newest known epoch; no program reads
+term or epoch ====== =============
+=====================================================================
 
 Invariant: a frame goes out only if ``now < announce``, and comes in only if ``now < accept``. A
 frame that comes in after the announce deadline, during a planned handover, gets

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from concurrent.futures import Future
 
-from cluster.errands import Errands
-from cluster.gate import attach as gate
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.gate import attachment as gate
 from cluster.gate.deadlines import GateWriter, pinned_map_id
 from cluster.gate.program import Hook
 from hafw.conditions import Condition, fitness
@@ -24,11 +24,11 @@ from hafw.root_helper import AsRoot
 
 ROUND_NS = 1_000_000_000
 """The period in which every device is checked once, if there are at most ten."""
-REST_NS = 100_000_000
+CHECK_INTERVAL_NS_MIN = 100_000_000
 """The least time between two checks. Fifty a second would take a sixth of the lease loop's
 time.
 """
-AGAIN_NS = 50_000_000
+RECHECK_NS = 50_000_000
 """The delay before an ungated device is checked again, since hafwd may be attaching the
 programs.
 """
@@ -45,7 +45,7 @@ class GateWatch:
         paths: NodePaths,
         writer: GateWriter,
         devices: Sequence[tuple[int, str]],
-        errands: Errands,
+        errands: BlockingCallExecutor,
     ) -> None:
         self._paths = paths
         self._map_id = writer.map_id
@@ -79,7 +79,7 @@ class GateWatch:
             self._map_check = None
         if now_ns < self._next_ns:
             return ""
-        self._next_ns = now_ns + max(REST_NS, ROUND_NS // max(1, len(self._devices)))
+        self._next_ns = now_ns + max(CHECK_INTERVAL_NS_MIN, ROUND_NS // max(1, len(self._devices)))
         if self._map_check is None:
             self._map_check = self._executor.submit(self._is_map_replaced)
         if self._devices and self._device_check is None:
@@ -90,7 +90,7 @@ class GateWatch:
         """Record the result for one device. It counts as ungated after two failures in a row."""
         group_index, ifname = self._devices[self._next]
         if ungated and not self._rechecking:
-            self._rechecking, self._next_ns = True, now_ns + AGAIN_NS
+            self._rechecking, self._next_ns = True, now_ns + RECHECK_NS
             return
         self._rechecking = False
         self._next = (self._next + 1) % len(self._devices)
@@ -110,7 +110,7 @@ class GateWatch:
         """
         try:
             if not index_of(self._devices[position][1]):
-                return True  # `cluster.machine.needs` reports a missing device.
+                return True  # `cluster.health.needs` reports a missing device.
             return self._has_programs(position)
         except OSError:  # For example ENOMEM: the next check will tell.
             return True

@@ -18,7 +18,14 @@ node.
 from __future__ import annotations
 
 from cluster.lease.events import LeaseParams
-from cluster.lease.wire import Accepted, Nack, Prepare, Promise, Propose, Release
+from cluster.lease.wire import (
+    LeaseAccepted,
+    LeaseNack,
+    LeasePrepare,
+    LeaseRelease,
+    Promise,
+    Propose,
+)
 from hafw.human import epoch_node
 
 
@@ -37,7 +44,7 @@ class Acceptor:
         self.until_ns = 0
         self.released = False
         self.released_to = 0
-        self.given: Release | None = None
+        self.given: LeaseRelease | None = None
         """The last release to a specific node, kept until a later lease is known to have
         opened.
         """
@@ -59,7 +66,9 @@ class Acceptor:
         """Return the node whose lease is neither expired nor released, or 0."""
         return self.holder if self.live(now_ns) and not self.released else 0
 
-    def prepare(self, sender: int, ask: Prepare, *, era: int, now_ns: int) -> Promise | Nack:
+    def prepare(
+        self, sender: int, ask: LeasePrepare, *, era: int, now_ns: int
+    ) -> Promise | LeaseNack:
         """Answer a prepare request with a promise or a refusal. Repeats get the same answer."""
         if self._refuses(sender, ask.epoch, era=era, now_ns=now_ns):
             return self._nack(ask.epoch, era=era, now_ns=now_ns)
@@ -75,7 +84,9 @@ class Acceptor:
             given=self.given,
         )
 
-    def propose(self, sender: int, ask: Propose, *, era: int, now_ns: int) -> Accepted | Nack:
+    def propose(
+        self, sender: int, ask: Propose, *, era: int, now_ns: int
+    ) -> LeaseAccepted | LeaseNack:
         """Answer a request for a lease or a renewal with a grant or a refusal."""
         if (
             self._refuses(sender, ask.epoch, era=era, now_ns=now_ns)
@@ -97,11 +108,11 @@ class Acceptor:
         if self.opened:
             self.given = None
         self.until_ns = until_ns
-        return Accepted(group=self.group, epoch=ask.epoch, request=ask.request)
+        return LeaseAccepted(group=self.group, epoch=ask.epoch, request=ask.request)
 
-    def refuse(self, epoch: int, *, era: int, now_ns: int) -> Nack:
+    def refuse(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
         """Return the refusal for a second process with the holder's id while the lease runs."""
-        return Nack(
+        return LeaseNack(
             group=self.group,
             epoch=epoch,
             era=era,
@@ -110,7 +121,7 @@ class Acceptor:
             left_ns=max(0, self.until_ns - now_ns),
         )
 
-    def release(self, sender: int, release: Release) -> bool:
+    def release(self, sender: int, release: LeaseRelease) -> bool:
         """Record that the sender gave up its lease. Return False if it is not the granted one."""
         epoch = release.epoch
         if epoch_node(epoch) != sender:
@@ -134,9 +145,9 @@ class Acceptor:
         old = epoch >> 40 < era and epoch != self.accepted_epoch
         return old or epoch < self.promised or self.blocks(sender, now_ns) > 0
 
-    def _nack(self, epoch: int, *, era: int, now_ns: int) -> Nack:
+    def _nack(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
         left_ns = self.blocks(epoch_node(epoch), now_ns)
-        return Nack(
+        return LeaseNack(
             group=self.group,
             epoch=epoch,
             era=era,

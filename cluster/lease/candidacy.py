@@ -9,7 +9,7 @@ So a cold start always elects the first available node, and a dead hafw-syncd ne
 while another node has them.
 
 A synced candidate may fail to claim, because it receives nothing or its disk hangs. An unsynced
-node waits for it until the group has been claimable for `DESPAIR_LEASES` leases.
+node waits for it until the group has been claimable for `LAST_RESORT_LEASES` leases.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cluster.lease.events import GroupParams
 from cluster.lease.view import NodeView
 
 UNSYNCED_LEASES = 5
-DESPAIR_LEASES = 5 * UNSYNCED_LEASES
+LAST_RESORT_LEASES = 5 * UNSYNCED_LEASES
 
 
 def rank(
@@ -48,7 +48,7 @@ def rank(
     return ranked.index(node)
 
 
-def heirs(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
+def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
     """Return the other nodes that could take the group without losing flows, best first."""
     index = group.index
     fit = [
@@ -61,7 +61,7 @@ def heirs(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
     return sorted(fit, key=lambda node: (node in last, node not in sound, node in damped))
 
 
-class Patience:
+class ConditionTimer:
     """A timer that expires once a condition has been true for `wait_ns` without a break."""
 
     def __init__(self, wait_ns: int) -> None:
@@ -88,8 +88,8 @@ class Candidacy:
         self._view = view
         self._acceptor = acceptor
         self._own = view.params.node_id
-        self._unsynced_timer = Patience(UNSYNCED_LEASES * view.params.lease_ns)
-        self._last_resort_timer = Patience(DESPAIR_LEASES * view.params.lease_ns)
+        self._unsynced_timer = ConditionTimer(UNSYNCED_LEASES * view.params.lease_ns)
+        self._last_resort_timer = ConditionTimer(LAST_RESORT_LEASES * view.params.lease_ns)
         self._free_since_ns: int | None = None
         self._forced_until_ns = 0
         self.at_ns: int | None = None

@@ -27,54 +27,49 @@ from typing import assert_never
 
 from cluster.lease.events import (
     NS_PER_MS,
-    Arrived,
-    BlockedSaid,
+    BlockedReported,
     Effect,
+    EnvelopeReceived,
     EraFailed,
     EraPersisted,
     Event,
-    HeavyUntil,
+    HeavyWorkUntil,
     LeaseParams,
-    MoveAsked,
-    Note,
+    LogEvent,
+    MoveRequested,
     OwnFaults,
     PersistEra,
+    PlacementChanged,
     ReplyVoters,
     Rng,
-    StandingSaid,
-    StopAsked,
-    SyncdSaid,
-    Unreadable,
+    StopRequested,
+    SyncdMessageReceived,
+    UnreadableDatagram,
+    VoterChangeRequested,
     VoterRecord,
-    VotersAsked,
     VotersFailed,
     VotersPersisted,
 )
 from cluster.lease.group import GroupCore
-from cluster.lease.move_requests import Asks
-from cluster.lease.session import SessionTable, Verdict
+from cluster.lease.move_requests import MoveRouter
+from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import (
-    Accepted,
     Beat,
     Envelope,
+    ForwardedMove,
+    LeaseAccepted,
+    LeaseNack,
+    LeasePrepare,
+    LeaseRelease,
     Message,
     MoveAnswer,
-    MoveAsk,
-    Nack,
-    Prepare,
     Promise,
     Propose,
-    Release,
 )
 from hafw.human import epoch_era
-from hafw.messages import (
-    NewEpochRequest,
-    PositionReply,
-    Standing,
-    SyncBeacon,
-)
+from hafw.messages import NewEpochRequest, Placement, PositionReply, SyncBeacon
 
 ERA_RETRY_MS = 1000
 BEATS_SENT_MAX = 64
@@ -95,7 +90,7 @@ class LeaseCore:
         era_durable: bool,
         rng: Rng,
         now_ns: int,
-        standing: Standing | None = None,
+        standing: Placement | None = None,
         record: VoterRecord | None = None,
     ) -> None:
         """Create the core at the start of the process. Voting begins M(1+ε) after `now_ns`.
@@ -134,8 +129,8 @@ class LeaseCore:
         self._persisting = False
         self._era_retry_ns = now_ns
         self._beats_sent: dict[int, int] = {}
-        self._awaiting_era: dict[tuple[int, int], Prepare | Propose] = {}
-        self._asks = Asks(self.view, self.groups)
+        self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
+        self._asks = MoveRouter(self.view, self.groups)
 
     # ---- the machine --------------------------------------------------------------------------
 
@@ -149,9 +144,10 @@ class LeaseCore:
         for group in self.groups.values():
             effects += group.expire(now_ns)
         match event:
-            case Arrived():  # The common case. A pattern with fields is four times slower.
+            # This is the common case. A pattern with fields is four times slower.
+            case EnvelopeReceived():
                 effects += self._on_envelope(event.sender, event.envelope, now_ns)
-            case SyncdSaid():
+            case SyncdMessageReceived():
                 effects += self._on_syncd(event.message, now_ns)
             case EraPersisted(era):
                 effects += self._on_era(era, now_ns)
@@ -161,29 +157,29 @@ class LeaseCore:
                 self.era_error = error
                 self._era_retry_ns = now_ns + ERA_RETRY_MS * NS_PER_MS
                 self.view.counters["era_write_failed"] += 1
-                effects.append(Note("era_write_failed", (("error", error),)))
+                effects.append(LogEvent("era_write_failed", (("error", error),)))
             case VotersPersisted(record):
                 self.voters.on_persisted(record)
             case VotersFailed(error):
                 self.voters.on_failed(error, now_ns)
-                effects.append(Note("voters_write_failed", (("error", error),)))
-            case VotersAsked(token, voters):
+                effects.append(LogEvent("voters_write_failed", (("error", error),)))
+            case VoterChangeRequested(token, voters):
                 effects.append(ReplyVoters(token, self.voters.ask(voters)))
-            case MoveAsked(token, request):
+            case MoveRequested(token, request):
                 effects += self._asks.on_move(token, request, now_ns)
-            case OwnFaults() | BlockedSaid():
+            case OwnFaults() | BlockedReported():
                 self.view.on_faults(event, now_ns)
                 for group in self.groups.values():
                     effects += group.on_policy_state(now_ns)
-            case Unreadable():
+            case UnreadableDatagram():
                 self.view.doubt(now_ns)
-            case StandingSaid(standing):
+            case PlacementChanged(standing):
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)
-            case HeavyUntil(until_ns):
+            case HeavyWorkUntil(until_ns):
                 self.view.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.
-            case StopAsked():
+            case StopRequested():
                 self.view.stopping = True
                 for group in self.groups.values():
                     effects += group.stop(now_ns)
@@ -234,7 +230,7 @@ class LeaseCore:
                 effects += group.proposer.voters_changed(now_ns)
             self.view.beat_soon = True
             members = ",".join(map(str, voters.members))
-            effects.append(Note("voters_changed", (("id", voters.id), ("members", members))))
+            effects.append(LogEvent("voters_changed", (("id", voters.id), ("members", members))))
         return effects
 
     # ---- heartbeats ---------------------------------------------------------------------------
@@ -311,8 +307,8 @@ class LeaseCore:
         view.counters["sessions_redrawn"] = view.sessions.redrawn
         view.beat_soon = view.beat_soon or soon
         view.on_peer_envelope(verdict, envelope, now_ns)
-        if verdict is not Verdict.ACT:
-            view.counters["unproven" if verdict is Verdict.HELLO else verdict.value] += 1
+        if verdict is not SessionVerdict.ACT:
+            view.counters["unproven" if verdict is SessionVerdict.HELLO else verdict.value] += 1
             return []
         peer = view.peers[sender]
         effects: list[Effect] = []
@@ -323,7 +319,7 @@ class LeaseCore:
                 group.answered.pop(sender, None)  # A new process restarts its request numbers.
             for key in [key for key in self._awaiting_era if key[0] == sender]:
                 del self._awaiting_era[key]
-            effects.append(Note("peer_proven", (("peer_id", sender),)))
+            effects.append(LogEvent("peer_proven", (("peer_id", sender),)))
         peer.heard_ns = now_ns
         messages = envelope.messages
         if not self._same_voters(envelope):
@@ -371,7 +367,7 @@ class LeaseCore:
         A release states that a gate is closed for its epoch, whoever counts the votes. The target
         of a move needs it even if it switches to a new set later than the holder.
         """
-        return isinstance(message, Beat | Release)
+        return isinstance(message, Beat | LeaseRelease)
 
     def _on_message(self, sender: int, message: Message, seq: int, now_ns: int) -> list[Effect]:
         """Dispatch one peer message. A vote request of a higher era waits until that is stored."""
@@ -380,16 +376,23 @@ class LeaseCore:
             case Beat():
                 self._on_beat(sender, message, seq, now_ns)
                 return []
-            case MoveAsk():
+            case ForwardedMove():
                 return self._asks.on_ask(sender, message, now_ns)
             case MoveAnswer():
                 return self._asks.on_answer(sender, message, now_ns)
-            case Prepare() | Propose() | Promise() | Accepted() | Nack() | Release():
+            case (
+                LeasePrepare()
+                | Propose()
+                | Promise()
+                | LeaseAccepted()
+                | LeaseNack()
+                | LeaseRelease()
+            ):
                 group = self.groups.get(message.group)
                 if group is None:
                     view.counters["unknown_group"] += 1
                     return []
-                if isinstance(message, Prepare | Propose) and (
+                if isinstance(message, LeasePrepare | Propose) and (
                     epoch_era(message.epoch) > view.era or not view.era_durable
                 ):
                     # Answered once the era is durable here (`_on_era`).
@@ -397,7 +400,7 @@ class LeaseCore:
                     view.counters["votes_awaiting_era"] += 1
                     self._awaiting_era[sender, message.group] = message
                     return []
-                if isinstance(message, Release):
+                if isinstance(message, LeaseRelease):
                     # Ignore earlier heartbeats, which still show the sender as ACTIVE.
                     peer = view.peers[sender]
                     peer.beat_seq = max(peer.beat_seq, seq)

@@ -26,7 +26,7 @@ if it is the only candidate.
 Each node counts for itself, and lists in its heartbeats the nodes that it damps. The effective set
 is the union over the reachable candidates. So all agree within a heartbeat, nobody waits for a
 node that ranks itself lower, and a restarted process knows what the others know. An operator's
-reset reaches all nodes through Raft (`Standing.cleared`).
+reset reaches all nodes through Raft (`Placement.cleared`).
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ import msgspec
 
 from cluster.lease.events import DampingParams
 
-STARTED_ANEW = "its leased started anew"
+LEASED_RESTARTED = "its leased started anew"
 SILENT = "silent on every link and segment"
 NO_UPSTREAM = "its upstream check fails"
 
 
-class Damped(msgspec.Struct, frozen=True):
+class DampedState(msgspec.Struct, frozen=True):
     """The state of a damped node: its losses, the last one's cause, and the remaining wait.
 
     `left_ns` is None while the fault still lasts.
@@ -107,7 +107,7 @@ class Damping:
         record.losses = 0
         return True
 
-    def damped(self, now_ns: int) -> dict[int, Damped]:
+    def damped(self, now_ns: int) -> dict[int, DampedState]:
         """Return the nodes that are damped now, by id."""
         found = {}
         for node, record in sorted(self._records.items()):
@@ -115,9 +115,9 @@ class Damping:
                 continue
             left_ns = record.fit_since_ns + self.quiet_ns(record.losses) - now_ns
             if record.fault:
-                found[node] = Damped(record.losses, record.why, None)
+                found[node] = DampedState(record.losses, record.why, None)
             elif left_ns > 0:
-                found[node] = Damped(record.losses, record.why, left_ns)
+                found[node] = DampedState(record.losses, record.why, left_ns)
         return found
 
     def _decay(self, record: _Record, now_ns: int) -> None:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from cluster.lease.wire import Envelope, Voters
+from cluster.lease.wire import AdvertisedVoters, Envelope
 from hafw.conditions import Condition
 from hafw.config.model import (
     DRIFT,
@@ -20,9 +20,9 @@ from hafw.messages import (
     MoveReply,
     MoveRequest,
     NewEpochRequest,
+    Placement,
     PositionReply,
     RoleChange,
-    Standing,
     SyncBeacon,
 )
 
@@ -65,7 +65,7 @@ class GroupParams(msgspec.Struct, frozen=True):
         return self.name or str(self.index)
 
 
-def is_sound(voters: VoterSet | Voters) -> bool:
+def is_valid_voter_set(voters: VoterSet | AdvertisedVoters) -> bool:
     """Return True if a voter set is valid: ids in range, members ascending and distinct."""
     members = voters.members
     if not members or members != tuple(sorted(set(members))):
@@ -178,7 +178,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
 # ---- events ---------------------------------------------------------------------------------
 
 
-class Arrived(msgspec.Struct, frozen=True):
+class EnvelopeReceived(msgspec.Struct, frozen=True):
     """The event that an authenticated envelope has arrived from a peer.
 
     `now_ns` must be read after the envelope was received. A grant counts from that time, and would
@@ -189,7 +189,7 @@ class Arrived(msgspec.Struct, frozen=True):
     envelope: Envelope
 
 
-class SyncdSaid(msgspec.Struct, frozen=True):
+class SyncdMessageReceived(msgspec.Struct, frozen=True):
     """The event that a message has arrived from the local hafw-syncd."""
 
     message: SyncBeacon | PositionReply | NewEpochRequest
@@ -220,7 +220,7 @@ class VotersFailed(msgspec.Struct, frozen=True):
     error: str
 
 
-class VotersAsked(msgspec.Struct, frozen=True):
+class VoterChangeRequested(msgspec.Struct, frozen=True):
     """A local request to make `voters` the next voter set. `ReplyVoters` returns `token`.
 
     The client repeats the request until the change is complete.
@@ -230,14 +230,14 @@ class VotersAsked(msgspec.Struct, frozen=True):
     voters: VoterSet
 
 
-class MoveAsked(msgspec.Struct, frozen=True):
+class MoveRequested(msgspec.Struct, frozen=True):
     """A local request to move a group. `ReplyMove` returns `token`."""
 
     token: str
     request: MoveRequest
 
 
-class StopAsked(msgspec.Struct, frozen=True):
+class StopRequested(msgspec.Struct, frozen=True):
     """A request to stop cleanly: close the gates, release the leases and claim no more."""
 
 
@@ -260,13 +260,13 @@ class OwnFaults(msgspec.Struct, frozen=True):
     absent: frozenset[str] = frozenset()
 
 
-class BlockedSaid(msgspec.Struct, frozen=True):
+class BlockedReported(msgspec.Struct, frozen=True):
     """hafwd's report of the groups whose new flows a third party's ruleset drops, with reasons."""
 
     reasons: Mapping[int, Condition | str]
 
 
-class HeavyUntil(msgspec.Struct, frozen=True):
+class HeavyWorkUntil(msgspec.Struct, frozen=True):
     """The event that the machine is busy until `until_ns` (0 when the work is done).
 
     Renewals may be late meanwhile, so holders ask for long leases.
@@ -275,13 +275,13 @@ class HeavyUntil(msgspec.Struct, frozen=True):
     until_ns: int
 
 
-class StandingSaid(msgspec.Struct, frozen=True):
+class PlacementChanged(msgspec.Struct, frozen=True):
     """The event that hafwd has passed on the candidate ranking that Raft agreed on."""
 
-    standing: Standing
+    standing: Placement
 
 
-class Unreadable(msgspec.Struct, frozen=True):
+class UnreadableDatagram(msgspec.Struct, frozen=True):
     """The event that an undecodable datagram has arrived which almost certainly is a peer's.
 
     It came over a link or was signed with our key. The peer has another key or release, but it is
@@ -290,27 +290,27 @@ class Unreadable(msgspec.Struct, frozen=True):
 
 
 Event = (
-    Arrived
-    | SyncdSaid
+    EnvelopeReceived
+    | SyncdMessageReceived
     | EraPersisted
     | EraFailed
     | VotersPersisted
     | VotersFailed
-    | VotersAsked
-    | MoveAsked
-    | StopAsked
+    | VoterChangeRequested
+    | MoveRequested
+    | StopRequested
     | OwnFaults
-    | BlockedSaid
-    | StandingSaid
-    | HeavyUntil
-    | Unreadable
+    | BlockedReported
+    | PlacementChanged
+    | HeavyWorkUntil
+    | UnreadableDatagram
 )
 
 
 # ---- effects --------------------------------------------------------------------------------
 
 
-class Send(msgspec.Struct, frozen=True):
+class SendEnvelope(msgspec.Struct, frozen=True):
     """The effect of signing an envelope and sending it to node `to` (0 for all).
 
     It goes over every link, and over every segment too if `everywhere` is set; otherwise the
@@ -364,13 +364,13 @@ class ReplyVoters(msgspec.Struct, frozen=True):
     reason: str
 
 
-class TellSyncd(msgspec.Struct, frozen=True):
+class NotifySyncd(msgspec.Struct, frozen=True):
     """The effect of sending this node's role in a group to the local hafw-syncd."""
 
     message: RoleChange
 
 
-class AskPosition(msgspec.Struct, frozen=True):
+class RequestPosition(msgspec.Struct, frozen=True):
     """The effect of asking the local hafw-syncd for its stream position, during a planned move."""
 
     group: int
@@ -384,7 +384,7 @@ class ReplyMove(msgspec.Struct, frozen=True):
     reply: MoveReply
 
 
-class Note(msgspec.Struct, frozen=True):
+class LogEvent(msgspec.Struct, frozen=True):
     """The effect of logging an event, with a stable name and fields."""
 
     event: str
@@ -392,14 +392,14 @@ class Note(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    Send
+    SendEnvelope
     | SetGate
     | Announce
     | PersistEra
     | PersistVoters
-    | TellSyncd
-    | AskPosition
+    | NotifySyncd
+    | RequestPosition
     | ReplyMove
     | ReplyVoters
-    | Note
+    | LogEvent
 )

@@ -3,20 +3,20 @@
 Most faults are local: a segment without carrier, forwarding switched off, a missing address. A
 missing default route is a fault only while another candidate of the group has one, because many
 gateways need none. Heartbeats carry that information. Nodes notice a router's arrival at slightly
-different times, so the difference must last for `OUTDONE_BEATS` heartbeats.
+different times, so the difference must last for `MISSING_ROUTE_BEATS` heartbeats.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.lease.events import BlockedSaid, LeaseParams, Note, OwnFaults
+from cluster.lease.events import BlockedReported, LeaseParams, LogEvent, OwnFaults
 from cluster.lease.wire import REASON_CHARS_MAX
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition, sentences
 
 FAMILIES = (4, 6)
-OUTDONE_BEATS = 3
+MISSING_ROUTE_BEATS = 3
 
 
 def upstream_fails(segment: str) -> str:
@@ -24,7 +24,7 @@ def upstream_fails(segment: str) -> str:
     return f"the upstream check of segment {segment} fails"
 
 
-class Fitness:
+class FitnessTracker:
     """The reasons why this node cannot forward, tracked for each group."""
 
     def __init__(self, params: LeaseParams) -> None:
@@ -39,9 +39,9 @@ class Fitness:
         self._recomputed = False
         """True if the reasons were recomputed since the last call of `changes_to_log`."""
 
-    def take(self, faults: OwnFaults | BlockedSaid) -> None:
+    def take(self, faults: OwnFaults | BlockedReported) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
-        if isinstance(faults, BlockedSaid):
+        if isinstance(faults, BlockedReported):
             # hafwd repeats each report as plain sentences, which must not replace the conditions.
             known: dict[Condition | str, Condition] = {
                 str(reason): reason for reason in self._blocked.values()
@@ -96,7 +96,7 @@ class Fitness:
             reasons += [
                 fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router="")
                 for (group, family), beats in sorted(self._outdone.items())
-                if group == index and beats >= OUTDONE_BEATS
+                if group == index and beats >= MISSING_ROUTE_BEATS
             ]
             if reasons:
                 self._reasons[index] = reasons
@@ -111,7 +111,7 @@ class Fitness:
         """Return the reasons for being unfit as sentences."""
         return sentences(self.conditions())
 
-    def changes_to_log(self) -> list[Note]:
+    def changes_to_log(self) -> list[LogEvent]:
         """Return a log event if fitness or upstream checks have changed since the last call."""
         if not self._recomputed:
             return []
@@ -121,7 +121,9 @@ class Fitness:
         if state == self._noted:
             return []
         self._noted = state
-        return [Note("fitness_changed", (("cannot_forward", state[0]), ("unanswered", silent)))]
+        return [
+            LogEvent("fitness_changed", (("cannot_forward", state[0]), ("unanswered", silent)))
+        ]
 
     def why_not(self, group: int) -> str:
         """Return the main reason why this node cannot forward the group, or "" if it can.

@@ -23,21 +23,21 @@ import msgspec
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import Candidacy
-from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, Note, SetGate
-from cluster.lease.handover import HandOver, Heir
+from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
+from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import (
-    Accepted,
     GroupBeat,
+    LeaseAccepted,
+    LeaseNack,
+    LeasePrepare,
+    LeaseRelease,
     Message,
     MoveAnswer,
-    Nack,
-    Prepare,
     Promise,
     Propose,
-    Release,
 )
 from hafw.human import epoch_node
 from hafw.messages import NewEpochRequest
@@ -83,7 +83,7 @@ class AnnounceQueue:
         return batch
 
 
-class AnnouncePlan:
+class AnnounceTimer:
     """The timer of a group's announcements: a burst after a takeover, then a fixed interval."""
 
     def __init__(self, interval_ns: int) -> None:
@@ -117,7 +117,7 @@ class AnnouncePlan:
         return self._from_ns + ANNOUNCE_MS[self._step] * NS_PER_MS
 
 
-Vote = Prepare | Propose | Promise | Accepted | Nack | Release
+Vote = LeasePrepare | Propose | Promise | LeaseAccepted | LeaseNack | LeaseRelease
 
 
 class _Lost(msgspec.Struct, frozen=True):
@@ -149,9 +149,9 @@ class GroupCore:
         self.moves = 0
         self.renewals = 0
         self._candidacy = Candidacy(params, view, self.acceptor)
-        self._takeover = Heir(view.params, self.role)
+        self._takeover = HandOverTarget(view.params, self.role)
         self._lost: _Lost | None = None
-        self._announces = AnnouncePlan(view.params.announce_interval_ns)
+        self._announces = AnnounceTimer(view.params.announce_interval_ns)
 
     @property
     def active(self) -> bool:
@@ -164,7 +164,7 @@ class GroupCore:
     def on_message(self, sender: int, message: Vote, now_ns: int) -> list[Effect]:
         """Handle a peer's Paxos message or release for this group."""
         match message:
-            case Prepare() | Propose():
+            case LeasePrepare() | Propose():
                 return self._vote(sender, message, now_ns)
             case Promise():
                 self._learn(message)
@@ -172,16 +172,16 @@ class GroupCore:
                     *self.proposer.on_promise(sender, message, now_ns),
                     *self.grant_alone(now_ns),
                 ]
-            case Accepted():
+            case LeaseAccepted():
                 claim = self.proposer.on_accepted(sender, message, now_ns)
                 return [] if claim is None else self._on_grant(claim, now_ns)
-            case Nack():
+            case LeaseNack():
                 return self.proposer.on_nack(message, now_ns)
-            case Release():
+            case LeaseRelease():
                 return self._on_release(sender, message)
 
-    def _vote(self, sender: int, ask: Prepare | Propose, now_ns: int) -> list[Effect]:
-        """Answer a candidate's `Prepare` or `Propose`, if this node may vote."""
+    def _vote(self, sender: int, ask: LeasePrepare | Propose, now_ns: int) -> list[Effect]:
+        """Answer a candidate's `LeasePrepare` or `Propose`, if this node may vote."""
         view = self._view
         if epoch_node(ask.epoch) != sender or sender not in self.params.order:
             view.counters["not_a_candidate"] += 1
@@ -192,19 +192,19 @@ class GroupCore:
         answer: Message
         if self._is_another_process(sender, now_ns):
             answer = self.acceptor.refuse(ask.epoch, era=view.era, now_ns=now_ns)
-        elif isinstance(ask, Prepare):
+        elif isinstance(ask, LeasePrepare):
             answer = self.acceptor.prepare(sender, ask, era=view.era, now_ns=now_ns)
         elif not 0 < ask.lease_ns <= view.params.lease_ns_max:
             view.counters["lease_too_long"] += 1
             return []
         else:
             answer = self.acceptor.propose(sender, ask, era=view.era, now_ns=now_ns)
-            if isinstance(answer, Accepted):
+            if isinstance(answer, LeaseAccepted):
                 self._granted_to = view.peers[sender].session
                 if ask.opened:
                     view.pace.grant(sender, answer)
                     return []
-        if isinstance(answer, Nack):
+        if isinstance(answer, LeaseNack):
             view.counters["votes_refused"] += 1
         return [view.send(sender, answer)]
 
@@ -219,7 +219,7 @@ class GroupCore:
             and self._view.peers[sender].session != self._granted_to
         )
 
-    def _on_release(self, sender: int, release: Release) -> list[Effect]:
+    def _on_release(self, sender: int, release: LeaseRelease) -> list[Effect]:
         """Record a holder's release, and allow an immediate claim if it is addressed to us."""
         if not self.acceptor.release(sender, release):
             self._view.counters["releases_stale"] += 1
@@ -257,7 +257,7 @@ class GroupCore:
         ):
             return []
         self._view.counters["new_epochs_asked"] += 1
-        note = Note("new_epoch_asked", (("group", self.params.index), ("why", request.reason)))
+        note = LogEvent("new_epoch_asked", (("group", self.params.index), ("why", request.reason)))
         return [note, *self.proposer.start(now_ns)]
 
     # ---- holding ------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ class GroupCore:
             ("contiguous", claim.contiguous),
             ("synced", not claim.unsynced),
         )
-        return [*effects, *self.role.report(now_ns), Note("lease_won", facts)]
+        return [*effects, *self.role.report(now_ns), LogEvent("lease_won", facts)]
 
     def drop_lease(self) -> None:
         """Drop the held lease and stop announcing, without changing the gate."""
@@ -334,7 +334,7 @@ class GroupCore:
         facts = (("group", self.params.index), ("epoch", held.epoch))
         effects: list[Effect] = [SetGate(self.params.index, 0, 0)]
         effects += self.handover.cancel("the lease ended during the move")
-        return [*effects, *self.role.report(now_ns), Note(event, facts)]
+        return [*effects, *self.role.report(now_ns), LogEvent(event, facts)]
 
     def stop(self, now_ns: int) -> list[Effect]:
         """Stop cleanly: close the gate and release the lease, so that a peer claims at once."""
@@ -390,7 +390,7 @@ class GroupCore:
             return []
         if self._view.voters_ready(index, now_ns):
             return []
-        release = Release(index, lost.epoch, 0, None)
+        release = LeaseRelease(index, lost.epoch, 0, None)
         self.acceptor.release(self._own, release)
         return [release]
 

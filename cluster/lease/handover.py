@@ -10,8 +10,8 @@ WAIT_SYNC may last for minutes and does not restrict the holder. It still claims
 gives the group to another node if a local fault requires that.
 
 POSITION closes the *announce* gate, and leaves *accept* at its stored deadline without renewing
-it. The lease itself is still renewed, so the holder may open again. `Release` gives the lease up
-and makes this node BACKUP. It is repeated with each heartbeat for one lease.
+it. The lease itself is still renewed, so the holder may open again. `LeaseRelease` gives the lease
+up and makes this node BACKUP. It is repeated with each heartbeat for one lease.
 
 The new holder opens its gate only after it has applied the old holder's last change. The release
 that carries this position may be lost on the way. But only voters that received it may vote for
@@ -27,21 +27,21 @@ from typing import Protocol
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.candidacy import heirs as heirs_of
+from cluster.lease.candidacy import ranked_successors as heirs_of
 from cluster.lease.events import (
     NS_PER_MS,
-    AskPosition,
     Effect,
     GroupParams,
     LeaseParams,
-    Note,
+    LogEvent,
     ReplyMove,
+    RequestPosition,
     SetGate,
 )
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
-from cluster.lease.wire import Message, MoveAnswer, Release
+from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
 from hafw.human import epoch_node
 from hafw.messages import MoveReply, Position, PositionReply
 
@@ -49,21 +49,21 @@ TARGET_LEASES = 3
 """For how many leases the target waits for the position, and the old holder for the target."""
 
 
-class Heir:
+class HandOverTarget:
     """The target's side of a hand-over, which delays opening until the flows are replicated."""
 
     def __init__(self, params: LeaseParams, role: Role) -> None:
         self._own = params.node_id
         self._wait_ns = TARGET_LEASES * params.lease_ns
         self._role = role
-        self._given: Release | None = None
+        self._given: LeaseRelease | None = None
         """The newest release to this node, kept until its gate opens."""
         self._settled_epoch = 0
         """Releases up to this epoch are no longer waited for, even if a voter still reports
         them.
         """
 
-    def take(self, release: Release) -> None:
+    def take(self, release: LeaseRelease) -> None:
         """Remember a release if it is addressed to this node and is the newest so far."""
         newest = self._settled_epoch if self._given is None else self._given.epoch
         if release.to == self._own and release.epoch > newest:
@@ -87,7 +87,7 @@ class Heir:
         else:
             self.settle()
 
-    def _is_latest(self, given: Release, claim: Claim) -> bool:
+    def _is_latest(self, given: LeaseRelease, claim: Claim) -> bool:
         """Return True if no node is known to have opened its gate since the release.
 
         The releasing node was ACTIVE, even if nobody saw that, because only an ACTIVE node
@@ -99,7 +99,7 @@ class Heir:
 
 POSITION_BEATS = 2
 """How many heartbeats hafw-syncd has to report its position before the move is cancelled. The rest
-of the lease must suffice for the target to open (`hafw.node.status.worst_case`).
+of the lease must suffice for the target to open (`hafw.status.worst_case`).
 """
 SYNCD_SILENT_MS = 3000
 """A holder whose hafw-syncd has been silent for this long gives the group to a synced peer."""
@@ -126,7 +126,7 @@ def no_candidate(
     return f"{label(node)} is no candidate for group {group.label}; candidates are {order}"
 
 
-class Step(Enum):
+class HandOverPhase(Enum):
     """The phase of a hand-over on the old holder."""
 
     WAIT_SYNC = "wait_sync"
@@ -139,7 +139,7 @@ class _Move(msgspec.Struct):
 
     origin: MoveOrigin | None
     target: int
-    step: Step
+    step: HandOverPhase
     until_ns: int
     epoch: int = 0
     force: bool = False
@@ -178,12 +178,12 @@ class HandOver:
     @property
     def gate_frozen(self) -> bool:
         """True if renewals must not extend the gate's deadlines, because a move has begun."""
-        return self._move is not None and self._move.step is Step.POSITION
+        return self._move is not None and self._move.step is HandOverPhase.POSITION
 
     @property
     def busy(self) -> bool:
         """True if a move is past WAIT_SYNC, so that no new epoch may be claimed."""
-        return self._move is not None and self._move.step is not Step.WAIT_SYNC
+        return self._move is not None and self._move.step is not HandOverPhase.WAIT_SYNC
 
     def serves(self, origin: MoveOrigin) -> bool:
         """Return True if the move in progress was requested by `origin`."""
@@ -206,7 +206,7 @@ class HandOver:
             self._view.counters["moves_refused"] += 1
             return self._answer(origin, moved=False, released=False, epoch=0, reason=refusal)
         wait_ns = min(wait_ms, WAIT_MS_MAX) * NS_PER_MS
-        self._move = _Move(origin, target, Step.WAIT_SYNC, now_ns + wait_ns, force=force)
+        self._move = _Move(origin, target, HandOverPhase.WAIT_SYNC, now_ns + wait_ns, force=force)
         return self.tick(now_ns)
 
     def refusal(self, target: int, wait_ms: int, now_ns: int, *, force: bool = False) -> str:
@@ -268,35 +268,39 @@ class HandOver:
                 return []
             return self._watch_fitness(now_ns) or self._watch_syncd(now_ns)
         match move.step:
-            case Step.WAIT_SYNC:
+            case HandOverPhase.WAIT_SYNC:
                 effects = self._wait_sync(move, now_ns)
                 if self.busy or self._move is None:
                     return effects
                 # A local fault does not wait for the target of a requested move.
                 return self._watch_fitness(now_ns)
-            case Step.POSITION:
+            case HandOverPhase.POSITION:
                 return self._wait_position(move, now_ns)
-            case Step.RELEASED:
+            case HandOverPhase.RELEASED:
                 return self._wait_target(move, now_ns)
 
     def repeat(self, now_ns: int) -> list[Message]:
         """Return the release to retransmit with this heartbeat, for one lease after releasing."""
         move = self._move
-        if move is None or move.step is not Step.RELEASED or now_ns >= move.repeat_until_ns:
+        if (
+            move is None
+            or move.step is not HandOverPhase.RELEASED
+            or now_ns >= move.repeat_until_ns
+        ):
             return []
-        return [Release(self._group.params.index, move.epoch, move.target, move.position)]
+        return [LeaseRelease(self._group.params.index, move.epoch, move.target, move.position)]
 
     def on_position(self, reply: PositionReply, now_ns: int) -> list[Effect]:
         """Release the lease, now that hafw-syncd has reported its stream position."""
         move = self._move
-        if move is None or move.step is not Step.POSITION or move.epoch != reply.epoch:
+        if move is None or move.step is not HandOverPhase.POSITION or move.epoch != reply.epoch:
             return []
         return self._release(move, reply.position, now_ns)
 
     def cancel(self, reason: str) -> list[Effect]:
         """Fail the move in progress with `reason`, unless it has already released the lease."""
         move = self._move
-        if move is None or move.step is Step.RELEASED:
+        if move is None or move.step is HandOverPhase.RELEASED:
             return []
         return self._end(move, moved=False, released=False, epoch=0, reason=reason)
 
@@ -305,7 +309,7 @@ class HandOver:
         move = self._move
         if move is None:
             return []
-        released = move.step is Step.RELEASED
+        released = move.step is HandOverPhase.RELEASED
         return self._end(move, moved=False, released=released, epoch=0, reason="the node stops")
 
     def _wait_sync(self, move: _Move, now_ns: int) -> list[Effect]:
@@ -325,13 +329,13 @@ class HandOver:
         assert held is not None
         if proposer.claim is not None or proposer.needs_epoch(now_ns):
             return []  # A new epoch is about to be claimed, and the move must use it.
-        move.step = Step.POSITION
+        move.step = HandOverPhase.POSITION
         move.epoch = held.epoch
         move.until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
         return [
             self._close_announce(now_ns),
-            AskPosition(index, held.epoch),
-            Note("move_began", (("group", index), ("target_id", move.target))),
+            RequestPosition(index, held.epoch),
+            LogEvent("move_began", (("group", index), ("target_id", move.target))),
         ]
 
     def _close_announce(self, now_ns: int) -> SetGate:
@@ -361,20 +365,20 @@ class HandOver:
         assert held.epoch == move.epoch
         lease_ns = self._view.params.lease_ns
         index = self._group.params.index
-        move.step = Step.RELEASED
+        move.step = HandOverPhase.RELEASED
         if move.force and not self._view.synced(move.target, index, now_ns):
             position = None  # The target would wait for a position that it cannot reach.
         move.position = position
         move.repeat_until_ns = now_ns + lease_ns
         move.until_ns = now_ns + TARGET_LEASES * lease_ns + 5 * self._view.params.heartbeat_ns
         self._group.drop_lease()
-        release = Release(index, move.epoch, move.target, move.position)
+        release = LeaseRelease(index, move.epoch, move.target, move.position)
         self._group.acceptor.release(self._view.params.node_id, release)
         self._view.counters["moves_released"] += 1
         return [
             self._view.send(0, release),
             *self._group.role.report(now_ns),
-            Note("lease_released", (("group", index), ("epoch", move.epoch))),
+            LogEvent("lease_released", (("group", index), ("epoch", move.epoch))),
         ]
 
     def _wait_target(self, move: _Move, now_ns: int) -> list[Effect]:
@@ -455,13 +459,17 @@ class HandOver:
         until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
         reason = f"the group was given to {self._view.params.label(node)}: {fault}"
         waiting = self.cancel(reason)
-        move = _Move(None, node, Step.POSITION, until_ns, epoch=epoch)
+        move = _Move(None, node, HandOverPhase.POSITION, until_ns, epoch=epoch)
         self._move, self._worse_since_ns = move, None
         facts = (("group", index), ("target_id", node), ("why", fault))
-        shut: list[Effect] = [*waiting, self._close_announce(now_ns), Note("move_began", facts)]
+        shut: list[Effect] = [
+            *waiting,
+            self._close_announce(now_ns),
+            LogEvent("move_began", facts),
+        ]
         if view.syncd_silent_ns(now_ns):
             return [*shut, *self._release(move, None, now_ns)]
-        return [*shut, AskPosition(index, epoch)]
+        return [*shut, RequestPosition(index, epoch)]
 
     def _watch_syncd(self, now_ns: int) -> list[Effect]:
         """Give the group to a synced peer if the local hafw-syncd has been silent too long."""
@@ -480,7 +488,7 @@ class HandOver:
         for node in heirs_of(view, group.params, now_ns):
             self._silent_since_ns = None
             view.counters["moves_syncd_silent"] += 1
-            move = _Move(None, node, Step.POSITION, now_ns, epoch=held.epoch)
+            move = _Move(None, node, HandOverPhase.POSITION, now_ns, epoch=held.epoch)
             self._move = move
             shut = self._close_announce(now_ns)
             return [shut, *self._release(move, None, now_ns)]

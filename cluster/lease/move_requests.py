@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cluster.lease.events import NS_PER_MS, Effect, LeaseParams, Note, ReplyMove
+from cluster.lease.events import NS_PER_MS, Effect, LeaseParams, LogEvent, ReplyMove
 from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate
 from cluster.lease.view import NodeView
-from cluster.lease.wire import DryMoveAsk, MoveAnswer, MoveAsk
+from cluster.lease.wire import ForwardedDryRun, ForwardedMove, MoveAnswer
 from hafw.messages import MoveReply, MoveRequest
 
 if TYPE_CHECKING:
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 HOLDER_MS = 1000
 """How long beyond one lease a move waits if the group has no holder, as during a failover."""
-ASK_GRACE_MS = 10_000
+FORWARD_GRACE_MS = 10_000
 """How long beyond its own `wait_s` the answer to a forwarded move is awaited."""
 DRY_RUN_MS = 1000
 """How long the answer to a forwarded dry run is awaited. An older holder never answers. The dry
 run then reports no objection, and the holder decides when it gets the real request.
 """
-ASKS_MAX = 16
+PENDING_MOVES_MAX = 16
 FORCE_MS = 4000
 """How long a forced claim may take: a restarted voter's wait (2 s) and a few leases."""
 
@@ -52,11 +52,11 @@ class _Ask(msgspec.Struct, frozen=True):
 
     wanted: _Wanted
     holder: int
-    message: MoveAsk
+    message: ForwardedMove
     until_ns: int
 
 
-class Asks:
+class MoveRouter:
     """The router of one node's move requests, which starts them or forwards them to the holder."""
 
     def __init__(self, view: NodeView, groups: Mapping[int, GroupCore]) -> None:
@@ -74,7 +74,7 @@ class Asks:
             return self._refuse(token, f"there is no group {request.group}")
         if not 0 <= request.wait_s * 1000 <= WAIT_MS_MAX:  # A NaN is outside, too.
             return self._refuse(token, f"wait_s is 0 to {WAIT_MS_MAX // 1000} seconds")
-        if len(self._asks) + len(self._waiting) >= ASKS_MAX:
+        if len(self._asks) + len(self._waiting) >= PENDING_MOVES_MAX:
             return self._refuse(token, "too many moves are being asked for")
         until_ns = now_ns + self._view.params.lease_ns + HOLDER_MS * NS_PER_MS
         wanted = _Wanted(token, request, until_ns)
@@ -93,7 +93,7 @@ class Asks:
                 silent = (
                     f"{self._view.params.label(ask.holder)} holds the group and did not answer"
                 )
-                dry_run = isinstance(ask.message, DryMoveAsk)
+                dry_run = isinstance(ask.message, ForwardedDryRun)
                 effects += self._refuse(ask.wanted.token, "" if dry_run else silent)
         for index, (token, until_ns) in list(self._forced.items()):
             group = self._groups[index]
@@ -113,10 +113,10 @@ class Asks:
             effects += self._to_holder(wanted, now_ns)
         return effects
 
-    def on_ask(self, sender: int, ask: MoveAsk, now_ns: int) -> list[Effect]:
+    def on_ask(self, sender: int, ask: ForwardedMove, now_ns: int) -> list[Effect]:
         """Handle a move request or dry run that another node forwarded to this one."""
         group = self._groups.get(ask.group)
-        if group is None or isinstance(ask, DryMoveAsk):
+        if group is None or isinstance(ask, ForwardedDryRun):
             reason = f"there is no group {ask.group}"
             if group is not None:
                 reason = group.handover.refusal(ask.target, ask.wait_ms, now_ns)
@@ -191,7 +191,7 @@ class Asks:
             return self._refuse(token, refusal)
         until_ns = now_ns + FORCE_MS * NS_PER_MS
         view.counters["moves_forced"] += 1
-        note = Note("force_asked", (("group", group.params.index), ("to", own)))
+        note = LogEvent("force_asked", (("group", group.params.index), ("to", own)))
         group.force(until_ns)
         holder = group.role.holder
         if holder and holder != own and view.alive(holder, now_ns):
@@ -206,9 +206,9 @@ class Asks:
             return self._refuse(token, f"there is no node {request.target_id}")
         number = self._view.next_request()
         wait_ms = int(request.wait_s * 1000)
-        kind = DryMoveAsk if request.dry_run else MoveAsk
+        kind = ForwardedDryRun if request.dry_run else ForwardedMove
         ask = kind(number, request.group, request.target_id, wait_ms, request.force)
-        patience_ms = DRY_RUN_MS if request.dry_run else wait_ms + ASK_GRACE_MS
+        patience_ms = DRY_RUN_MS if request.dry_run else wait_ms + FORWARD_GRACE_MS
         until_ns = now_ns + patience_ms * NS_PER_MS
         self._asks[number] = _Ask(wanted, holder, ask, until_ns)
         return [self._view.send(holder, ask)]

@@ -37,7 +37,15 @@ import msgspec
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect
 from cluster.lease.view import NodeView
-from cluster.lease.wire import Accepted, Message, Nack, Prepare, Promise, Propose, Release
+from cluster.lease.wire import (
+    LeaseAccepted,
+    LeaseNack,
+    LeasePrepare,
+    LeaseRelease,
+    Message,
+    Promise,
+    Propose,
+)
 from hafw.human import epoch_era
 from hafw.messages import Position
 
@@ -47,14 +55,14 @@ HISTORY_MAX = 64
 """The number of this node's claims whose contiguity is remembered."""
 
 
-class Phase(Enum):
+class ClaimPhase(Enum):
     """The Paxos phase of a claim: collecting promises, or collecting grants."""
 
     PREPARE = "prepare"
     PROPOSE = "propose"
 
 
-class Request(msgspec.Struct):
+class PendingPropose(msgspec.Struct):
     """One `Propose` that was sent, with the voters that have granted it so far."""
 
     sent_ns: int
@@ -63,13 +71,13 @@ class Request(msgspec.Struct):
 
 
 class Claim(msgspec.Struct):
-    """This node's state of one epoch, from the first `Prepare` to the end of the lease."""
+    """This node's state of one epoch, from the first `LeasePrepare` to the end of the lease."""
 
     epoch: int
     started_ns: int
-    phase: Phase = Phase.PREPARE
+    phase: ClaimPhase = ClaimPhase.PREPARE
     promises: dict[int, Promise] = msgspec.field(default_factory=dict)
-    requests: dict[int, Request] = msgspec.field(default_factory=dict)
+    requests: dict[int, PendingPropose] = msgspec.field(default_factory=dict)
     deadline_ns: int = 0
     opened: bool = False
     contiguous: bool = False
@@ -124,8 +132,8 @@ class Proposer:
             messages.append(self._propose(self.held, now_ns))
         if self.claim is not None:
             messages.append(
-                Prepare(self._group, self.claim.epoch)
-                if self.claim.phase is Phase.PREPARE
+                LeasePrepare(self._group, self.claim.epoch)
+                if self.claim.phase is ClaimPhase.PREPARE
                 else self._propose(self.claim, now_ns)
             )
         return messages
@@ -145,7 +153,7 @@ class Proposer:
         self.claim = None
         self.retry_ns = max(self.retry_ns, retry_ns)
         restarted = claim.started_ns < self._view.votes_from_ns
-        if claim.phase is Phase.PREPARE or self.held is not None or restarted:
+        if claim.phase is ClaimPhase.PREPARE or self.held is not None or restarted:
             # Releasing a second claim while the gate is open under the first would free voters
             # whose grants the open gate still needs. The first may belong to this node's previous
             # process, whose gate can stay open until M after our start.
@@ -154,14 +162,14 @@ class Proposer:
 
     def give_up(self, epoch: int) -> list[Effect]:
         """Release the lease `epoch` to any node. Its gate must already be closed."""
-        release = Release(self._group, epoch, 0, None)
+        release = LeaseRelease(self._group, epoch, 0, None)
         self._acceptor.release(self._view.params.node_id, release)
         return [self._view.send(0, release)]
 
     def _ask(self, claim: Claim, now_ns: int) -> list[Effect]:
-        """Send the claim's `Prepare` or `Propose` to all nodes, depending on its phase."""
-        if claim.phase is Phase.PREPARE:
-            effects: list[Effect] = [self._view.send(0, Prepare(self._group, claim.epoch))]
+        """Send the claim's `LeasePrepare` or `Propose` to all nodes, depending on its phase."""
+        if claim.phase is ClaimPhase.PREPARE:
+            effects: list[Effect] = [self._view.send(0, LeasePrepare(self._group, claim.epoch))]
             return effects + self._count_promises(claim, now_ns)
         return [self._view.send(0, self._propose(claim, now_ns))]
 
@@ -169,7 +177,7 @@ class Proposer:
         """Create a numbered `Propose` for the claim, and record when it was sent."""
         request = self._view.next_request()
         lease_ns = self._view.lease_asked_ns(now_ns, opened=claim.opened)
-        claim.requests[request] = Request(now_ns, lease_ns)
+        claim.requests[request] = PendingPropose(now_ns, lease_ns)
         while len(claim.requests) > REQUESTS_MAX:
             del claim.requests[next(iter(claim.requests))]
         return Propose(self._group, claim.epoch, request, lease_ns, claim.opened)
@@ -185,14 +193,14 @@ class Proposer:
     def on_promise(self, sender: int, promise: Promise, now_ns: int) -> list[Effect]:
         """Record a voter's promise, and start the propose phase once a majority has promised."""
         claim = self.claim
-        if claim is None or claim.epoch != promise.epoch or claim.phase is not Phase.PREPARE:
+        if claim is None or claim.epoch != promise.epoch or claim.phase is not ClaimPhase.PREPARE:
             return []
         if not self._view.counts(sender):
             return []
         claim.promises[sender] = promise
         return self._count_promises(claim, now_ns)
 
-    def on_accepted(self, sender: int, accepted: Accepted, now_ns: int) -> Claim | None:
+    def on_accepted(self, sender: int, accepted: LeaseAccepted, now_ns: int) -> Claim | None:
         """Record a grant. Return the claim if a majority has now extended its deadline."""
         for claim in (self.held, self.claim):
             if claim is not None and claim.epoch == accepted.epoch:
@@ -218,11 +226,11 @@ class Proposer:
     def promise_alone(self, now_ns: int) -> list[Effect]:
         """Complete the prepare phase if our own vote has become enough since the claim began."""
         claim = self.claim
-        if claim is None or claim.phase is not Phase.PREPARE or self._needed(now_ns) > 1:
+        if claim is None or claim.phase is not ClaimPhase.PREPARE or self._needed(now_ns) > 1:
             return []
         return self._count_promises(claim, now_ns)
 
-    def on_nack(self, nack: Nack, now_ns: int) -> list[Effect]:
+    def on_nack(self, nack: LeaseNack, now_ns: int) -> list[Effect]:
         """Handle a voter's refusal: raise our era, wait for the running lease, or retry later."""
         if not self._view.credible(max(nack.era, epoch_era(nack.promised))):
             self._view.counters["eras_ignored"] += 1
@@ -256,7 +264,7 @@ class Proposer:
         others = len(claim.promises) - (own in claim.promises)
         needed = self._needed(now_ns)
         if others >= needed - 1 and own not in claim.promises and view.may_vote(now_ns):
-            ask = Prepare(self._group, claim.epoch)
+            ask = LeasePrepare(self._group, claim.epoch)
             answer = self._acceptor.prepare(own, ask, era=view.era, now_ns=now_ns)
             if isinstance(answer, Promise):
                 claim.promises[own] = answer
@@ -267,11 +275,11 @@ class Proposer:
         claim.succeeds = max(promise.last_epoch for promise in claim.promises.values())
         claim.contiguous = self._is_contiguous(claim)
         self._remember(claim.epoch, claim.contiguous)
-        claim.phase = Phase.PROPOSE
+        claim.phase = ClaimPhase.PROPOSE
         return self._ask(claim, now_ns)
 
     def _count_grants(
-        self, claim: Claim, number: int, request: Request, now_ns: int
+        self, claim: Claim, number: int, request: PendingPropose, now_ns: int
     ) -> Claim | None:
         """Add our own grant if it completes a majority. Return the claim if its lease extends."""
         view = self._view
@@ -281,7 +289,7 @@ class Proposer:
         if others >= needed - 1 and own not in request.voters and view.may_vote(now_ns):
             ask = Propose(self._group, claim.epoch, number, request.lease_ns, claim.opened)
             answer = self._acceptor.propose(own, ask, era=view.era, now_ns=now_ns)
-            if isinstance(answer, Accepted):
+            if isinstance(answer, LeaseAccepted):
                 request.voters.add(own)
             elif answer.promised > claim.epoch or answer.era > epoch_era(claim.epoch):
                 # We were outbid, or won while our acceptor was in its start-up wait and the era
@@ -312,7 +320,7 @@ class Proposer:
         """Return the number of votes needed now: a majority, or 1 for a node that is alone."""
         return self._view.needed(self._group, now_ns, holding=self.held is not None)
 
-    def deadline_of(self, request: Request, now_ns: int) -> int:
+    def deadline_of(self, request: PendingPropose, now_ns: int) -> int:
         """Return when the lease from a granted request ends: its send time plus T(1-ε)."""
         assert request.sent_ns <= now_ns
         return request.sent_ns + self._view.params.shorter(request.lease_ns)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.events import NS_PER_MS, TellSyncd
+from cluster.lease.events import NS_PER_MS, NotifySyncd
 from cluster.lease.proposer import Proposer
 from cluster.lease.view import NodeView
 from hafw.messages import RoleChange
@@ -56,13 +56,13 @@ class Role:
             or self._reported != self._current()
         )
 
-    def report(self, now_ns: int) -> list[TellSyncd]:
+    def report(self, now_ns: int) -> list[NotifySyncd]:
         """Return the effect that reports the current role to hafw-syncd. A witness has none."""
         if not self._view.params.gateway:
             return []
         self.update(now_ns)
         self._reported, self._reported_ns = self._current(), now_ns
-        return [TellSyncd(self._reported)]
+        return [NotifySyncd(self._reported)]
 
     def _current(self) -> RoleChange:
         """Build the `RoleChange` message for the current state."""

@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
-from cluster.lease.wire import Envelope, Heard
+from cluster.lease.wire import Envelope, SessionAck
 from hafw.replay_window import ReplayWindow
 
 WINDOW = 1024
@@ -40,7 +40,7 @@ Replayed datagrams cannot push a newly started process out of the list.
 """
 
 
-class Verdict(Enum):
+class SessionVerdict(Enum):
     """The replay check's decision on an envelope. The values of refusals are counter names."""
 
     ACT = "act"
@@ -73,7 +73,7 @@ class SessionTable:
         self.own = draw()
         self.redrawn = 0
         self._seq = 0
-        self._heard_cache: list[Heard] | None = None
+        self._heard_cache: list[SessionAck] | None = None
         """The cached result of `heard`. It is not cached while its order depends on time."""
 
     def next_seq(self) -> int:
@@ -84,11 +84,11 @@ class SessionTable:
         """Return the id of the verified session of `node`, or None."""
         return self._proven.get(node)
 
-    def heard(self) -> list[Heard]:
+    def heard(self) -> list[SessionAck]:
         """Return the peers' sessions to acknowledge in the next envelope."""
         if self._heard_cache is not None:
             return self._heard_cache
-        entries: list[Heard] = []
+        entries: list[SessionAck] = []
         ordered_by_age = False
         for node in sorted(self._known):
             live = [
@@ -98,14 +98,16 @@ class SessionTable:
             ]
             ordered_by_age = ordered_by_age or len(live) > 1
             entries += [
-                Heard(node, session_id, self._known[node][session_id].echoed_us)
+                SessionAck(node, session_id, self._known[node][session_id].echoed_us)
                 for _, _, session_id in sorted(live)[:ECHO_MAX]
             ]
         if not ordered_by_age:
             self._heard_cache = entries
         return entries
 
-    def receive(self, sender: int, envelope: Envelope, *, now_ns: int) -> tuple[Verdict, bool]:
+    def receive(
+        self, sender: int, envelope: Envelope, *, now_ns: int
+    ) -> tuple[SessionVerdict, bool]:
         """Run the handshake and replay check on an authenticated envelope.
 
         Return the verdict, and True if the handshake has advanced and the peer needs a reply soon.
@@ -121,12 +123,12 @@ class SessionTable:
             self._count += 1
             self._heard_cache = None
         if session.retired:
-            return Verdict.RETIRED, False
+            return SessionVerdict.RETIRED, False
         if not session.window.accept(envelope.seq):
-            return Verdict.REPLAYED, False
+            return SessionVerdict.REPLAYED, False
         session.heard_ns = now_ns
         if self._proven.get(sender) == envelope.session:
-            return Verdict.ACT, False
+            return SessionVerdict.ACT, False
         mutual = False
         for entry in envelope.heard:
             if entry.node == self._node_id and entry.session == self.own:
@@ -135,14 +137,14 @@ class SessionTable:
                     self._heard_cache = None
                 mutual = mutual or entry.mutual
         if not mutual:
-            return Verdict.HELLO, changed
+            return SessionVerdict.HELLO, changed
         for other_id, other in self._known[sender].items():
             if other_id == envelope.session:
                 break  # Sessions first seen later are not its predecessors.
             other.retired = True
         self._proven[sender] = envelope.session
         self._heard_cache = None
-        return Verdict.ACT, True
+        return SessionVerdict.ACT, True
 
     def _redraw(self) -> None:
         """Draw a new session id for this process, and forget all the peers' sessions."""

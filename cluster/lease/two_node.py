@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cluster.lease.events import LeaseParams
 
 
-class PairWatch:
+class PeerSilenceTimer:
     """The two-node timer that measures the peer's silence, discounting our own stalls."""
 
     def __init__(self, params: LeaseParams, now_ns: int) -> None:

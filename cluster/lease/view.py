@@ -7,33 +7,33 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cluster.lease.damping import NO_UPSTREAM, SILENT, STARTED_ANEW, Damped, Damping
+from cluster.lease.damping import LEASED_RESTARTED, NO_UPSTREAM, SILENT, DampedState, Damping
 from cluster.lease.events import (
     NEWCOMER,
-    BlockedSaid,
+    BlockedReported,
     GroupParams,
     LeaseParams,
     OwnFaults,
     Rng,
-    Send,
+    SendEnvelope,
 )
-from cluster.lease.fitness import Fitness
-from cluster.lease.pace import Pace
-from cluster.lease.session import SessionTable, Verdict
-from cluster.lease.two_node import PairWatch
+from cluster.lease.fitness import FitnessTracker
+from cluster.lease.heartbeat_timer import HeartbeatTimer
+from cluster.lease.session import SessionTable, SessionVerdict
+from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.wire import (
     REASON_CHARS_MAX,
+    AdvertisedVoters,
     Beat,
     Envelope,
     GroupBeat,
     Message,
-    Voters,
+    advertised_routes,
     routes_echo,
-    routes_told,
 )
 from hafw.config.model import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
-from hafw.messages import Position, Standing, SyncBeacon
+from hafw.messages import Placement, Position, SyncBeacon
 
 
 class PeerView(msgspec.Struct):
@@ -78,15 +78,15 @@ class PeerView(msgspec.Struct):
         self.beat_seq = seq
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
-        self.routes = routes_told(beat)
+        self.routes = advertised_routes(beat)
         return True
 
 
-HEARD_BEATS = 3
+REACHABLE_BEATS = 3
 """A peer that is silent for this many heartbeats counts as neither a candidate nor a voter."""
-DOUBT_BEATS = 3
+UNACKED_BEATS = 3
 """After this many unacknowledged heartbeats, all paths are used before the peer counts as lost."""
-SEARCH_LEASES = 10
+ALL_PATHS_LEASES = 10
 """For how many leases all paths stay in use, even after contact returns: the fault may recur."""
 BEACONS_STALE = 3
 """After this many missed beacons of hafw-syncd, this node counts as unsynced."""
@@ -128,24 +128,24 @@ class NodeView:
         """True if this node has lost its voters file, and therefore does not vote."""
         self.beacon: SyncBeacon | None = None
         self.beacon_ns = now_ns
-        self.fitness = Fitness(params)
-        self.standing = Standing({}, [], [])
+        self.fitness = FitnessTracker(params)
+        self.standing = Placement({}, [], [])
         self.stopping = False
         self.heavy_until_ns = 0
         self.beat_soon = False
         self.everywhere = False
         """True if datagrams go over every path, instead of in round robin."""
         self._search_until_ns = 0
-        self.pace = Pace(params.heartbeat_ns, now_ns)
+        self.pace = HeartbeatTimer(params.heartbeat_ns, now_ns)
         self.use_voters(voters)
-        self.pair = PairWatch(params, now_ns) if params.two_node else None
+        self.pair = PeerSilenceTimer(params, now_ns) if params.two_node else None
         self.flaps = FlapWatch(self)
         self._request = 0
 
     def use_voters(self, voters: VoterSet) -> None:
         """Make `voters` the current voter set, for requesting, counting and casting votes."""
         self.voters = voters
-        self.advertised_voters = Voters(voters.id, voters.members)
+        self.advertised_voters = AdvertisedVoters(voters.id, voters.members)
         self.voters_hash = voters.hash
         self.majority = voters.majority
         self.is_voter = self.params.node_id in voters.members and voters.id > NEWCOMER
@@ -171,9 +171,9 @@ class NodeView:
         at_ns = None if self.pair is None else self.pair.wait(now_ns)
         return beat_ns if at_ns is None else min(at_ns, beat_ns)
 
-    def on_peer_envelope(self, verdict: Verdict, envelope: Envelope, now_ns: int) -> None:
+    def on_peer_envelope(self, verdict: SessionVerdict, envelope: Envelope, now_ns: int) -> None:
         """Record in two-node mode that the peer is alive, even if its session is unverified."""
-        if self.pair is not None and verdict in (Verdict.ACT, Verdict.HELLO):
+        if self.pair is not None and verdict in (SessionVerdict.ACT, SessionVerdict.HELLO):
             self.pair.on_envelope(envelope, now_ns)
 
     def doubt(self, now_ns: int) -> None:
@@ -306,17 +306,18 @@ class NodeView:
     # ---- who is there -------------------------------------------------------------------------
 
     def alive(self, node: int, now_ns: int) -> bool:
-        """Return True if `node` is this node or sent a valid heartbeat within `HEARD_BEATS`."""
+        """Return True if `node` is this node or sent a valid heartbeat within
+        `REACHABLE_BEATS`."""
         if node == self.params.node_id:
             return True
         peer = self.peers.get(node)
         return peer is not None and self._is_reachable(peer, now_ns)
 
     def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
-        """Return True if the peer's verified session was active within `HEARD_BEATS`
+        """Return True if the peer's verified session was active within `REACHABLE_BEATS`
         heartbeats.
         """
-        heard_for_ns = HEARD_BEATS * self.params.heartbeat_ns
+        heard_for_ns = REACHABLE_BEATS * self.params.heartbeat_ns
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
     def round_trip_at(self, node: int, now_ns: int) -> int | None:
@@ -368,7 +369,7 @@ class NodeView:
         if old is None or old.synced != beacon.synced:
             self.beat_soon = True
 
-    def on_faults(self, faults: OwnFaults | BlockedSaid, now_ns: int) -> None:
+    def on_faults(self, faults: OwnFaults | BlockedReported, now_ns: int) -> None:
         """Update this node's fitness, and send a heartbeat soon.
 
         Only a change of carrier restarts the two-node silence timer. Otherwise a flapping upstream
@@ -423,8 +424,8 @@ class NodeView:
 
         An acknowledgement normally arrives up to two heartbeats after the heartbeat it echoes.
         """
-        doubt_ns = DOUBT_BEATS * self.params.heartbeat_ns
-        search_ns = SEARCH_LEASES * self.params.lease_ns
+        doubt_ns = UNACKED_BEATS * self.params.heartbeat_ns
+        search_ns = ALL_PATHS_LEASES * self.params.lease_ns
         for peer in self.peers.values():
             if peer.echoed_ns is not None and doubt_ns < now_ns - peer.echoed_ns < search_ns:
                 self._search_until_ns = now_ns + search_ns
@@ -441,9 +442,9 @@ class NodeView:
             echoes.append(routes_echo(self.fitness.routes))
         return echoes
 
-    def send(self, to: int, *messages: Message) -> Send:
+    def send(self, to: int, *messages: Message) -> SendEnvelope:
         """Return an effect that sends the messages in a new envelope to `to` (0 for all)."""
-        return Send(
+        return SendEnvelope(
             to,
             Envelope(
                 session=self.sessions.own,
@@ -494,7 +495,7 @@ class FlapWatch:
         """Count a restart of the peer's hafw-leased as a loss in each of its groups."""
         for order, damping in self._groups.values():
             if node in order:
-                self._observe(damping, node, STARTED_ANEW, now_ns)
+                self._observe(damping, node, LEASED_RESTARTED, now_ns)
 
     def check(self, running: Mapping[int, int], now_ns: int) -> None:
         """Record this node's own fitness and the peers that are silent. Called at each heartbeat.
@@ -543,7 +544,7 @@ class FlapWatch:
         """Return the nodes that this node itself damps for the group, to list in a heartbeat."""
         return list(self.seen(group, now_ns))
 
-    def seen(self, group: int, now_ns: int) -> dict[int, Damped]:
+    def seen(self, group: int, now_ns: int) -> dict[int, DampedState]:
         """Return the nodes that this node itself damps for the group, with their damping state."""
         known = self._groups.get(group)
         return {} if known is None else known[1].damped(now_ns)

@@ -66,8 +66,9 @@ although no node has failed. So the first node waits until the holders and their
 switch at once, which their heartbeats show (era, next set, highest promised epoch). Waiting is
 always safe.
 
-`PATIENCE_WAITS` bounds the wait, because a disk may never answer. Unreachable nodes are not waited
-for. There is no wait while a group has no holder, because a claim needs the set to be settled.
+`SETTLE_WAITS_MAX` bounds the wait, because a disk may never answer. Unreachable nodes are not
+waited for. There is no wait while a group has no holder, because a claim needs the set to be
+settled.
 """
 
 from __future__ import annotations
@@ -85,10 +86,10 @@ from cluster.lease.events import (
     Effect,
     PersistVoters,
     VoterRecord,
-    is_sound,
+    is_valid_voter_set,
 )
 from cluster.lease.view import NodeView, PeerView
-from cluster.lease.wire import Beat, Voters
+from cluster.lease.wire import AdvertisedVoters, Beat
 from hafw.config.model import VoterSet
 from hafw.human import epoch_era
 
@@ -120,16 +121,16 @@ def _agrees_to_found(peer: PeerView, members: tuple[int, ...]) -> bool:
     )
 
 
-PATIENCE_WAITS = 5
+SETTLE_WAITS_MAX = 5
 """The longest extra wait for slow disks before a set takes effect, in units of M(1+ε)."""
 VOTERS_MAX = 15
 
 
-def one_step(old: VoterSet, new: VoterSet) -> bool:
+def is_valid_successor(old: VoterSet, new: VoterSet) -> bool:
     """Return True if `new` is a valid successor of `old`: the next id, and one voter changed."""
     return (
         old.id > NEWCOMER
-        and is_sound(new)
+        and is_valid_voter_set(new)
         and new.id == old.id + 1
         and len(set(old.members) ^ set(new.members)) == 1
         and 0 < len(new.members) <= VOTERS_MAX
@@ -141,7 +142,7 @@ def granted_era(acceptors: Iterable[Acceptor]) -> int:
     return max((epoch_era(acceptor.promised) for acceptor in acceptors), default=0)
 
 
-def holder_is_held_up(
+def switch_would_cost_lease(
     view: NodeView,
     acceptors: Sequence[Acceptor],
     tellers: Iterable[PeerView],
@@ -227,10 +228,10 @@ class VoterChange:
         record, view = self.record, self._view
         view.voters_next = record.next if record.current == view.voters else None
 
-    def advertised(self) -> tuple[Voters, Voters | None]:
+    def advertised(self) -> tuple[AdvertisedVoters, AdvertisedVoters | None]:
         """Return the current and the pending voter set, to advertise in a heartbeat."""
         view, follows = self._view, self.next
-        return view.advertised_voters, None if follows is None else Voters(
+        return view.advertised_voters, None if follows is None else AdvertisedVoters(
             follows.id, follows.members
         )
 
@@ -255,7 +256,7 @@ class VoterChange:
             return ""
         if not self._free():
             return f"the change to set {view.voters.id + 1} is not done yet"
-        if not one_step(view.voters, voters):
+        if not is_valid_successor(view.voters, voters):
             return (
                 f"set {voters.id} does not follow set {view.voters.id}: it must have the next "
                 "number and differ by one voter"
@@ -272,7 +273,9 @@ class VoterChange:
             return  # The peer's sets equal ours.
         if self._view.params.two_node:
             return  # Either node may decide alone, so majorities need not overlap.
-        if not is_sound(beat.voters) or not (beat.next is None or is_sound(beat.next)):
+        if not is_valid_voter_set(beat.voters) or not (
+            beat.next is None or is_valid_voter_set(beat.next)
+        ):
             return
         if (
             own.id == NEWCOMER
@@ -295,7 +298,7 @@ class VoterChange:
         offered = _sorted(beat.next)
         follows = self.next or self._asked
         if self._free():
-            if one_step(own, offered) and self._may_store():
+            if is_valid_successor(own, offered) and self._may_store():
                 self._asked = offered
         elif follows is not None and offered.id == follows.id and offered != follows:
             self._view.counters["rival_voters"] += 1
@@ -395,10 +398,10 @@ class VoterChange:
     def _is_held_up(self, follows: VoterSet, now_ns: int) -> bool:
         """Return True if the switch should wait, because a slow disk would cost a lease."""
         since_ns = self.settles_ns
-        if since_ns is None or now_ns >= since_ns + PATIENCE_WAITS * self._wait_ns():
+        if since_ns is None or now_ns >= since_ns + SETTLE_WAITS_MAX * self._wait_ns():
             return False
         told, floor = self._advertisers(follows, now_ns), self._era_floor
-        return holder_is_held_up(self._view, self._acceptors, told, follows, floor, now_ns)
+        return switch_would_cost_lease(self._view, self._acceptors, told, follows, floor, now_ns)
 
     def _wait_ns(self) -> int:
         """Return M(1+ε), the longest time that a lease of an earlier set can still run."""
@@ -490,7 +493,7 @@ class VoterChange:
                 self._founding_set = first_set(view)
             return self.record if self._founding_set is None else VoterRecord(self._founding_set)
         follows = self._asked or self._winning_rival()
-        if follows is not None and one_step(view.voters, follows):
+        if follows is not None and is_valid_successor(view.voters, follows):
             return VoterRecord(view.voters, follows, lost)
         if self.record.current is not view.voters and self.record.current != view.voters:
             return VoterRecord(view.voters, None, lost)
@@ -528,6 +531,6 @@ class VoterChange:
         return not view.voters_lost or view.params.node_id not in view.voters.members
 
 
-def _sorted(voters: VoterSet | Voters) -> VoterSet:
+def _sorted(voters: VoterSet | AdvertisedVoters) -> VoterSet:
     """Return the voter set as a `VoterSet` with its members in ascending order."""
     return VoterSet(id=voters.id, members=tuple(sorted(voters.members)))

@@ -49,7 +49,7 @@ GroupIndex = Annotated[int, msgspec.Meta(ge=1, le=15)]
 Text = Annotated[str, msgspec.Meta(max_length=400)]
 
 
-class Wire(
+class LeaseMessageBase(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=True
 ):
     """The base of lease messages, each encoded as a msgpack array that starts with its tag."""
@@ -82,15 +82,18 @@ class GroupBeat(
     damped: Annotated[list[NodeId], msgspec.Meta(max_length=62)] = []
 
 
-class Voters(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class AdvertisedVoters(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """A voter set as it is sent in heartbeats, with `members` in ascending order."""
 
     id: U63
     members: Annotated[tuple[NodeId, ...], msgspec.Meta(min_length=1, max_length=62)]
 
 
-class Beat(Wire, frozen=True, tag="b"):
-    """A node's heartbeat. Like `Release`, it is accepted whatever voter set its envelope names.
+class Beat(LeaseMessageBase, frozen=True, tag="b"):
+    """A node's heartbeat. Like `LeaseRelease`, it is accepted whatever voter set its envelope
+    names.
 
     `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
@@ -103,8 +106,8 @@ class Beat(Wire, frozen=True, tag="b"):
     able: bool
     groups: Annotated[list[GroupBeat], msgspec.Meta(max_length=15)]
     echoes: Annotated[list[tuple[NodeId, U63, U63]], msgspec.Meta(max_length=64)]
-    voters: Voters
-    next: Voters | None
+    voters: AdvertisedVoters
+    next: AdvertisedVoters | None
 
 
 def routes_echo(families: Collection[int]) -> tuple[int, int, int]:
@@ -115,7 +118,7 @@ def routes_echo(families: Collection[int]) -> tuple[int, int, int]:
     return 0, _ROUTES.index(frozenset(families)), 0
 
 
-def routes_told(beat: Beat) -> frozenset[int]:
+def advertised_routes(beat: Beat) -> frozenset[int]:
     """Return the address families in which a heartbeat's sender reports a default route."""
     for node, bits, _ in beat.echoes:
         if node == 0:
@@ -123,14 +126,14 @@ def routes_told(beat: Beat) -> frozenset[int]:
     return _ROUTES[0]
 
 
-class Prepare(Wire, frozen=True, tag="p"):
+class LeasePrepare(LeaseMessageBase, frozen=True, tag="p"):
     """The Paxos prepare request, which asks every voter to promise `epoch`."""
 
     group: GroupIndex
     epoch: U63
 
 
-class Release(Wire, frozen=True, tag="r"):
+class LeaseRelease(LeaseMessageBase, frozen=True, tag="r"):
     """The holder's notice that it has closed its announce gate and gives up the lease `epoch`.
 
     The lease goes to node `to`, or to any node if that is 0. The new holder opens its gate once it
@@ -143,8 +146,8 @@ class Release(Wire, frozen=True, tag="r"):
     position: Position | None
 
 
-class Promise(Wire, frozen=True, tag="P"):
-    """A voter's reply to `Prepare`: it will accept no epoch below `epoch`.
+class Promise(LeaseMessageBase, frozen=True, tag="P"):
+    """A voter's reply to `LeasePrepare`: it will accept no epoch below `epoch`.
 
     `last_*` describes the highest lease that the voter has accepted since it started (0 for none).
     `last_opened` is True if that holder's gate had opened, and `last_in_set` if the lease was
@@ -159,10 +162,10 @@ class Promise(Wire, frozen=True, tag="P"):
     last_holder: NodeId
     last_opened: bool
     last_in_set: bool
-    given: Release | None = None
+    given: LeaseRelease | None = None
 
 
-class Propose(Wire, frozen=True, tag="a"):
+class Propose(LeaseMessageBase, frozen=True, tag="a"):
     """A request that every voter accept or renew the sender's lease for `lease_ns`.
 
     `request` numbers the requests of one process, because the holder's deadline counts from when
@@ -176,7 +179,7 @@ class Propose(Wire, frozen=True, tag="a"):
     opened: bool
 
 
-class Accepted(Wire, frozen=True, tag="A"):
+class LeaseAccepted(LeaseMessageBase, frozen=True, tag="A"):
     """A voter's grant of the `Propose` with the number `request`."""
 
     group: GroupIndex
@@ -184,7 +187,7 @@ class Accepted(Wire, frozen=True, tag="A"):
     request: U63
 
 
-class Nack(Wire, frozen=True, tag="N"):
+class LeaseNack(LeaseMessageBase, frozen=True, tag="N"):
     """A voter's refusal of `epoch`.
 
     The voter has a higher era, has promised a higher epoch, or has granted `leased_to` a lease
@@ -199,7 +202,7 @@ class Nack(Wire, frozen=True, tag="N"):
     left_ns: U63
 
 
-class MoveAsk(Wire, frozen=True, tag="m"):
+class ForwardedMove(LeaseMessageBase, frozen=True, tag="m"):
     """A `MoveRequest` forwarded to the group's holder. It is repeated until answered."""
 
     request: U63
@@ -209,16 +212,16 @@ class MoveAsk(Wire, frozen=True, tag="m"):
     force: bool = False
 
 
-class DryMoveAsk(MoveAsk, frozen=True, tag="d"):
+class ForwardedDryRun(ForwardedMove, frozen=True, tag="d"):
     """A forwarded dry run, which asks whether the holder would start the move.
 
-    This is not a flag of `MoveAsk`, because an array cannot omit a default and older releases
-    reject longer arrays. They reject this message too, so an older holder moves nothing.
+    This is not a flag of `ForwardedMove`, because an array cannot omit a default and older
+    releases reject longer arrays. They reject this message too, so an older holder moves nothing.
     """
 
 
-class MoveAnswer(Wire, frozen=True, tag="M"):
-    """The holder's `MoveReply` to a `MoveAsk`."""
+class MoveAnswer(LeaseMessageBase, frozen=True, tag="M"):
+    """The holder's `MoveReply` to a `ForwardedMove`."""
 
     request: U63
     moved: bool
@@ -227,11 +230,15 @@ class MoveAnswer(Wire, frozen=True, tag="M"):
     reason: Text
 
 
-_Move = MoveAsk | DryMoveAsk | MoveAnswer
-Message = Beat | Prepare | Promise | Propose | Accepted | Nack | Release | _Move
+_Move = ForwardedMove | ForwardedDryRun | MoveAnswer
+Message = (
+    Beat | LeasePrepare | Promise | Propose | LeaseAccepted | LeaseNack | LeaseRelease | _Move
+)
 
 
-class Heard(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class SessionAck(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """A session acknowledgement: the sender has received from `session` of `node`.
 
     `mutual` is True if that session has in turn acknowledged the sender's.
@@ -253,7 +260,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     to: NodeId
     voters_id: U63
     voters_hash: Annotated[str, msgspec.Meta(max_length=16)]
-    heard: Annotated[list[Heard], msgspec.Meta(max_length=256)]
+    heard: Annotated[list[SessionAck], msgspec.Meta(max_length=256)]
     messages: Annotated[list[Message], msgspec.Meta(max_length=64)]
 
 

@@ -29,51 +29,57 @@ from typing import TYPE_CHECKING, assert_never
 
 from msgspec.structs import replace
 
-from cluster.errands import Errands
-from cluster.gate.attach import attached
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.gate.attachment import attached
 from cluster.gate.deadlines import GateWriter
 from cluster.gate.watch import GateWatch
+from cluster.health.needs import ForwardingRequirements
+from cluster.health.upstream import plan_checks
+from cluster.health.upstream_sockets import UpstreamSockets
+from cluster.health.watch import HealthMonitor
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
     NS_PER_MS,
     Announce,
-    Arrived,
-    AskPosition,
-    BlockedSaid,
+    BlockedReported,
     Effect,
+    EnvelopeReceived,
     Event,
-    HeavyUntil,
+    HeavyWorkUntil,
     LeaseParams,
-    MoveAsked,
-    Note,
+    LogEvent,
+    MoveRequested,
+    NotifySyncd,
     PersistEra,
     PersistVoters,
+    PlacementChanged,
     ReplyMove,
     ReplyVoters,
-    Send,
+    RequestPosition,
+    SendEnvelope,
     SetGate,
-    StandingSaid,
-    StopAsked,
-    SyncdSaid,
-    TellSyncd,
-    Unreadable,
-    VotersAsked,
+    StopRequested,
+    SyncdMessageReceived,
+    UnreadableDatagram,
+    VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
-from cluster.leased.realtime import Collector, Punctuality, be_helper, make_realtime, read_clocks
-from cluster.leased.sockets import AnnouncementSender, LinkSockets, Recent
-from cluster.leased.standing_file import read_standing
-from cluster.leased.status import GateFacts, in_words, leased_status
-from cluster.leased.terms import Terms
-from cluster.machine.needs import Needs
-from cluster.machine.upstream import plan_checks
-from cluster.machine.upstream_io import UpstreamSockets
-from cluster.machine.watch import MachineWatch
-from cluster.refusals import LEASED, Refusals
+from cluster.leased.placement_file import read_placement
+from cluster.leased.realtime import (
+    GcSchedule,
+    RealtimeSetup,
+    make_realtime,
+    read_clocks,
+    set_helper_priority,
+)
+from cluster.leased.role_publisher import RolePublisher
+from cluster.leased.sockets import AnnouncementSender, DuplicateCache, LinkSockets
+from cluster.leased.status import GateFacts, leased_status, readable_log_fields
+from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
 from hafw.attraction import group_interfaces, node_methods
 from hafw.conditions import Condition
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
@@ -97,9 +103,9 @@ from hafw.messages import (
     MoveReply,
     MoveRequest,
     NewEpochRequest,
+    Placement,
     PositionReply,
     PositionRequest,
-    Standing,
     StatusRequest,
     SyncBeacon,
     VotersReply,
@@ -150,22 +156,22 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
     """
     match message:
         case SyncBeacon() | PositionReply() | NewEpochRequest():
-            return SyncdSaid(message)
+            return SyncdMessageReceived(message)
         case MoveRequest():
-            return MoveAsked(sender, message)
-        case Standing():
-            return StandingSaid(message)
+            return MoveRequested(sender, message)
+        case Placement():
+            return PlacementChanged(message)
         case Blocked(reasons, conditions):
-            return BlockedSaid(
+            return BlockedReported(
                 {
                     group: accept(conditions[group], text) if group in conditions else text
                     for group, text in reasons.items()
                 }
             )
         case HeavyWork(for_s):
-            return HeavyUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
+            return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):
-            return VotersAsked(sender, VoterSet(id=number, members=tuple(members)))
+            return VoterChangeRequested(sender, VoterSet(id=number, members=tuple(members)))
         case StatusRequest() | MoveReply() | VotersReply() | LeasedStatus():
             return None
         case _:
@@ -187,17 +193,19 @@ class Leased:
         self._node_id = node.id
         key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
         self._codec = Codec(key, cluster_id=config.cluster_id, node_id=node.id)
-        self._executor = Errands()
+        self._executor = BlockingCallExecutor()
         self._gate: GateWriter | None = None
         self._gate_watch: GateWatch | None = None
-        self._machine: MachineWatch | None = None
+        self._machine: HealthMonitor | None = None
         if node.role == "gateway":
             self._gate = self._open_gate(node_name)
             followed = [group.index for group in config.followed_groups(node_name).values()]
-            self._roles = Terms(self._gate, self._paths, followed)
+            self._roles = RolePublisher(self._gate, self._paths, followed)
             devices = [(at.group_index, at.name) for at in group_interfaces(config, node_name)]
             self._gate_watch = GateWatch(self._paths, self._gate, devices, self._executor)
-            self._machine = MachineWatch(Needs.from_config(config, node_name), self._executor)
+            self._machine = HealthMonitor(
+                ForwardingRequirements.from_config(config, node_name), self._executor
+            )
         frames = {
             name: at.announcements(node) for name, at in node_methods(config, node_name).items()
         }
@@ -234,15 +242,15 @@ class Leased:
             ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}
         )
         self._delay = DelayMeter()
-        self._recent = Recent()
-        self._refusals = Refusals(LEASED)
+        self._recent = DuplicateCache()
+        self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
         self._other_key_ns: dict[int, int] = {}
         """When each peer last sent a datagram with the wrong key over a link."""
         self._other_version_ns: dict[int, int] = {}
         """When each peer last sent a heartbeat of another protocol version (see `_versions`)."""
         self._versions: dict[int, int] = {}
         self._stopping = False
-        self._realtime = Punctuality(realtime=False)
+        self._realtime = RealtimeSetup(realtime=False)
         self._clock_rate = ClockRate(*read_clocks())
 
     def _open_gate(self, node_name: str) -> GateWriter:
@@ -269,7 +277,7 @@ class Leased:
             era_durable=not error,
             rng=random.SystemRandom(),
             now_ns=now_boottime_ns(),
-            standing=read_standing(self._paths.standing),
+            standing=read_placement(self._paths.standing),
             record=disk.record,
         )
 
@@ -293,15 +301,15 @@ class Leased:
             refused=list(self._realtime.refused),
         )
         self._disk.start_monitor(self._log_event)
-        collector = Collector(now_boottime_ns())
+        collector = GcSchedule(now_boottime_ns())
         try:
             self._poll_health([], now_boottime_ns())
             self._links.check(now_boottime_ns())
-            self._executor.start(be_helper)
+            self._executor.start(set_helper_priority)
             wrong = ""
             while not self._stopping and not wrong:
                 wrong = self._iterate(collector)
-            self._execute(self._core.handle(StopAsked(), now_ns=now_boottime_ns()))
+            self._execute(self._core.handle(StopRequested(), now_ns=now_boottime_ns()))
             self._log_event("stopped", reason=wrong)
         finally:
             self.close()
@@ -322,7 +330,7 @@ class Leased:
         self._wake_in.close()
         self._wake_out.close()
 
-    def _iterate(self, collector: Collector) -> str:
+    def _iterate(self, collector: GcSchedule) -> str:
         """Run one iteration of the loop. Return why the daemon must stop, or "" to continue."""
         now_ns = now_boottime_ns()
         self._links.check(now_ns)
@@ -376,9 +384,9 @@ class Leased:
                     elif error.reason == "wrong_version":
                         self._other_version_ns[datagram[3]] = now_ns
                         self._versions[datagram[3]] = datagram[2]
-                    self._execute(self._core.handle(Unreadable(), now_ns=now_ns))
+                    self._execute(self._core.handle(UnreadableDatagram(), now_ns=now_ns))
             else:
-                self._execute(self._core.handle(Arrived(sender, envelope), now_ns=now_ns))
+                self._execute(self._core.handle(EnvelopeReceived(sender, envelope), now_ns=now_ns))
                 first = FirstCopy(sender, now_ns, self._core.view.round_trip_at(sender, now_ns))
                 self._recent.add(datagram, first)
                 self._link_meter.first(first, path)
@@ -453,7 +461,7 @@ class Leased:
         """Carry out the core's effects in order."""
         for effect in effects:
             match effect:
-                case Send(to, envelope, everywhere):
+                case SendEnvelope(to, envelope, everywhere):
                     self._links.send(self._codec.seal(envelope), to, everywhere=everywhere)
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
@@ -465,19 +473,19 @@ class Leased:
                     self._disk.write_era(era)
                 case PersistVoters(record):
                     self._disk.write_voters(record)
-                case TellSyncd(message):
+                case NotifySyncd(message):
                     if self._has_syncd:
                         self._local.send(encode(message), self._syncd)
                         self._send_fitness(message.group)
                         self._roles.store(message)
-                case AskPosition(group, epoch):
+                case RequestPosition(group, epoch):
                     question = encode(PositionRequest(group=group, epoch=epoch))
                     self._local.send(question, self._syncd)
                 case ReplyMove(token, reply):
                     self._local.send(encode(reply), token)
                 case ReplyVoters(token, reason):
                     self._local.send(encode(VotersReply(reason=reason)), token)
-                case Note(event, facts):
+                case LogEvent(event, facts):
                     self._log_event(event, **dict(facts))
                 case _:
                     assert_never(effect)
@@ -485,7 +493,7 @@ class Leased:
     def _log_event(self, event: str, **facts: object) -> None:
         """Log an event, with ids translated to names. Write errors are only counted."""
         try:
-            self._log.info(event, **in_words(self._config, facts))
+            self._log.info(event, **readable_log_fields(self._config, facts))
         except OSError:
             self._core.view.counters["log_errors"] += 1  # A full disk must not end a lease.
 

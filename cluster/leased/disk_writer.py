@@ -23,7 +23,7 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.leased.era_file import had_voters, read_era, write_durable, write_era
-from cluster.leased.realtime import be_helper
+from cluster.leased.realtime import set_helper_priority
 from cluster.leased.voters_file import encode_voters, read_voters, write_voters
 from hafw.conditions import Condition, leased
 from hafw.config.model import ClusterConfig, VoterSet
@@ -31,10 +31,10 @@ from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.root_helper import AsRoot
 
-Written = EraPersisted | EraFailed | VotersPersisted | VotersFailed
+WriteResult = EraPersisted | EraFailed | VotersPersisted | VotersFailed
 
-LOOK_S = 1.0
-SAID_S = 60.0
+FILE_CHECK_S = 1.0
+REMOVED_ALARM_S = 60.0
 
 
 class DiskWriter:
@@ -68,7 +68,7 @@ class DiskWriter:
         self._paths = paths
         self._wake = wake
         self._lock = threading.Lock()  # Guards both files. The lease loop never takes it.
-        self._done: deque[Written] = deque()
+        self._done: deque[WriteResult] = deque()
         self._alarm: Condition | None = None
         self._alarm_until = 0.0
         self._store = AsRoot(self._store_files)
@@ -104,9 +104,9 @@ class DiskWriter:
             target=self._write_voters_in_thread, args=(record,), name="voters", daemon=True
         ).start()
 
-    def finished(self) -> list[Written]:
+    def finished(self) -> list[WriteResult]:
         """Remove and return the results of completed writes, as events for the core."""
-        events: list[Written] = []
+        events: list[WriteResult] = []
         while self._done:
             events.append(self._done.popleft())
         return events
@@ -114,7 +114,7 @@ class DiskWriter:
     def _write_era_in_thread(self, era: int) -> None:
         """Store the era, queue the result and wake the loop. Runs in its own thread."""
         try:
-            be_helper()
+            set_helper_priority()
             with self._lock:
                 self._write(era)
             self._done.append(EraPersisted(era))
@@ -125,7 +125,7 @@ class DiskWriter:
     def _write_voters_in_thread(self, record: VoterRecord) -> None:
         """Store the voter record, queue the result and wake the loop. Runs in its own thread."""
         try:
-            be_helper()
+            set_helper_priority()
             with self._lock:
                 self._store(encode_voters(record), None)
                 self._stored = record
@@ -153,9 +153,9 @@ class DiskWriter:
 
     def _monitor(self, log: Callable[..., None]) -> None:
         """Check the state files once a second, forever, and restore missing ones."""
-        be_helper()
+        set_helper_priority()
         while True:
-            time.sleep(LOOK_S)
+            time.sleep(FILE_CHECK_S)
             if message := self.restore_missing():
                 log("state_files_removed", text=message)
 
@@ -175,7 +175,7 @@ class DiskWriter:
                 alarm = leased.STATE_FILES_LOST(
                     file=gone, error=error.strerror or str(error), directory=str(self._paths.lib)
                 )
-        self._alarm, self._alarm_until = alarm, time.monotonic() + SAID_S
+        self._alarm, self._alarm_until = alarm, time.monotonic() + REMOVED_ALARM_S
         return str(alarm)
 
 

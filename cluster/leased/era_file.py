@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from hafw.durable import sync_folder
+from hafw.durable import fsync_directory
 from hafw.errors import StateError
 
 ERA_MAX = (1 << 24) - 1
@@ -96,4 +96,4 @@ def write_durable(path: Path, content: bytes) -> None:
     finally:
         os.close(fd)
     os.rename(temporary, path)
-    sync_folder(path.parent)
+    fsync_directory(path.parent)

@@ -1,7 +1,7 @@
 """Choose the links and segments over which each lease datagram is sent. Pure.
 
 A gateway may have a hundred VLANs, and fifty heartbeats a second on each would cost more than the
-rest of the lease. So a datagram goes over every link and over `SEGMENTS_A_ROUND` segments, in
+rest of the lease. So a datagram goes over every link and over `SEGMENTS_PER_ROUND` segments, in
 round robin. The cost is independent of the number of segments, and each is still tested. All paths
 are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.choose_paths`), and
 always in two-node mode.
@@ -16,7 +16,7 @@ import msgspec
 
 from hafw.config.model import ClusterConfig
 
-SEGMENTS_A_ROUND = 2
+SEGMENTS_PER_ROUND = 2
 
 
 class PathPlan(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         plans.append(PathPlan(name, link.device, peers, link=True))
     addressed = {name: port for name, port in own.segments.items() if port.ipv4 is not None}
     # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
-    turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_A_ROUND)
+    turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_PER_ROUND)
     for name, port in addressed.items():
         on_segment = {
             node.id: node.segments[name].ipv4 for node in others if name in node.segments
@@ -58,11 +58,11 @@ def rounds(plans: Sequence[PathPlan]) -> list[list[int]]:
     """Return the cycle of path selections: for each datagram in turn, indexes into `plans`."""
     always = [place for place, plan in enumerate(plans) if plan.turns == 1]
     in_turn = [place for place, plan in enumerate(plans) if plan.turns > 1]
-    starts = range(0, len(in_turn), SEGMENTS_A_ROUND)
-    return [always + in_turn[at : at + SEGMENTS_A_ROUND] for at in starts] or [always]
+    starts = range(0, len(in_turn), SEGMENTS_PER_ROUND)
+    return [always + in_turn[at : at + SEGMENTS_PER_ROUND] for at in starts] or [always]
 
 
-class Turns:
+class PathRotation:
     """The round robin over heartbeat paths, kept separately for each recipient.
 
     With one shared position, a heartbeat that sends two datagrams to different peers would show

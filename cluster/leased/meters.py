@@ -14,7 +14,7 @@ import msgspec
 
 from hafw.conditions import Condition, leased
 from hafw.config.model import DRIFT
-from hafw.messages import LinkStatus, LoopDelay, Spread
+from hafw.messages import DurationStats, LinkStatus, LoopDelay
 
 NS_PER_MS = 1_000_000
 _WINDOW_NS = 10_000_000_000
@@ -54,14 +54,14 @@ def _upper_ns(bucket: int) -> int:
     return ((bucket - (shift << _FINE_BITS) + 1) << shift) - 1
 
 
-class Window:
+class SlidingHistogram:
     """A sliding histogram of the last minute's durations, in slices of ten seconds."""
 
     def __init__(self) -> None:
         self._windows: deque[dict[int, int]] = deque([{}], maxlen=_WINDOWS)
         self._edges: deque[list[int]] = deque([[0, 0]], maxlen=_WINDOWS)
         self._until_ns = 0
-        self._cached: Spread | None = None
+        self._cached: DurationStats | None = None
         self._cached_until_ns = 0
 
     def add(self, duration_ns: int, now_ns: int) -> None:
@@ -79,14 +79,14 @@ class Window:
         elif duration_ns > edge[1]:
             edge[1] = duration_ns
 
-    def read(self, now_ns: int) -> Spread | None:
+    def read(self, now_ns: int) -> DurationStats | None:
         """Return the statistics, or None without samples. They are cached for one second."""
         if now_ns >= self._cached_until_ns:
             self._cached = self._summarize()
             self._cached_until_ns = now_ns + _CACHE_NS
         return self._cached
 
-    def _summarize(self) -> Spread | None:
+    def _summarize(self) -> DurationStats | None:
         """Merge the slices and compute minimum, p50, p99 and maximum. None without samples."""
         merged: dict[int, int] = {}
         for window in self._windows:
@@ -104,7 +104,7 @@ class Window:
             while len(found) < len(_PERCENTS) and at > total * _PERCENTS[len(found)] // 100:
                 found.append(min(most_ns, max(least_ns, _upper_ns(bucket))))
         p50_ns, p99_ns = found
-        return Spread(
+        return DurationStats(
             min_ms=least_ns / NS_PER_MS,
             p50_ms=p50_ns / NS_PER_MS,
             p99_ms=p99_ns / NS_PER_MS,
@@ -117,7 +117,7 @@ class DelayMeter:
     """Statistics of how late the loop woke up, for the last minute and since the start."""
 
     def __init__(self) -> None:
-        self._minute = Window()
+        self._minute = SlidingHistogram()
         self._buckets = [0] * LOOP_BUCKETS
         self._worst_ns = 0
         self._worst_at_ns = 0
@@ -207,7 +207,7 @@ class _PathStats:
         self.sample_ns = 0
         self.heard_ns = 0
         self.received = 0
-        self.round_trips = Window()
+        self.round_trips = SlidingHistogram()
 
 
 class LinkMeter:
@@ -228,7 +228,7 @@ class LinkMeter:
         self._paths = {
             (peer, name): _PathStats(turns.get(name, 1)) for name, peers in paths for peer in peers
         }
-        self._fastest = {peer: Window() for peer, _ in self._paths}
+        self._fastest = {peer: SlidingHistogram() for peer, _ in self._paths}
 
     def first(self, copy: FirstCopy, path: str) -> None:
         """Record the arrival of the first copy of a datagram."""
@@ -268,7 +268,7 @@ class LinkMeter:
                 return name
         return ""
 
-    def read_peer(self, peer: int, now_ns: int) -> Spread | None:
+    def read_peer(self, peer: int, now_ns: int) -> DurationStats | None:
         """Return the round-trip statistics of the fastest path to the peer."""
         window = self._fastest.get(peer)
         return None if window is None else window.read(now_ns)

@@ -25,7 +25,7 @@ _YOUNG_NS = 1_000_000_000
 _MIDDLE_NS = 60_000_000_000
 
 
-class Punctuality(msgspec.Struct, frozen=True):
+class RealtimeSetup(msgspec.Struct, frozen=True):
     """The result of applying the real-time settings to the lease loop.
 
     `refused` lists the denied settings as ``setting: error``. `alarms` explains those without
@@ -37,7 +37,7 @@ class Punctuality(msgspec.Struct, frozen=True):
     alarms: tuple[Condition, ...] = ()
 
 
-def make_realtime(cpu: int) -> Punctuality:
+def make_realtime(cpu: int) -> RealtimeSetup:
     """Pin this thread to `cpu`, lock memory and select SCHED_FIFO, skipping what is denied."""
     refused: list[str] = []
     alarms: list[Condition] = []
@@ -59,10 +59,10 @@ def make_realtime(cpu: int) -> Punctuality:
         realtime = False
         refused.append(f"SCHED_FIFO: {error.strerror}")
         alarms.append(leased.LOOP_NOT_REALTIME(error=str(error.strerror)))
-    return Punctuality(realtime, tuple(refused), tuple(alarms))
+    return RealtimeSetup(realtime, tuple(refused), tuple(alarms))
 
 
-def be_helper() -> None:
+def set_helper_priority() -> None:
     """Give the calling helper thread a real-time priority just below the lease loop's.
 
     If an ordinary process preempted the thread while it held the GIL, the loop would wait.
@@ -77,7 +77,7 @@ def read_clocks() -> tuple[int, int]:
     return boottime_ns, time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
 
 
-class Collector:
+class GcSchedule:
     """A schedule that replaces Python's automatic garbage collection in the lease loop.
 
     The young generation is collected each second, the middle one each minute, and the frozen

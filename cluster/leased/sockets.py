@@ -20,10 +20,10 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 
-from cluster.errands import Errands
+from cluster.blocking_calls import BlockingCallExecutor
 from cluster.lease.group import AnnounceQueue
 from cluster.lease.wire import DATAGRAM_BYTES_MAX
-from cluster.leased.heartbeat_paths import PathPlan, Turns
+from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
 from hafw.kernel.device_list import index_of
 
@@ -49,7 +49,9 @@ def _join(opened: socket.socket, request: bytes) -> bool:
 class _PathSocket:
     """The UDP socket of one heartbeat path, reopened when its device is recreated."""
 
-    def __init__(self, plan: PathPlan, multicast: str, port: int, errands: Errands) -> None:
+    def __init__(
+        self, plan: PathPlan, multicast: str, port: int, errands: BlockingCallExecutor
+    ) -> None:
         self._executor = errands
         self._joined: Future[bool] | None = None
         self.plan = plan
@@ -149,11 +151,13 @@ class LinkSockets:
         multicast: str,
         port: int,
         counters: Counter[str],
-        errands: Errands | None = None,
+        errands: BlockingCallExecutor | None = None,
     ) -> None:
         self._counters = counters
-        self._paths = [_PathSocket(plan, multicast, port, errands or Errands()) for plan in plans]
-        self._turns = Turns(plans)
+        self._paths = [
+            _PathSocket(plan, multicast, port, errands or BlockingCallExecutor()) for plan in plans
+        ]
+        self._turns = PathRotation(plans)
         self._check_ns = 0
         self._by_fd: dict[int, _PathSocket] = {}
 
@@ -209,7 +213,7 @@ class LinkSockets:
             path.close()
 
 
-class Recent:
+class DuplicateCache:
     """A bounded cache of the last authenticated datagrams, used to drop duplicates."""
 
     def __init__(self) -> None:

@@ -212,7 +212,7 @@ def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Cond
         yield leased.TAKEN_UNSYNCED(group=group)
 
 
-def in_words(config: ClusterConfig, facts: Mapping[str, object]) -> dict[str, object]:
+def readable_log_fields(config: ClusterConfig, facts: Mapping[str, object]) -> dict[str, object]:
     """Return log fields with group and node ids as names, and epochs as ``era.counter.node``."""
     groups = {group.index: name for name, group in config.groups.items()}
     fields: dict[str, object] = {}

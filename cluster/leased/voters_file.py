@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.lease.events import NEWCOMER, VoterRecord, is_sound
+from cluster.lease.events import NEWCOMER, VoterRecord, is_valid_voter_set
 from cluster.leased.era_file import write_durable
 from hafw.config.model import VoterSet
 
@@ -110,7 +110,7 @@ def _decode(content: bytes) -> VoterRecord:
     def checked(voters: _Set) -> VoterSet:
         """Convert a stored set. Raises ValueError if its id or members are invalid."""
         found = VoterSet(id=voters.id, members=tuple(voters.members))
-        if not is_sound(found):
+        if not is_valid_voter_set(found):
             raise ValueError("is damaged")
         return found
 

@@ -22,22 +22,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
 from cluster.raft.local import Connection, LocalServer
-from cluster.raft.log import Outcome, RaftLog
-from cluster.raft.network import LinkPlan, Network
+from cluster.raft.log import ProposalOutcome, RaftLog
+from cluster.raft.network import LinkPlan, RaftTransport
 from cluster.raft.reports import Reports
 from cluster.raft.state import (
+    ClusterMember,
     Command,
     Configure,
-    Group,
-    Member,
+    FoundingVoters,
+    GroupSettings,
     RecordMove,
-    Voters,
     decode_command,
     digest,
     encode,
 )
-from cluster.raft.wire import Wire
-from cluster.refusals import RAFTD, Refusals
+from cluster.raft.wire import RaftCodec
+from cluster.refusals import RAFTD_REFUSALS, RefusalLogLimiter
 from hafw.conditions import raftd
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
@@ -75,7 +75,7 @@ def user() -> pwd.struct_passwd:
     return pwd.struct_passwd((name, "x", uid, gid, "", "/nonexistent", "/usr/sbin/nologin"))
 
 
-def enter_folder(folder: Path) -> None:
+def enter_state_directory(folder: Path) -> None:
     """Create the state directory, give it and its files to the daemon's user, and chdir to it.
 
     Only regular files change owner, because a symlink could point anywhere. Raises StateError.
@@ -100,8 +100,8 @@ def become_unprivileged() -> int:
     return os.getuid()
 
 
-KEEP_LOOK_S = 0.25
-DUTY_S = 1.0
+KEEPALIVE_CHECK_S = 0.25
+PERIODIC_S = 1.0
 GATHER_S = 0.002
 """The pause after a wake-up, so that replies that arrive close together are read at once."""
 LEADERLESS_ALARM_S = 3.0
@@ -122,10 +122,10 @@ def plan_links(config: ClusterConfig, node_name: str) -> list[LinkPlan]:
     ]
 
 
-def configured(config: ClusterConfig) -> Configure:
+def configure_command(config: ClusterConfig) -> Configure:
     """Build the Raft command that records cluster.yaml's members, groups and founders."""
     members = [
-        Member(
+        ClusterMember(
             name,
             node.id,
             node.role,
@@ -133,12 +133,12 @@ def configured(config: ClusterConfig) -> Configure:
         )
         for name, node in config.nodes.items()
     ]
-    groups = [Group(name, g.index, tuple(g.order)) for name, g in config.groups.items()]
+    groups = [GroupSettings(name, g.index, tuple(g.order)) for name, g in config.groups.items()]
     voters = config.voters
     return Configure(
         tuple(sorted(members, key=lambda m: m.id)),
         tuple(sorted(groups, key=lambda g: g.index)),
-        Voters(voters.id, voters.members, voters.hash),
+        FoundingVoters(voters.id, voters.members, voters.hash),
     )
 
 
@@ -156,13 +156,13 @@ class Raftd:
         self._config, self._log = config, log
         self._node_id = node.id
         self._counters: Counter[str] = Counter()
-        self._refusals = Refusals(RAFTD)
+        self._refusals = RefusalLogLimiter(RAFTD_REFUSALS)
         self._reports = Reports()
-        self._configured = configured(config)
-        wire = Wire(read_key(paths.raft_key), cluster_id=config.cluster_id, node_id=node.id)
+        self._configured = configure_command(config)
+        wire = RaftCodec(read_key(paths.raft_key), cluster_id=config.cluster_id, node_id=node.id)
         links = plan_links(config, name)
         try:
-            self._net = Network(
+            self._net = RaftTransport(
                 wire,
                 links,
                 node_id=node.id,
@@ -178,7 +178,7 @@ class Raftd:
             self._local = LocalServer(paths.raftd_socket, self._counters)
         except OSError as error:
             raise StateError(f"cannot open the sockets of {name}: {error.strerror}") from None
-        enter_folder(paths.raft_folder)
+        enter_state_directory(paths.raft_folder)
         self._uid = become_unprivileged()
         self._bridge_logs()
         self._raft = RaftLog(
@@ -227,14 +227,14 @@ class Raftd:
                 now = time.monotonic()
                 self._net.receive_from(now)
                 if now >= keep_at:
-                    keep_at = now + KEEP_LOOK_S
+                    keep_at = now + KEEPALIVE_CHECK_S
                     self._net.keep_alive(now)
                 if len(ready) > 0 or now >= periodic_at:
                     for connection, message in self._local.receive(now):
                         self._answer(connection, message)
                 self._raft.tick()
                 if now >= periodic_at:
-                    periodic_at = now + DUTY_S
+                    periodic_at = now + PERIODIC_S
                     self._run_periodic(now)
             self._raft.close()
         except OSError as error:
@@ -289,7 +289,7 @@ class Raftd:
         elif facts.role == "leader" and facts.quorum:
             self._raft.propose(self._configured, self._configured_done)
 
-    def _configured_done(self, outcome: Outcome) -> None:
+    def _configured_done(self, outcome: ProposalOutcome) -> None:
         """Log the outcome of proposing this node's cluster.yaml."""
         self._log.info("configuration_proposed", ok=outcome.ok, reason=outcome.reason)
 
@@ -334,7 +334,9 @@ class Raftd:
             case _:
                 assert_never(message)
 
-    def _proposed(self, connection: Connection, command: Command, outcome: Outcome) -> None:
+    def _proposed(
+        self, connection: Connection, command: Command, outcome: ProposalOutcome
+    ) -> None:
         """Send the outcome of a proposal to the client, and log a refusal."""
         # Every node reports a move, so refusals of all but the first report are normal.
         if outcome.known and not outcome.ok and not isinstance(command, RecordMove):

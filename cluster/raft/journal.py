@@ -32,7 +32,7 @@ from typing import Any
 
 import msgspec
 
-from hafw.durable import sync_folder
+from hafw.durable import fsync_directory
 
 Entry = tuple[bytes, int, int]
 """(command, index, term): the order that pysyncobj expects."""
@@ -91,7 +91,7 @@ class Journal:
             os.pwrite(self._file, MAGIC, 0)
         self._dirty = True
         self.sync()
-        sync_folder(self._folder)
+        fsync_directory(self._folder)
 
     # ---- reading ----------------------------------------------------------------------------
 
@@ -285,7 +285,7 @@ def _replace(path: Path, content: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(fresh, path)
-    sync_folder(path.parent)
+    fsync_directory(path.parent)
 
 
 def write_dump(path: Path, state: bytes, last: Entry, before: Entry) -> None:

@@ -1,7 +1,8 @@
 """hafw-raftd's Unix socket, which takes one request per connection. Shell.
 
 The socket is bound before privileges are dropped, in a directory that only root may enter. It
-accepts `CONNECTIONS_MAX` clients at a time, and closes those that send nothing within `ASK_S`.
+accepts `CONNECTIONS_MAX` clients at a time, and closes those that send nothing within
+`REQUEST_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from hafw.local_socket import bind_local
 from hafw.messages import PACKET_BYTES_MAX, RaftMessage, decode_raft, encode_raft
 
 CONNECTIONS_MAX = 16
-ASK_S = 2.0
-ANSWER_S = 5.0
+REQUEST_TIMEOUT_S = 2.0
+REPLY_TIMEOUT_S = 5.0
 
 
 class Connection:
@@ -73,7 +74,7 @@ class LocalServer:
                 continue
             try:
                 found.append((connection, decode_raft(packet)))
-                connection.asked, connection.until = True, now + ANSWER_S
+                connection.asked, connection.until = True, now + REPLY_TIMEOUT_S
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 if packet:
                     self._counters["local_malformed"] += 1
@@ -99,7 +100,7 @@ class LocalServer:
                 self._counters["local_busy"] += 1
                 opened.close()
                 continue
-            self._connections.append(Connection(opened, now + ASK_S))
+            self._connections.append(Connection(opened, now + REQUEST_TIMEOUT_S))
 
     def close(self) -> None:
         for connection in self._connections:

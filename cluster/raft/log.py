@@ -10,7 +10,7 @@ appending, committing and installing a dump. ADR 0013 explains what replaces the
 Two faults of pysyncobj are worked around here. Entries that this node already has are removed from
 a message first, because pysyncobj would truncate its log and append them again. And a node that
 has lost its journal neither votes nor stands for election until it has caught up with a leader, or
-until `AMNESIA_S` have passed and there is none.
+until `RECOVERY_WAIT_S` have passed and there is none.
 
 No safety property depends on this log: it assigns, and the lease executes (ADR 0015).
 """
@@ -49,7 +49,7 @@ FALLBACK_S = 0.12
 """A leader steps down after this long without a majority. It is below the shortest election
 timeout, so the old leader steps down before a new one is elected.
 """
-AMNESIA_S = 30.0
+RECOVERY_WAIT_S = 30.0
 COMPACT_ENTRIES = 1000
 COMPACT_S = 3600
 _CHUNK_BYTES = 32768
@@ -81,7 +81,7 @@ for _name in ("load", "dump", "dumps"):
     setattr(pysyncobj.pickle, _name, _pickle.refuse)
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class ProposalOutcome(msgspec.Struct, frozen=True):
     """The outcome of a Raft proposal.
 
     If `known` is False, the command may still be committed. If `again` is True, the failure is
@@ -158,7 +158,7 @@ class RaftLog:
         self._folder = folder
         self._journal = Journal(folder, shown, tell)
         self.amnesia = self._journal.amnesia
-        self._amnesia_until = time.monotonic() + AMNESIA_S
+        self._amnesia_until = time.monotonic() + RECOVERY_WAIT_S
         ids = sorted(member_ids)
         least, most = timeouts(ids.index(node_id), len(ids))
         self._timeouts = (least, most)
@@ -223,26 +223,30 @@ class RaftLog:
         """Record that another member has become reachable or unreachable."""
         self._links.connected(self._nodes[member], is_there)
 
-    def propose(self, command: Command, done: Callable[[Outcome], None]) -> None:
+    def propose(self, command: Command, done: Callable[[ProposalOutcome], None]) -> None:
         """Propose a command, and call `done` with the outcome, now or later.
 
         If the leader's answer is lost, `done` is never called.
         """
         if self._sync._getLeader() is None:
-            done(Outcome(False, "there is no Raft leader: everything is read-only", again=True))
+            done(
+                ProposalOutcome(
+                    False, "there is no Raft leader: everything is read-only", again=True
+                )
+            )
             return
 
         def finished(refusal: str | None, error: int) -> None:
-            """Translate pysyncobj's result into an `Outcome` and pass it to `done`."""
+            """Translate pysyncobj's result into an `ProposalOutcome` and pass it to `done`."""
             if error == FAIL_REASON.SUCCESS:
-                done(Outcome(not refusal, refusal or ""))
+                done(ProposalOutcome(not refusal, refusal or ""))
             elif error in (FAIL_REASON.LEADER_CHANGED, FAIL_REASON.UNKNOWN_OUTCOME):
                 changed = "the Raft leader changed meanwhile"
-                done(Outcome(False, changed, known=False, again=True))
+                done(ProposalOutcome(False, changed, known=False, again=True))
             elif error == FAIL_REASON.QUEUE_FULL:
-                done(Outcome(False, "too many changes at once", again=True))
+                done(ProposalOutcome(False, "too many changes at once", again=True))
             else:
-                done(Outcome(False, "the Raft leader changed meanwhile", again=True))
+                done(ProposalOutcome(False, "the Raft leader changed meanwhile", again=True))
 
         self._sync._applyCommand(REGULAR + encode(command), finished)
 

@@ -22,25 +22,25 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.lease.session import SessionTable, Verdict
-from cluster.lease.wire import Envelope, Heard
+from cluster.lease.session import SessionTable, SessionVerdict
+from cluster.lease.wire import Envelope, SessionAck
 from cluster.raft.wire import (
     DATAGRAM_BYTES_MAX,
     REPORT,
     Assembler,
-    Part,
-    Wire,
-    WireError,
+    RaftCodec,
+    RaftFragment,
+    RaftWireError,
     decode_message,
     encode_message,
     split,
 )
 
-KEEP_S = 0.5
+KEEPALIVE_INTERVAL_S = 0.5
 """The interval of keepalives, which go to every peer over every link."""
 ALIVE_S = 1.6
 
-TWIN_S = 5.0
+DUPLICATE_ID_S = 5.0
 """How long the alarm about a duplicate node id lasts after that machine's last datagram."""
 _DRAIN_MAX = 64
 
@@ -77,7 +77,7 @@ class _SessionFields(msgspec.Struct, frozen=True):
 
     session: int
     seq: int
-    heard: list[Heard]
+    heard: list[SessionAck]
 
 
 class _Peer(msgspec.Struct):
@@ -111,7 +111,7 @@ class _Peer(msgspec.Struct):
         self.unproven_at = now
 
 
-class Network:
+class RaftTransport:
     """The encrypted UDP transport for Raft messages and status reports, over all links.
 
     Sockets are bound to addresses rather than devices, so a recreated device needs neither
@@ -120,7 +120,7 @@ class Network:
 
     def __init__(
         self,
-        wire: Wire,
+        wire: RaftCodec,
         links: list[LinkPlan],
         *,
         node_id: int,
@@ -168,7 +168,7 @@ class Network:
                 peer.id,
                 peer.connected,
                 None if peer.heard_at is None else now - peer.heard_at,
-                peer.duplicate_at is not None and now - peer.duplicate_at < TWIN_S,
+                peer.duplicate_at is not None and now - peer.duplicate_at < DUPLICATE_ID_S,
                 not peer.connected
                 and peer.other_key_at is not None
                 and now - peer.other_key_at < ALIVE_S,
@@ -201,7 +201,7 @@ class Network:
         for number, data in enumerate(parts):
             seq = self._sessions.next_seq()
             first = first or seq
-            part = Part(echo, bool(echo), first, number, len(parts), data)
+            part = RaftFragment(echo, bool(echo), first, number, len(parts), data)
             self._send_over(peer, seq, part, only)
 
     def _next_link(self, peer: _Peer, now: float) -> str | None:
@@ -213,7 +213,7 @@ class Network:
     def keep_alive(self, now: float) -> None:
         """Send the keepalives that are due, and mark silent peers as disconnected."""
         for peer in self._peers.values():
-            if now - peer.sent_at >= KEEP_S:
+            if now - peer.sent_at >= KEEPALIVE_INTERVAL_S:
                 self._send_keepalive(peer, now)
             if peer.connected and (peer.heard_at is None or now - peer.heard_at > ALIVE_S):
                 peer.connected = False
@@ -222,12 +222,12 @@ class Network:
     def _send_keepalive(self, peer: _Peer, now: float) -> None:
         """Send a keepalive for each of the peer's live sessions, including unproven ones."""
         heard = [heard for heard in self._sessions.heard() if heard.node == peer.id]
-        for entry in heard or [Heard(peer.id, 0, False)]:
-            part = Part(entry.session, entry.mutual, 0, 0, 0, b"")
+        for entry in heard or [SessionAck(peer.id, 0, False)]:
+            part = RaftFragment(entry.session, entry.mutual, 0, 0, 0, b"")
             self._send_over(peer, self._sessions.next_seq(), part, None)
         peer.sent_at = now
 
-    def _send_over(self, peer: _Peer, seq: int, part: Part, only: str | None) -> None:
+    def _send_over(self, peer: _Peer, seq: int, part: RaftFragment, only: str | None) -> None:
         """Encrypt one fragment and send it over the link `only`, or over all links if None."""
         datagram = self._wire.seal(peer.id, self._sessions.own, seq, part)
         for opened, link in self._sockets:
@@ -253,7 +253,7 @@ class Network:
                 return
             try:
                 self._on_datagram(datagram, link.name, now)
-            except WireError as refusal:
+            except RaftWireError as refusal:
                 self._counters[refusal.reason] += 1
                 self._on_refused(link.name, datagram[5] if len(datagram) > 5 else 0)
 
@@ -262,39 +262,39 @@ class Network:
         sender, to, session, seq = self._wire.head(datagram)
         peer = self._peers.get(sender)
         if sender == self._node_id:
-            raise WireError("own_id_heard")
+            raise RaftWireError("own_id_heard")
         if peer is None or to != self._node_id:
-            raise WireError("not_for_us")
+            raise RaftWireError("not_for_us")
         if session == peer.session and seq <= peer.last_seq:
             self._counters["copies"] += 1
             return  # A duplicate from another link, dropped without decrypting.
         try:
             part = self._wire.open(datagram)
-        except WireError as refusal:
+        except RaftWireError as refusal:
             if refusal.reason == "bad_tag":
                 peer.other_key_at = now
             raise
-        heard = [Heard(self._node_id, part.echo, part.mutual)] if part.echo else []
+        heard = [SessionAck(self._node_id, part.echo, part.mutual)] if part.echo else []
         envelope = cast(Envelope, _SessionFields(session, seq, heard))
         verdict, soon = self._sessions.receive(sender, envelope, now_ns=int(now * 1e9))
         match verdict:
-            case Verdict.RETIRED:
+            case SessionVerdict.RETIRED:
                 self._counters[verdict.value] += 1
                 self._on_refused(link, sender)
                 if now - peer.proven_at > ALIVE_S and peer.connected:
                     peer.duplicate_at = now
                 return
-            case Verdict.REPLAYED:
+            case SessionVerdict.REPLAYED:
                 self._counters["copies"] += 1
                 return
-            case Verdict.HELLO:
+            case SessionVerdict.HELLO:
                 self._counters["unproven_session"] += 1
                 if peer.connected:
                     peer.on_unproven_session(now)
                 if soon:
                     self._send_keepalive(peer, now)
                 return
-            case Verdict.ACT:
+            case SessionVerdict.ACT:
                 pass
         if session != peer.session:
             peer.session, peer.last_seq, peer.proven_at = session, 0, now
@@ -304,7 +304,7 @@ class Network:
                 self._on_connected(peer.id, False)
                 peer.connected = False
         if seq <= peer.last_seq:
-            raise WireError("overtaken")
+            raise RaftWireError("overtaken")
         peer.last_seq, peer.heard_at = seq, now
         peer.heard_on[link] = now
         if soon:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from hafw.messages import HeardReport
+from hafw.messages import ReceivedReport
 
 PAUSE_S = 1.0
 """The shortest interval between two reports to one peer."""
@@ -82,14 +82,14 @@ class Reports:
         self._sent.pop(peer, None)
         self.heard(peer, b"", now=now)
 
-    def known(self, have: Mapping[int, int], *, now: float) -> list[HeardReport]:
+    def known(self, have: Mapping[int, int], *, now: float) -> list[ReceivedReport]:
         """Return the peers' reports for a client. Those that it `have`s carry only their age."""
         found, left = [], REPLY_BYTES_MAX
         for peer, heard in sorted(self._heard.items()):
             age_ms = (now - heard.heard_at) * 1e3
             if have.get(peer) == heard.number:
-                found.append(HeardReport(peer, heard.number, age_ms))
+                found.append(ReceivedReport(peer, heard.number, age_ms))
             elif len(heard.report) <= left:
                 left -= len(heard.report)
-                found.append(HeardReport(peer, heard.number, age_ms, heard.report))
+                found.append(ReceivedReport(peer, heard.number, age_ms, heard.report))
         return found

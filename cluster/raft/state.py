@@ -20,7 +20,7 @@ PREEMPT_AFTER_S = 60.0
 """How long a preferred node must have been fit before a group with `preempt` fails back."""
 COMMAND_BYTES_MAX = 32768
 
-Wish = Literal["", "yes", "no"]
+VotePreference = Literal["", "yes", "no"]
 MemberState = Literal["online", "draining", "maintenance", "left"]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 Text = Annotated[str, msgspec.Meta(max_length=300)]
@@ -40,7 +40,7 @@ class _Part(msgspec.Struct, frozen=True):
     """
 
 
-class Member(_Part, frozen=True):
+class ClusterMember(_Part, frozen=True):
     """A node of the cluster, as the replicated state records it.
 
     `addresses` is keyed by link. `why` is the operator's reason for the `state`, and `since_s`
@@ -58,11 +58,11 @@ class Member(_Part, frozen=True):
     why: Reason = ""
     since_s: float = 0.0
     cleared: Annotated[int, msgspec.Meta(ge=0)] = 0
-    votes: Wish = ""
+    votes: VotePreference = ""
     forced: bool = False
 
 
-class Group(_Part, frozen=True):
+class GroupSettings(_Part, frozen=True):
     """A group's replicated settings: its candidates' order, preemption and weights.
 
     `order` comes from cluster.yaml, best first. `preferred` is an operator's order of the same
@@ -85,14 +85,15 @@ class Group(_Part, frozen=True):
         return self.preferred or self.order
 
 
-class Dropped(_Part, frozen=True):
-    """A voter that is not a member and should leave the voter set. `forced` is as in `Member`."""
+class DroppedVoter(_Part, frozen=True):
+    """A voter that is not a member and should leave the voter set. `forced` is as in
+    `ClusterMember`."""
 
     id: Annotated[int, msgspec.Meta(ge=1, le=62)]
     forced: bool = False
 
 
-class Voters(_Part, frozen=True):
+class FoundingVoters(_Part, frozen=True):
     """The founding voter set of the leader's cluster.yaml, with which a new node starts.
 
     Only hafw-leased knows the current voter set.
@@ -103,7 +104,7 @@ class Voters(_Part, frozen=True):
     hash: Hash
 
 
-class Move(_Part, frozen=True):
+class MoveRecord(_Part, frozen=True):
     """A history record: a group got a new holder, or the same holder got a new epoch.
 
     Node id 0 means nobody. `at_s` is the reporter's wall clock. `planned` is True if the move was
@@ -140,15 +141,15 @@ class Token(_Part, frozen=True):
 class State(_Part, frozen=True):
     """The whole state that Raft replicates. It is empty until the cluster has had a leader."""
 
-    members: tuple[Member, ...] = ()
-    voters: Voters = Voters(0, (), "")
-    groups: tuple[Group, ...] = ()
+    members: tuple[ClusterMember, ...] = ()
+    voters: FoundingVoters = FoundingVoters(0, (), "")
+    groups: tuple[GroupSettings, ...] = ()
     policy_generation: int = 0
     policy_hash: str = ""
-    history: tuple[Move, ...] = ()
+    history: tuple[MoveRecord, ...] = ()
     tokens: tuple[Token, ...] = ()
     damped: tuple[DampedNode, ...] = ()
-    dropped: tuple[Dropped, ...] = ()
+    dropped: tuple[DroppedVoter, ...] = ()
 
 
 # ---- commands -----------------------------------------------------------------------------------
@@ -166,9 +167,9 @@ class Configure(_Command, frozen=True):
     changes. The members of the first such command vote; later ones join with a token.
     """
 
-    members: tuple[Member, ...]
-    groups: tuple[Group, ...]
-    voters: Voters
+    members: tuple[ClusterMember, ...]
+    groups: tuple[GroupSettings, ...]
+    voters: FoundingVoters
 
 
 class SetMemberState(_Command, frozen=True):
@@ -221,7 +222,7 @@ class RecordMove(_Command, frozen=True):
     A planned move replaces an unplanned record of the same epoch.
     """
 
-    move: Move
+    move: MoveRecord
 
 
 class RecordDamped(_Command, frozen=True):

@@ -23,16 +23,16 @@ from cluster.raft.state import (
     TOKENS_MAX,
     AddToken,
     ClearLosses,
+    ClusterMember,
     Command,
     Configure,
     DampedNode,
-    Dropped,
+    DroppedVoter,
     DropVoter,
-    Group,
+    GroupSettings,
     Join,
     Leave,
-    Member,
-    Move,
+    MoveRecord,
     RecordDamped,
     RecordMove,
     SetGroup,
@@ -183,7 +183,7 @@ def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[Stat
     return _with_group(state, msgspec.structs.replace(group, weights=weights or msgspec.UNSET)), ""
 
 
-def _record(state: State, move: Move) -> tuple[State, str]:
+def _record(state: State, move: MoveRecord) -> tuple[State, str]:
     """Insert a move into the bounded history in epoch order, refusing duplicates."""
     history = list(state.history)
     for place, known in enumerate(history):
@@ -286,18 +286,18 @@ def _drop_voter(state: State, command: DropVoter) -> tuple[State, str]:
         if member.id == command.id:
             return state, f"node {command.id} is the member {member.name}"
     others = [dropped for dropped in state.dropped if dropped.id != command.id]
-    dropped = [*others, Dropped(command.id, command.forced)]
+    dropped = [*others, DroppedVoter(command.id, command.forced)]
     dropped.sort(key=lambda at: at.id)
     return msgspec.structs.replace(state, dropped=tuple(dropped)), ""
 
 
-def outsiders(state: State) -> list[Member]:
+def dropped_voters_as_members(state: State) -> list[ClusterMember]:
     """Return placeholder members for the voters to remove that cluster.yaml no longer lists.
 
     They are named as `ClusterConfig.node_name` names unknown ids.
     """
     return [
-        Member(f"node{at.id}", at.id, "gateway", {}, "left", votes="no", forced=at.forced)
+        ClusterMember(f"node{at.id}", at.id, "gateway", {}, "left", votes="no", forced=at.forced)
         for at in state.dropped
     ]
 
@@ -321,15 +321,15 @@ def assigned(state: State, group: str) -> str | None:
     return None
 
 
-def find_group(state: State, name: str) -> Group | None:
+def find_group(state: State, name: str) -> GroupSettings | None:
     return _find(state.groups, name)
 
 
-def find_member(state: State, name: str) -> Member | None:
+def find_member(state: State, name: str) -> ClusterMember | None:
     return _find(state.members, name)
 
 
-Named = TypeVar("Named", Member, Group)
+Named = TypeVar("Named", ClusterMember, GroupSettings)
 
 
 def _find(parts: Sequence[Named], name: str) -> Named | None:
@@ -349,13 +349,13 @@ def _others_vote(state: State, name: str) -> bool:
     return any(member.name != name and member.votes != "no" for member in state.members)
 
 
-def _with_member(state: State, member: Member) -> State:
+def _with_member(state: State, member: ClusterMember) -> State:
     """Return a copy of the state in which `member` replaces the member of the same name."""
     members = tuple(member if m.name == member.name else m for m in state.members)
     return msgspec.structs.replace(state, members=members)
 
 
-def _with_group(state: State, group: Group) -> State:
+def _with_group(state: State, group: GroupSettings) -> State:
     """Return a copy of the state in which `group` replaces the group of the same name."""
     groups = tuple(group if g.name == group.name else g for g in state.groups)
     return msgspec.structs.replace(state, groups=groups)

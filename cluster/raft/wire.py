@@ -3,7 +3,8 @@
 ::
 
     magic 4s, version u8, sender u8, receiver u8, 0, cluster u32, session u64, seq u64
-    AES-256-GCM, nonce = seq, over the msgpack array of `Part`; the header is associated data
+    AES-256-GCM, nonce = seq, over the msgpack array of `RaftFragment`, with the header as
+    associated data
 
 The key is derived from the Raft key, the cluster, the sender and its session. A session is random
 and new at each start, so no nonce is reused. Nothing is decoded before it is authenticated.
@@ -46,7 +47,7 @@ so a release without reports counts them as ``malformed_message``.
 U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-class WireError(PeerError):
+class RaftWireError(PeerError):
     """A rejected Raft datagram or message. `reason` is the name of the counter to increment."""
 
     def __init__(self, reason: str) -> None:
@@ -54,7 +55,9 @@ class WireError(PeerError):
         super().__init__(reason)
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class RaftFragment(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """The payload of one Raft datagram: a message fragment and a session acknowledgement.
 
     `echo` is the receiver's session as the sender knows it, or 0. `mutual` is True if that session
@@ -70,16 +73,16 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     data: Annotated[bytes, msgspec.Meta(max_length=PART_BYTES_MAX)]
 
 
-class Wire:
+class RaftCodec:
     """The encryption and decryption of one node's Raft datagrams, with AES-256-GCM."""
 
     def __init__(self, raft_key: bytes, *, cluster_id: int, node_id: int) -> None:
         self._key, self._cluster_id, self._node_id = raft_key, cluster_id, node_id
         self._ciphers: dict[tuple[int, int], AESGCM] = {}
         self._encoder = msgspec.msgpack.Encoder()
-        self._decoder = msgspec.msgpack.Decoder(Part)
+        self._decoder = msgspec.msgpack.Decoder(RaftFragment)
 
-    def seal(self, to: int, session: int, seq: int, part: Part) -> bytes:
+    def seal(self, to: int, session: int, seq: int, part: RaftFragment) -> bytes:
         """Encrypt a fragment as one datagram for node `to`."""
         head = HEAD.pack(MAGIC, VERSION, self._node_id, to, 0, self._cluster_id, session, seq)
         nonce = seq.to_bytes(12, "little")
@@ -89,15 +92,15 @@ class Wire:
     def head(self, datagram: bytes) -> tuple[int, int, int, int]:
         """Return the unauthenticated sender, receiver, session and seq. Raises WireError."""
         if not HEAD.size < len(datagram) <= DATAGRAM_BYTES_MAX:
-            raise WireError("wrong_size")
+            raise RaftWireError("wrong_size")
         magic, version, sender, to, _, cluster, session, seq = HEAD.unpack_from(datagram)
         if magic != MAGIC or version != VERSION:
-            raise WireError("wrong_version")
+            raise RaftWireError("wrong_version")
         if cluster != self._cluster_id:
-            raise WireError("wrong_cluster")
+            raise RaftWireError("wrong_cluster")
         return sender, to, session, seq
 
-    def open(self, datagram: bytes) -> Part:
+    def open(self, datagram: bytes) -> RaftFragment:
         """Authenticate, decrypt and decode a datagram. Raises WireError."""
         sender, _, session, seq = self.head(datagram)
         head, body = datagram[: HEAD.size], datagram[HEAD.size :]
@@ -105,11 +108,11 @@ class Wire:
             plain = self._cipher(sender, session).decrypt(seq.to_bytes(12, "little"), body, head)
         except InvalidTag:
             self._ciphers.pop((sender, session), None)
-            raise WireError("bad_tag") from None
+            raise RaftWireError("bad_tag") from None
         try:
             return self._decoder.decode(plain)
         except msgspec.DecodeError:
-            raise WireError("malformed") from None
+            raise RaftWireError("malformed") from None
 
     def _cipher(self, sender: int, session: int) -> AESGCM:
         """Return the cipher of one sender's session, deriving and caching its key."""
@@ -138,7 +141,7 @@ class Assembler:
         self._first = 0
         self._parts: list[bytes] = []
 
-    def add(self, part: Part) -> bytes | None:
+    def add(self, part: RaftFragment) -> bytes | None:
         """Add a fragment. Return the whole message if this was its last, else None."""
         if part.part == 0:
             self._first, self._parts = part.first, []
@@ -226,18 +229,18 @@ def decode_message(data: bytes) -> dict[str, Any]:
     try:
         message: Message = _message_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise WireError("malformed_message") from None
+        raise RaftWireError("malformed_message") from None
     match message:
         case AppendEntries(entries=list(entries)):
             for command, _, _ in entries:
                 check_command(command)
         case ApplyCommand(command):
             if command[:1] != REGULAR:
-                raise WireError("forged_command")
+                raise RaftWireError("forged_command")
             check_command(command)
         case ApplyCommandResponse(error=error, log_idx=index, log_term=term):
             if error is msgspec.UNSET and msgspec.UNSET in (index, term):
-                raise WireError("malformed_message")
+                raise RaftWireError("malformed_message")
     found: dict[str, Any] = msgspec.msgpack.decode(data)
     return found
 
@@ -254,4 +257,4 @@ def check_command(command: bytes) -> None:
             raise ValueError
         decode_command(command[1:])
     except ValueError:
-        raise WireError("forged_command") from None
+        raise RaftWireError("forged_command") from None

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from cluster.lease.wire import VERSION
-from hafw.cli.show.glance import root_causes
+from hafw.cli.show.overview import root_causes
 from hafw.conditions import fitness
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.messages import LeasedStatus, SyncdStatus
-from hafw.node.status.differs import different_releases
-from hafw.node.status.model import ProblemRow, ReportRow
-from hafw.node.status.rows import rotation_conflicts, rotation_progress, voter_conditions
+from hafw.status.differences import different_releases
+from hafw.status.model import ProblemRow, ReportRow
+from hafw.status.rows import rotation_conflicts, rotation_progress, voter_conditions
 
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"

@@ -15,7 +15,7 @@ import argparse
 import socket
 import sys
 
-from cluster.gate.attach import pinned_gates, replace_program
+from cluster.gate.attachment import pinned_gates, replace_program
 from cluster.gate.open_mark import attached_programs
 from cluster.gate.program import OPEN_MARK_PREFIX, program_name
 from hafw._compat.gate_programs import load_program, open_mark_program, program_bytes

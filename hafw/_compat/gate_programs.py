@@ -10,7 +10,6 @@ import struct
 from functools import cache
 from pathlib import Path
 
-from cluster.gate.btf import member_offsets
 from cluster.gate.program import (
     ACCEPT,
     ANNOUNCE,
@@ -28,9 +27,7 @@ from cluster.gate.program import (
     Hook,
     program_name,
 )
-from hafw.errors import KernelError
-from hafw.kernel import bpf
-from hafw.kernel.bpf_assembler import (
+from hafw._compat.bpf_assembler import (
     Insn,
     Label,
     add_imm,
@@ -54,6 +51,9 @@ from hafw.kernel.bpf_assembler import (
     store32,
     store64,
 )
+from hafw._compat.btf import member_offsets
+from hafw.errors import KernelError
+from hafw.kernel import bpf
 
 KTIME_GET_BOOT_NS = 125
 _MAP_LOOKUP, _PROBE_READ_KERNEL = 1, 113

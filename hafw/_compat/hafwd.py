@@ -9,19 +9,19 @@ from pathlib import Path
 
 import structlog
 
-from hafw.classifier.terms import Order
+from hafw.classifier.protocol import ClassifierSpec
 from hafw.conditions import Severity
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
 from hafw.instance import Instance
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.children import Children
-from hafw.node.lasting_logs import LastingLogs
+from hafw.node.log_copier import LogCopier
 from hafw.node.node import Node
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients
-from hafw.node.rounds import DaemonPoller
-from hafw.node.run_folder import RunDirectory
+from hafw.node.poller import DaemonPoller
+from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import AnyComponent, Component, PolicyChecked, until_tick_s
 from hafw.paths import NodePaths
 
@@ -66,7 +66,7 @@ async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:
     await _find(node, RunDirectory).run()
 
 
-async def keep_logs(logs: LastingLogs) -> None:
+async def keep_logs(logs: LogCopier) -> None:
     """Copy the daemons' logs to the disk until cancelled."""
     await logs.run()
 
@@ -148,7 +148,7 @@ class ClassifierKeeper(_SupervisedAlone):
         config: ClusterConfig,
         paths: NodePaths,
         cpus: CpuPlan,
-        orders: Callable[[], Sequence[Order] | None],
+        orders: Callable[[], Sequence[ClassifierSpec] | None],
         log: Log,
     ) -> None:
         children = Children(config, paths, cpus, {}, log)

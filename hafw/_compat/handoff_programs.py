@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import sys
 
+from hafw._compat import bpf_assembler as a
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP, IPPROTO_UDP
-from hafw.kernel import bpf_assembler as a
 from sync.handoff.programs import (
     DIRECTOR,
     FLOWS_MAX,

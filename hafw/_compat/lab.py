@@ -6,7 +6,7 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from hafw.lab.judges.numbering import _open_capture
+from hafw.lab.checkers.injection import _open_capture
 
 
 def open_catcher(port: str, rules: Sequence[tuple[int, int, int, int]]) -> socket.socket:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.errands import Errands
+from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
@@ -76,9 +76,9 @@ class GateWatch(watch.GateWatch):
         paths: NodePaths,
         writer: GateWriter,
         devices: Sequence[tuple[int, str]],
-        errands: Errands | None = None,
+        errands: BlockingCallExecutor | None = None,
     ) -> None:
-        super().__init__(paths, writer, devices, errands or Errands())
+        super().__init__(paths, writer, devices, errands or BlockingCallExecutor())
 
     look = watch.GateWatch.poll
 

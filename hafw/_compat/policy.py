@@ -1,4 +1,5 @@
-"""Adapters for the released functions of `hafw.policy.cluster_table` and `hafw.policy.loaded`."""
+"""Adapters for the released functions of `hafw.policy.cluster_table` and
+`hafw.policy.loader.kernel_state`."""
 
 from __future__ import annotations
 
@@ -6,37 +7,41 @@ import hashlib
 import json
 from typing import Any
 
-from hafw.kernel.nftables import Nftables
-from hafw.policy.loaded import expected_counts
-from hafw.policy.tables.cluster_part import before_established, cluster_part, not_established
-from hafw.policy.tables.expressions import TableWriter
-from hafw.policy.tables.names import TABLES
-from hafw.policy.tables.own_protocols import peer_sets
-from hafw.policy.tables.site import Site
-from hafw.policy.tables.sources import sources_part
-from hafw.policy.tables.state_table import TABLE as STATE_TABLE
+from hafw.kernel.nft.libnftables import Nftables
+from hafw.policy.compiler.antispoof import add_raw_chains
+from hafw.policy.compiler.cluster_rules import (
+    add_cluster_rules,
+    add_early_forward_rules,
+    add_unknown_flow_rules,
+)
+from hafw.policy.compiler.cluster_traffic import add_peer_sets
+from hafw.policy.compiler.expressions import TableWriter
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.names import TABLES
+from hafw.policy.compiler.state_table import TABLE as STATE_TABLE
+from hafw.policy.loader.kernel_state import expected_counts
 
 TABLE = "hafw_cluster"
 Listing = list[dict[str, Any]]
 _VOLATILE_KEYS = ("handle", "packets", "bytes")
 
 
-def cluster_table(site: Site) -> TableWriter:
+def cluster_table(site: GatewayView) -> TableWriter:
     """Build a table with the rules that the cluster needs whatever the policy says.
 
     A compiled policy has these rules in its own table, so hafwd never loads this one."""
     table = TableWriter(TABLE)
-    sources_part(table, site)
+    add_raw_chains(table, site)
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"vips{family}", of, [str(vip) for vip in site.all_vips(family)])
         table.set(f"gateways{family}", of, [str(a) for a in site.other_gateways(family)])
-    peer_sets(table, site)
+    add_peer_sets(table, site)
     site.lists.declare(table)
     for hook in ("forward", "input", "output"):
         table.base_chain(hook, hook, -10)
-    cluster_part(table, site)
-    before_established(table, site)
-    not_established(table, site)
+    add_cluster_rules(table, site)
+    add_early_forward_rules(table, site)
+    add_unknown_flow_rules(table, site)
     return table
 
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
-from hafw.policy.apply import PolicyResult
-from hafw.policy.loading import prepare, put
+from hafw.policy.loader.client import PolicyResult
+from hafw.policy.loader.install import install_prepared, prepare
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:
     """Prepare a policy and, unless `only_try`, load it into the kernel. Raises HafwError."""
     prepared = prepare(cluster, paths.node, file)
-    return prepared.result if only_try else put(paths, prepared)
+    return prepared.result if only_try else install_prepared(paths, prepared)

@@ -1,4 +1,4 @@
-"""Released names of the status modules that `hafw.node.status.model` has replaced."""
+"""Released names of the status modules that `hafw.status.model` has replaced."""
 
 from typing import Any
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from sync.conntrack.dumper import Dumper
 from sync.groups import follower
-from sync.groups.intake import Stopped
+from sync.groups.delta_processor import StoppedAtNewerEpoch
 from sync.groups.replica import Superseded
 from sync.peers.inbox import Incoming
 
@@ -34,7 +34,7 @@ class Follower(follower.Follower):
         super().__init__(**arguments)
         self._ports = ports
 
-    def on_incoming(self, item: Incoming, *, now: float) -> Stopped | None:
+    def on_incoming(self, item: Incoming, *, now: float) -> StoppedAtNewerEpoch | None:
         stopped = super().on_incoming(item, now=now)
         while stopped is not None and self._ports is not None:
             self._ports.superseded(stopped.newer)

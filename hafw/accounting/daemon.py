@@ -20,13 +20,18 @@ from pathlib import Path
 import msgspec
 
 from cluster.gate.deadlines import GateReader
-from hafw.accounting import terms
-from hafw.accounting.files import VERSION, LineFile
-from hafw.accounting.flows import FlowReader, as_text
-from hafw.accounting.ipfix import EgressInterfaces, Exporter, data_sets
-from hafw.accounting.listening import SLICE, Ends, LogGroup, take_counts
-from hafw.accounting.names import RuleNames
+from hafw.accounting import contract
+from hafw.accounting.files import VERSION, JsonLinesFile
+from hafw.accounting.flows import FlowReader, format_flows
+from hafw.accounting.ipfix import EgressInterfaces, IpfixExporter, data_sets
+from hafw.accounting.names import RuleNameHistory
 from hafw.accounting.packets import read_packet
+from hafw.accounting.sockets import (
+    EVENTS_PER_BATCH,
+    DestroyEventSocket,
+    NflogSocket,
+    read_and_reset_counters,
+)
 from hafw.conditions import Condition, services
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
@@ -40,7 +45,7 @@ from hafw.privileges import Capability, drop_privileges, user_of
 from hafw.root_helper import AsRoot, start_helper
 
 TICK_S = 1.0
-GATHER_S = 0.005
+BATCH_PAUSE_S = 0.005
 """The pause after the queues are drained, so that the daemon does not wake for every flow."""
 ALARM_S = 60.0
 NICE = 10
@@ -67,20 +72,20 @@ class Acctd:
         if (config := cluster.accounting) is None:
             raise RefusedError("cluster.yaml has no section `accounting`")
         node = paths.node
-        self._destroy_events = Ends() if config.flows else None
+        self._destroy_events = DestroyEventSocket() if config.flows else None
         self._cluster, self._config, self._paths = cluster, config, paths
-        self._log = configure_logs(terms.DAEMON, node)
-        before = terms.read_report(paths)
+        self._log = configure_logs(contract.DAEMON, node)
+        before = contract.read_report(paths)
         self._counters = Counter(dict.fromkeys(COUNTERS, 0) | before.counters)
         self._counters["gaps"] += bool(before.at)
-        self._report = terms.Report(pid=os.getpid(), config=terms.config_id(cluster))
-        self._names = RuleNames(paths.run / "acctd.names")
+        self._report = contract.AcctdReport(pid=os.getpid(), config=contract.config_id(cluster))
+        self._names = RuleNameHistory(paths.run / "acctd.names")
         self._reader = FlowReader(config, node, self._names.of_mark, self._counters)
         self._reader.parts.last_pass = before.last_pass
         self._interfaces = EgressInterfaces()
-        self._exporters = [Exporter(one, cluster.nodes[node].id) for one in config.ipfix]
+        self._exporters = [IpfixExporter(one, cluster.nodes[node].id) for one in config.ipfix]
         self._files = {
-            kind: LineFile(
+            kind: JsonLinesFile(
                 Path(config.folder, f"{node}.{kind}.jsonl"), node, config.file_mb << 20,
                 config.files,
             )
@@ -90,7 +95,7 @@ class Acctd:
         gap_ms = round((time.monotonic() - before.at) * 1000) if before.at else None
         for file in self._files.values():
             file.notice("start", version=VERSION, gap_ms=gap_ms)
-        self._groups: dict[int, LogGroup] = {}
+        self._groups: dict[int, NflogSocket] = {}
         # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
         self._read_gate, self._open_gate = AsRoot(self._open_groups), AsRoot(self._reopen_gate)
@@ -113,7 +118,7 @@ class Acctd:
                 tick_at = time.monotonic() + TICK_S
                 self._tick(own)
             if not self._process_batch():
-                time.sleep(GATHER_S)
+                time.sleep(BATCH_PAUSE_S)
                 descriptors = [
                     one.socket.fileno()
                     for one in (self._destroy_events, *self._groups.values())
@@ -124,7 +129,7 @@ class Acctd:
                 )
         # The host may be shutting down, which would lose the counters of its conntrack entries.
         self._begin_interim(0)
-        until = time.monotonic() + terms.STOP_S
+        until = time.monotonic() + contract.STOP_S
         while (more := self._process_batch()) and time.monotonic() < until:
             pass
         for file in self._files.values():
@@ -143,7 +148,7 @@ class Acctd:
         held = self._held_by_gate() if ended and self._cluster.sync.enabled else range(16)
         self._names.refresh(now_ns=now_ns)
         self._write_flows(ended, held)
-        if len(ended) == SLICE:
+        if len(ended) == EVENTS_PER_BATCH:
             return True
         more = False
         for number, group in self._groups.items():
@@ -184,10 +189,10 @@ class Acctd:
         if old is not None:
             old.close()
 
-    def _write_report(self, report: terms.Report) -> None:
+    def _write_report(self, report: contract.AcctdReport) -> None:
         """Write the status report that hafwd reads."""
         content = msgspec.json.encode(report)
-        write_atomically(self._paths.run / terms.REPORT_FILE, content, mode=0o600)
+        write_atomically(self._paths.run / contract.REPORT_FILE, content, mode=0o600)
 
     def _write_flows(self, messages: list[bytes], held: Container[int] | None) -> None:
         """Convert conntrack messages to flow records, and send them to the collectors and the
@@ -200,7 +205,7 @@ class Acctd:
                         if exporter.biflow == biflow:
                             exporter.send(data_set, records)
             if "flows" in self._files:
-                self._counters["file_left_out"] += self._files["flows"].write(as_text(flows))
+                self._counters["file_left_out"] += self._files["flows"].write(format_flows(flows))
 
     def _begin_interim(self, age_s: int) -> None:
         """Start a pass that writes interim records for open flows older than `age_s`."""
@@ -208,7 +213,9 @@ class Acctd:
             now_ns = time.time_ns()
             before_ns = now_ns - age_s * 10**9
             self._reader.parts.begin_pass(now_ns=now_ns, before_ns=before_ns)
-            self._interim = take_counts(partial(self._reader.has_news, before_ns=before_ns))
+            self._interim = read_and_reset_counters(
+                partial(self._reader.has_news, before_ns=before_ns)
+            )
 
     def _raise_alarm(self, condition: Condition) -> None:
         """Show an alarm in the status report for the next `ALARM_S` seconds."""
@@ -272,12 +279,12 @@ class Acctd:
             if not own.in_place():
                 own.renew()
         try:
-            sysctl.apply(terms.SYSCTLS if self._destroy_events else ())
+            sysctl.apply(contract.SYSCTLS if self._destroy_events else ())
         except KernelError as error:
             yield services.ACCOUNTING_SYSCTL_FAILED(error=str(error))
         for number in sorted(set(self._config.log_groups) - set(self._groups)):
             try:
-                self._groups[number] = LogGroup(number)
+                self._groups[number] = NflogSocket(number)
             except OSError as error:
                 yield services.NFLOG_GROUP_FAILED(log_group=number, error=str(error.strerror))
 
@@ -285,7 +292,7 @@ class Acctd:
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
     """Start hafw-acctd for a node: open its sockets, lower its priority, drop root, and run."""
     paths = NodePaths(name)
-    with claim_instance(paths, terms.DAEMON) as own:
+    with claim_instance(paths, contract.DAEMON) as own:
         try:
             acctd = Acctd(config, paths)
         except OSError as error:
@@ -296,8 +303,8 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
         with suppress(OSError):
             if os.getsid(0) == os.getpid():
                 Path("/proc/self/autogroup").write_text(str(NICE))
-        user = user_of(terms.DAEMON)
-        start_helper(terms.DAEMON, user)
+        user = user_of(contract.DAEMON)
+        start_helper(contract.DAEMON, user)
         drop_privileges(user, [Capability.NET_ADMIN])  # For conntrack, NFLOG and its sysctls.
         acctd.run(own)
 

@@ -29,7 +29,7 @@ _FLAGS = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK
 _lines = msgspec.json.Encoder().encode_lines
 
 
-class LineFile:
+class JsonLinesFile:
     """A rotating JSON Lines file of accounting records.
 
     Writing never raises: `problem` says why the last write failed. The files belong to root and to

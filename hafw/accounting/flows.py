@@ -85,7 +85,7 @@ _NESTS = {path[:depth] for path in _NAMES for depth in range(1, len(path))}
 _NUMBERS = {1: "B", 2: "H", 4: "I", 8: "Q"}
 
 
-class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
+class FlowAccountingRecord(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
     """The accounting record of one flow, or of a part of it. The JSON keys are a public contract.
 
     Addresses are packed bytes and the protocol is a number until `format_flows` converts them.
@@ -114,7 +114,7 @@ class Flow(msgspec.Struct, tag="flow", tag_field="kind", gc=False):
     """The ct mark, which identifies the flow's uplink. `format_flows` removes it."""
 
 
-def as_text(flows: list[Flow]) -> list[Flow]:
+def format_flows(flows: list[FlowAccountingRecord]) -> list[FlowAccountingRecord]:
     """Convert the flows' addresses and protocols to text in place, and remove their marks."""
     for flow in flows:
         src, dst = flow.src, flow.dst
@@ -195,7 +195,7 @@ class _NetworkSet:
         return False
 
 
-class PartStarts:
+class InterimStartTimes:
     """The start times of the next records of flows whose counters an interim record has reset.
 
     A pass over the table resets every old entry that has packets. An old entry that the last pass
@@ -250,7 +250,7 @@ class FlowReader:
     ) -> None:
         self._node, self._rule_of, self._counters = node, rule_of, counters
         self._read = _MessageDecoder().read
-        self.parts = PartStarts()
+        self.parts = InterimStartTimes()
         self._protocols = frozenset(config.protocols)
         self._only = _NetworkSet(config.networks) if config.networks else None
         self._never = _NetworkSet(config.except_networks) if config.except_networks else None
@@ -276,7 +276,7 @@ class FlowReader:
 
     def records(
         self, messages: Iterable[bytes], held: Container[int] | None, *, now_ns: int
-    ) -> list[Flow]:
+    ) -> list[FlowAccountingRecord]:
         """Convert conntrack messages to flow records, and update the counters.
 
         `held` holds the indexes of this node's groups. It is None for interim records, whose
@@ -313,7 +313,7 @@ class FlowReader:
                 key = hash((start, src, dst, sport))
                 since = self.parts.take(key, start, until, goes_on=held is None)
             records.append(
-                Flow(
+                FlowAccountingRecord(
                     self._node, self._rule_of(mark, start), since // 1_000_000 or None,
                     until // 1_000_000, protocol, src, sport, dst, dport, nat_src,
                     nat_sport, nat_dst, nat_dport, zone, packets, octets, replies, reply_octets,

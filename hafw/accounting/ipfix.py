@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 
-from hafw.accounting.flows import Flow
+from hafw.accounting.flows import FlowAccountingRecord
 from hafw.conditions import Condition, services
 from hafw.config.accounting import Collector
 from hafw.kernel import netlink, uapi
@@ -24,11 +24,11 @@ from hafw.kernel.rules import uplink_mark
 
 DATAGRAM_BYTES = 1232
 """The largest UDP payload that fits every IPv6 path."""
-WELL_TICKS = 4
+RECOVERY_TICKS = 4
 """The error-free ticks after which a problem is cleared. ARP takes three seconds to give up."""
 CACHED_ROUTES_MAX = 1 << 16
 _UPLINK_SHIFT, _UPLINK_ID_MAX = 8, 0x7F
-"""Where a ct mark holds the flow's uplink (`hafw.policy.file.marks`)."""
+"""Where a ct mark holds the flow's uplink (`hafw.policy.schema.marks`)."""
 _HEADER = struct.Struct("!HHIII")
 _REVERSE, _REVERSE_ENTERPRISE = 0x8000, 29305
 _RULE = 335  # selectorName, of variable length
@@ -81,7 +81,7 @@ def _encode_rule_name(rule: str | None) -> bytes:
     return bytes([len(name)]) + name
 
 
-def _reply_ports(flow: Flow) -> tuple[int, int, int, int]:
+def _reply_ports(flow: FlowAccountingRecord) -> tuple[int, int, int, int]:
     """Return the source, destination and NAT ports for the record of a flow's reply direction."""
     if (replies := _ICMP_REPLIES.get(flow.protocol)) is not None:
         kind = replies.get(flow.dport, flow.dport)
@@ -123,7 +123,7 @@ class EgressInterfaces:
 
 
 def data_sets(
-    flows: Iterable[Flow],
+    flows: Iterable[FlowAccountingRecord],
     towards: Callable[[bytes, int], int] = lambda *_: 0,
     *,
     biflow: bool = True,
@@ -158,7 +158,7 @@ def data_sets(
             yield _encode_set(_TEMPLATE_IDS[size, biflow], b"".join(some)), len(some)
 
 
-class Exporter:
+class IpfixExporter:
     """A sender of IPFIX datagrams to one collector that never blocks or raises.
 
     After an error it sends nothing until the next `tick`. Sequence numbers keep advancing, so the
@@ -198,7 +198,7 @@ class Exporter:
         if self._socket and (code := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
             self._handle_error(code)
         self._error_free_ticks = 0 if self._paused else self._error_free_ticks + 1
-        if self._error_free_ticks >= WELL_TICKS:
+        if self._error_free_ticks >= RECOVERY_TICKS:
             self.problem = None
         self._templates_due, self._paused = True, False
         if self.problem:  # A node without flows must also find out that the collector is back.

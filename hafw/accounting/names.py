@@ -7,18 +7,18 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.accounting.listening import netfilter_socket
-from hafw.accounting.terms import MASK_KEY, NAMES_SET, log_key
+from hafw.accounting.contract import MASK_KEY, NAMES_SET, log_key
+from hafw.accounting.sockets import netfilter_socket
 from hafw.errors import KernelError, StateError
 from hafw.instance import write_atomically
 from hafw.kernel import netlink, uapi
-from hafw.kernel.nft_messages import element_key, parse_comment, read_elements
+from hafw.kernel.nft.messages import element_key, parse_comment, read_elements
 from hafw.root_helper import AsRoot
 
 POLICIES_MAX = 32
 
 
-class Naming(msgspec.Struct):
+class PolicyRuleNames(msgspec.Struct):
     """The rule names of one loaded policy, by key. `note` says which rules have no number."""
 
     since_ns: int
@@ -27,7 +27,7 @@ class Naming(msgspec.Struct):
     names: dict[int, str]
 
 
-class RuleNames:
+class RuleNameHistory:
     """A history of the rule names of recent policies, for naming the rule of a flow or packet.
 
     The history is stored in `file`, so that it survives a restart.
@@ -38,10 +38,10 @@ class RuleNames:
         self._store = AsRoot(self._write)
         self.socket = netfilter_socket()
         self._generation = b""
-        self._known: list[Naming] = []
+        self._known: list[PolicyRuleNames] = []
         """The recent policies, newest first."""
         with suppress(OSError, msgspec.MsgspecError):
-            self._known = msgspec.json.decode(file.read_bytes(), type=list[Naming])
+            self._known = msgspec.json.decode(file.read_bytes(), type=list[PolicyRuleNames])
 
     @property
     def notes(self) -> list[str]:
@@ -76,12 +76,12 @@ class RuleNames:
             names = _read_rule_names()
             self._generation = generation
             key = next((key for key in names if key >> 16 == MASK_KEY >> 16), MASK_KEY)
-            new = Naming(now_ns, key - MASK_KEY, names.get(key, ""), names)
+            new = PolicyRuleNames(now_ns, key - MASK_KEY, names.get(key, ""), names)
             if not self._known or self._known[0].names != names:
                 self._known = [new, *self._known][:POLICIES_MAX]
                 self._store(self._known)
 
-    def _write(self, known: list[Naming]) -> None:
+    def _write(self, known: list[PolicyRuleNames]) -> None:
         """Store the history of rule names in the file."""
         write_atomically(self._file, msgspec.json.encode(known), mode=0o600)
 

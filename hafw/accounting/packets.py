@@ -22,7 +22,7 @@ _EXTENSIONS, _FRAGMENT = (0, 43, 44, 60), 44
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
 
 
-class Packet(msgspec.Struct, tag="packet", tag_field="kind"):
+class LoggedPacket(msgspec.Struct, tag="packet", tag_field="kind"):
     """The record of one logged packet. The JSON keys are a public contract."""
 
     node: str
@@ -50,14 +50,14 @@ def read_packet(
     device_of: Callable[[int], str],
     *,
     now_ns: int,
-) -> Packet:
+) -> LoggedPacket:
     """Build the record of a logged packet from the attributes (`said`) of its NFLOG message."""
     prefix, mac = text(said.get(uapi.NFULA_PREFIX, b"")), said.get(uapi.NFULA_HWADDR, b"")
     in_device, out_device = (
         device_of(int.from_bytes(said[k])) if k in said else None
         for k in (uapi.NFULA_IFINDEX_INDEV, uapi.NFULA_IFINDEX_OUTDEV)
     )
-    record = Packet(
+    record = LoggedPacket(
         node, rule_of(group, prefix), now_ns // 1_000_000, group, prefix.rstrip(), in_device,
         out_device, mac[4 : 4 + int.from_bytes(mac[:2])].hex(":") or None,
     )  # fmt: skip
@@ -67,7 +67,7 @@ def read_packet(
     return record
 
 
-def _parse_headers(record: Packet, packet: bytes) -> None:
+def _parse_headers(record: LoggedPacket, packet: bytes) -> None:
     """Fill in a record's addresses, protocol, ports and TCP flags from the raw IP packet."""
     if packet[0] >> 4 == 4:
         record.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)

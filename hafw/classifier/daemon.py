@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hafw.classifier import terms
-from hafw.classifier.line import Line
-from hafw.classifier.startup import ENDED, START_S_MAX, Worker, printable
-from hafw.classifier.terms import Order, Report
+from hafw.classifier import protocol
+from hafw.classifier.backlog import PacketBacklog
+from hafw.classifier.protocol import ClassdReport, ClassifierSpec
+from hafw.classifier.startup import ENDED, START_S_MAX, ClassifierProcess, printable
 from hafw.conditions import services
 from hafw.conditions.model import sentences
 from hafw.errors import HafwError, StateError
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     import structlog
     from netfilterqueue import Packet
 
-LOOK_S = 0.25
+CHECK_INTERVAL_S = 0.25
 """The interval at which settings and workers are checked and the report is written."""
 HUNG_S = 2.0
 """A worker that spends this long on one packet is killed."""
@@ -64,21 +64,23 @@ class _Classifier:
     Raises OSError if the queue cannot be bound.
     """
 
-    def __init__(self, order: Order, log: structlog.stdlib.BoundLogger) -> None:
-        from hafw.classifier.queue import Queue
+    def __init__(self, order: ClassifierSpec, log: structlog.stdlib.BoundLogger) -> None:
+        from hafw.classifier.queue import KernelQueue
 
         self._order, self._log = order, log.bind(child=order.name)
-        self.line: Line[Packet] = Line(order.queue_packets, order.timeout_ms / 1000)
+        self.line: PacketBacklog[Packet] = PacketBacklog(
+            order.queue_packets, order.timeout_ms / 1000
+        )
         self._counts = dict.fromkeys(COUNTERS, 0)
-        self._worker: Worker | None = None
-        self._starting: Worker | None = None
+        self._worker: ClassifierProcess | None = None
+        self._starting: ClassifierProcess | None = None
         self._started_at = self._failed_at = -math.inf
         self._why_down = self._why_failed = self._why_old = ""
-        self._last_started: Order | None = None
-        self._queue = Queue(order.queue, self._on_packet)
+        self._last_started: ClassifierSpec | None = None
+        self._queue = KernelQueue(order.queue, self._on_packet)
         self._apply_settings()
 
-    def update(self, order: Order) -> None:
+    def update(self, order: ClassifierSpec) -> None:
         """Switch to new settings if they changed. The old worker answers until the new one is
         ready.
         """
@@ -142,12 +144,12 @@ class _Classifier:
             self._down(ENDED)
         elif (packet := self.line.answered()) is None:
             return
-        elif kind == terms.ACCEPTED:
-            if bits := int.from_bytes(rest[:4]) & ~terms.ANSWER_TAG_MASK:
-                packet.set_mark(terms.ANSWER_TAG | bits)
+        elif kind == protocol.ACCEPTED:
+            if bits := int.from_bytes(rest[:4]) & ~protocol.ANSWER_TAG_MASK:
+                packet.set_mark(protocol.ANSWER_TAG | bits)
             packet.accept()
             self._counts["accepted"] += 1
-        elif kind == terms.DROPPED:
+        elif kind == protocol.DROPPED:
             packet.drop()
             self._counts["dropped"] += 1
         else:
@@ -184,13 +186,13 @@ class _Classifier:
         elif self._worker and self._why_old and waited_s >= RETRY_S:
             self._start()
 
-    def _start(self, order: Order | None = None) -> None:
+    def _start(self, order: ClassifierSpec | None = None) -> None:
         """Start a new worker process, replacing any that is still starting."""
         if self._starting:
             self._starting.kill()
         self._starting, self._started_at = None, time.monotonic()
         try:
-            self._starting = Worker(order or self._order)
+            self._starting = ClassifierProcess(order or self._order)
         except OSError as error:
             self._start_failed(f"it cannot be started: {error.strerror}")
 
@@ -239,7 +241,7 @@ class _Classifier:
             worker.kill()
         self._worker = self._starting = None
 
-    def add_to(self, report: Report) -> None:
+    def add_to(self, report: ClassdReport) -> None:
         """Add this classifier's counters and alarms to the report for hafwd."""
         name, fail = self._order.name, self._order.fail
         for counter, count in self._counts.items():
@@ -266,8 +268,8 @@ class _Classd:
 
     def __init__(self, paths: NodePaths, own: Instance) -> None:
         self._paths, self._own = paths, own
-        self._log = configure_logs(terms.DAEMON, paths.node)
-        self._orders: list[Order] = []
+        self._log = configure_logs(protocol.DAEMON, paths.node)
+        self._orders: list[ClassifierSpec] = []
         self._running: dict[str, _Classifier] = {}
         self._stopping = False
 
@@ -282,7 +284,7 @@ class _Classd:
         while not self._stopping:
             now = time.monotonic()
             if now >= check_at:
-                check_at = now + LOOK_S
+                check_at = now + CHECK_INTERVAL_S
                 self._reconcile(now)
             for classifier in classifiers:
                 classifier.advance(now)
@@ -299,11 +301,11 @@ class _Classd:
         report.
         """
         with suppress(OSError, msgspec.MsgspecError):  # The previous settings stay in force.
-            content = (self._paths.run / terms.ORDERS_FILE).read_bytes()
-            self._orders = msgspec.json.decode(content, type=list[Order])
+            content = (self._paths.run / protocol.SPECS_FILE).read_bytes()
+            self._orders = msgspec.json.decode(content, type=list[ClassifierSpec])
         for name in self._running.keys() - {order.name for order in self._orders}:
             self._running.pop(name).close()
-        report = Report(now, {}, [])
+        report = ClassdReport(now, {}, [])
         for order in self._orders:
             if order.name not in self._running:
                 try:
@@ -321,8 +323,8 @@ class _Classd:
         with suppress(StateError, OSError):  # /run may be full; touching the lock needs no space.
             if not self._own.in_place():
                 self._own.renew()
-            self._paths.lock(terms.DAEMON).touch()
-            file = self._paths.run / terms.REPORT_FILE
+            self._paths.lock(protocol.DAEMON).touch()
+            file = self._paths.run / protocol.REPORT_FILE
             write_atomically(file, msgspec.json.encode(report), mode=0o600)
 
 
@@ -332,7 +334,7 @@ def main() -> None:
     parser.add_argument("--node", required=True)
     try:
         paths = NodePaths(parser.parse_args().node)
-        with claim_instance(paths, terms.DAEMON) as own:
+        with claim_instance(paths, protocol.DAEMON) as own:
             drop_privileges(None, _CAPABILITIES)
             classd = _Classd(paths, own)
             signal.signal(signal.SIGTERM, classd.stop)

@@ -24,7 +24,7 @@ _READS_MAX = 8
 _CONFIG = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_CONFIG
 
 
-class Queue:
+class KernelQueue:
     """A bound kernel NFQUEUE that calls `on_packet` for each packet read.
 
     Raises OSError if another process has the queue number.

@@ -18,20 +18,20 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
-from hafw.classifier.terms import READY, Order
+from hafw.classifier.protocol import READY, ClassifierSpec
 from hafw.errors import RefusedError
 
 START_S_MAX = 30.0
 ENDED = "its process ended"
 
 
-class Worker:
+class ClassifierProcess:
     """A child process that runs one classifier, and the socket to it.
 
     The output of a `quiet` worker is discarded. Raises OSError if the process cannot be created.
     """
 
-    def __init__(self, order: Order, *, quiet: bool = False) -> None:
+    def __init__(self, order: ClassifierSpec, *, quiet: bool = False) -> None:
         self.order = order
         self.socket, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self.socket.setblocking(False)
@@ -80,16 +80,16 @@ def printable(said: bytes) -> str:
     return "".join(c if c.isprintable() else "?" for c in said.decode(errors="replace"))
 
 
-def check_startup(orders: Sequence[Order], timeout_s: float = START_S_MAX) -> None:
+def check_startup(orders: Sequence[ClassifierSpec], timeout_s: float = START_S_MAX) -> None:
     """Start the classifiers in parallel and stop them again; raise RefusedError if one does not
     start.
     """
     deadline = time.monotonic() + timeout_s
     with ExitStack() as stack:
-        starting: dict[socket.socket, Worker] = {}
+        starting: dict[socket.socket, ClassifierProcess] = {}
         for order in orders:
             try:
-                worker = Worker(order, quiet=True)
+                worker = ClassifierProcess(order, quiet=True)
             except OSError as error:
                 raise _refusal(order, str(error)) from None
             stack.callback(worker.kill)
@@ -104,6 +104,6 @@ def check_startup(orders: Sequence[Order], timeout_s: float = START_S_MAX) -> No
                     raise _refusal(worker.order, why)
 
 
-def _refusal(order: Order, why: str) -> RefusedError:
+def _refusal(order: ClassifierSpec, why: str) -> RefusedError:
     """Return the error for a classifier that cannot start."""
     return RefusedError(f"classifier {order.name} cannot start: {why}")

@@ -21,7 +21,7 @@ from types import ModuleType
 import msgspec
 
 from hafw.classifier.api import Accept, Drop, Packet
-from hafw.classifier.terms import ACCEPTED, DROPPED, RAISED, READY, Order, wish_of
+from hafw.classifier.protocol import ACCEPTED, DROPPED, RAISED, READY, ClassifierSpec, encode_hint
 from hafw.flow import CHOSEN_SHIFT, USER_MARK_MASK
 from hafw.privileges import User, drop_privileges
 
@@ -29,7 +29,7 @@ _PR_SET_PDEATHSIG = 1
 _MESSAGE_LENGTH_MAX = 200
 
 
-def load(order: Order) -> Callable[[Packet], object]:
+def load(order: ClassifierSpec) -> Callable[[Packet], object]:
     """Execute a classifier's source code and return its function. Raises whatever that code
     raises.
     """
@@ -41,7 +41,7 @@ def load(order: Order) -> Callable[[Packet], object]:
     return function
 
 
-def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> bytes:
+def answer(order: ClassifierSpec, function: Callable[[Packet], object], raw: bytes) -> bytes:
     """Run the classifier on a raw packet and return the encoded verdict or error for
     hafw-classd.
     """
@@ -52,7 +52,7 @@ def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> by
             case Accept(owner=owner, handoff=handoff, mark=mark):
                 if not 0 <= mark <= USER_MARK_MASK:
                     raise ValueError(f"mark: must be 0 to {USER_MARK_MASK:#x}")
-                hint = wish_of(owner, handoff, order.candidates)
+                hint = encode_hint(owner, handoff, order.candidates)
                 return ACCEPTED + (hint << CHOSEN_SHIFT | mark).to_bytes(4)
             case other:
                 raise TypeError(f"it returned {other!r}, not Accept() or Drop()")
@@ -60,7 +60,7 @@ def answer(order: Order, function: Callable[[Packet], object], raw: bytes) -> by
         return _raised(order, error)
 
 
-def _raised(order: Order, error: BaseException) -> bytes:
+def _raised(order: ClassifierSpec, error: BaseException) -> bytes:
     """Encode an exception from the user's code, with its file and line, as a message for
     hafw-classd.
     """
@@ -89,7 +89,7 @@ def _become_nobody() -> None:
 
 def main() -> None:
     """Load the classifier, then answer packets until hafw-classd closes the socket."""
-    order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
+    order = msgspec.json.decode(sys.stdin.buffer.read(), type=ClassifierSpec)
     with socket.socket(fileno=int(sys.argv[1])) as classd:
         classd.set_inheritable(False)
         try:

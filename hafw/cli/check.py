@@ -8,16 +8,16 @@ from pathlib import Path
 
 import click
 
-from hafw.cli.check_file import CheckReport, check_file
-from hafw.cli.where import DEFAULT_CONFIG, Scope, find_scope
+from hafw.check import CheckReport, check_file
+from hafw.cli.scope import DEFAULT_CONFIG, Scope, find_scope
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
-from hafw.policy.load import read_policy
-from hafw.policy.stored.store import Store
-from hafw.policy.trial import try_words
+from hafw.policy.loader.dry_run import check_nft_syntax
+from hafw.policy.reader import read_policy
+from hafw.policy.store.files import PolicyStore
 
 
 @click.command()
@@ -71,7 +71,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
         return
     tried: set[str] = set()
     for paths in _local_gateways(file, cluster):
-        store = Store(paths)
+        store = PolicyStore(paths)
         ledger = store.ledger()
         head = ledger.head
         if not head.step or ledger.own_file:  # In this case a boot loads policy.yaml.
@@ -121,7 +121,7 @@ def _policy_errors(pack: Path, cluster: ClusterConfig) -> list[str]:
         for name, node in cluster.nodes.items():
             if node.role == "gateway":
                 compile_policy(policy, cluster, name)
-        try_words(document, policy, cluster)
+        check_nft_syntax(document, policy, cluster)
     except ConfigError as error:
         return str(error).splitlines()
     return []

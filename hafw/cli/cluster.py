@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from hafw.cli.raft_asking import ask_raft, propose, warn
+from hafw.cli.raft import ask_raft, print_alarms, propose
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
 from hafw.cli.voters import voters
-from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.paths import NodePaths
 
 TOKEN_MINUTES_MAX = 7 * 24 * 60
@@ -32,13 +32,13 @@ def members(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the cluster's members, their states and whether they are reachable."""
     require_root()
     from hafw.node.local.client import LocalClient, Unavailable
-    from hafw.node.status.raft_rows import member_rows
+    from hafw.status.raft_rows import member_rows
 
     asked, status = ask_raft(find_scope(node, config_file))
     leased = LocalClient(NodePaths(asked)).ask_leased()
     rows = member_rows(status, None if isinstance(leased, Unavailable) else leased)
     click.echo(render(rows, fmt), nl=False)
-    warn(status)
+    print_alarms(status)
 
 
 @cluster.command()
@@ -48,11 +48,11 @@ def groups(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List each group's candidates in the current order, and its failback setting."""
     require_root()
     from cluster.raft.state import decode_state
-    from hafw.node.status.raft_rows import group_rows
+    from hafw.status.raft_rows import group_rows
 
     _, status = ask_raft(find_scope(node, config_file))
     click.echo(render(group_rows(decode_state(status.state)), fmt), nl=False)
-    warn(status)
+    print_alarms(status)
 
 
 @cluster.command()
@@ -72,14 +72,14 @@ def history(
     """
     require_root()
     from cluster.raft.state import decode_state
-    from hafw.node.status.raft_rows import history_rows
+    from hafw.status.raft_rows import history_rows
 
     scope = find_scope(node, config_file)
     _, status = ask_raft(scope)
     rows = history_rows(scope.config(), decode_state(status.state))
     rows = [row for row in rows if group in (None, row["group"])]
     click.echo(render(rows if last is None else rows[-last:], fmt), nl=False)
-    warn(status)
+    print_alarms(status)
 
 
 @cluster.command()

@@ -14,14 +14,14 @@ from typing import Any
 import click
 from pydantic import BaseModel
 
-from hafw.config.fields import PATTERN_NAMES, PATTERN_WORDS
-from hafw.config.model import RELATIONS as CLUSTER_RELATIONS
+from hafw.config.fields import PATTERN_DESCRIPTIONS, PATTERN_NAMES
+from hafw.config.model import CONSTRAINTS as CLUSTER_RELATIONS
 from hafw.config.model import ClusterConfig
-from hafw.config.problems import format_words, range_words
-from hafw.policy.file.fields import ANY_TYPE, ICMP_TYPES, ICMPV6_TYPES
-from hafw.policy.file.model import HELPER_PROTOCOLS, Policy
-from hafw.policy.file.model import RELATIONS as POLICY_RELATIONS
-from hafw.policy.file.services import BUILT_IN
+from hafw.config.problems import describe_format, describe_range
+from hafw.policy.schema.fields import ANY_TYPE, ICMP_TYPES, ICMPV6_TYPES
+from hafw.policy.schema.model import HELPER_PROTOCOLS, Policy
+from hafw.policy.schema.model import RELATIONS as POLICY_RELATIONS
+from hafw.policy.schema.services import BUILT_IN
 
 Schema = dict[str, Any]
 
@@ -91,7 +91,7 @@ class _Page:
             "## Names",
             "",
             *(
-                f"- *{PATTERN_NAMES[pattern]}*: {PATTERN_WORDS[pattern]}"
+                f"- *{PATTERN_NAMES[pattern]}*: {PATTERN_DESCRIPTIONS[pattern]}"
                 for pattern in PATTERN_NAMES
             ),
             "",
@@ -170,7 +170,7 @@ class _Page:
         for option in options:
             if option.get("items") in options:
                 return "one or a list of: " + self._describe_type(option["items"])
-        if words := format_words(schema):
+        if words := describe_format(schema):
             return words
         if schema.get("format") == "or-true":
             return "true or false, or mapping, see below"
@@ -201,7 +201,7 @@ class _Page:
             return PATTERN_NAMES[schema["pattern"]]
         scalars = {"integer": "whole number", "number": "number", "boolean": "true or false"}
         name = scalars.get(str(kind), "text")
-        bounds = range_words(schema)
+        bounds = describe_range(schema)
         return f"{name} {bounds}" if bounds else name
 
     def _size(self, schema: Schema) -> str:

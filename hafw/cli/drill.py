@@ -21,8 +21,8 @@ from hafw.cli.bench.measuring import (
     progress,
     write_json,
 )
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.errors import RefusedError
 from hafw.paths import NodePaths
 
@@ -100,7 +100,7 @@ def run(
     """
     from hafw.lab.drills.catalogue import plan_drills
     from hafw.lab.drills.report import render_drill, render_report
-    from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs, tell_gateways
+    from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs, send_outcome_to_gateways
     from hafw.lab.lab import Lab
 
     plan = plan_drills(names, variant, repeat)
@@ -120,7 +120,7 @@ def run(
     ):  # fmt: skip
         report = run_drills(lab, plan, say, show, timeline=bool(page_file))
         _write_reports(report, json_file, page_file)
-        tell_gateways(lab, report, page_file)
+        send_outcome_to_gateways(lab, report, page_file)
         if not report.passed:
             click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
     click.echo(render_report(report), nl=False)
@@ -161,12 +161,12 @@ def balance(
     default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
     shares follow the weights, and no hand-off loses a packet. See docs/reference/balance-lab.md.
     """
-    from hafw.lab.balance.drills import SCRIPTS, drills_under
-    from hafw.lab.balance.watch import watched_load
+    from hafw.lab.balance.drills import SCRIPTS, balance_drills
+    from hafw.lab.balance.monitor import monitored_load
+    from hafw.lab.config_files import balanced_config_file
     from hafw.lab.drills.report import render_drill, render_report
-    from hafw.lab.drills.run import joined, lab_for_drills, run_drills, save_logs
+    from hafw.lab.drills.run import lab_for_drills, merge_drill_reports, run_drills, save_logs
     from hafw.lab.lab import Lab
-    from hafw.lab.recipe import balanced_config_file
 
     if unknown := [name for name in names if name not in SCRIPTS]:
         raise RefusedError(f"there is no drill {unknown[0]}; there are {', '.join(SCRIPTS)}")
@@ -187,15 +187,15 @@ def balance(
             ended_by_sigterm(),
             progress() as say,
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
-            watched_load(lab, flows) as watch,
+            monitored_load(lab, flows) as watch,
         ):
-            drills = drills_under(watch)
+            drills = balance_drills(watch)
             reports.append(run_drills(lab, plan, say, show, drills, timeline=bool(page_file)))
-            _write_reports(joined(reports), json_file, page_file)
+            _write_reports(merge_drill_reports(reports), json_file, page_file)
             if not reports[-1].passed:
                 click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
-    click.echo(render_report(joined(reports)), nl=False)
-    if not joined(reports).passed:
+    click.echo(render_report(merge_drill_reports(reports)), nl=False)
+    if not merge_drill_reports(reports).passed:
         sys.exit(1)
 
 
@@ -245,9 +245,9 @@ def add(
     docs/reference/drills.md.
     """
     require_root()
-    from hafw.report.diary import Diary, Entry
+    from hafw.report.drill_store import DrillEntry, DrillStore
     from hafw.report.scheduled.moves import require_candidate
-    from hafw.report.words import local, parse_when
+    from hafw.report.text import format_local_time, parse_when
 
     try:
         at = parse_when(" ".join(when), datetime.now(UTC))
@@ -262,15 +262,15 @@ def add(
     require_candidate(config, node, group)
     if not NodePaths(node).lib.is_dir():
         raise RefusedError(f"{node} has never run on this machine: run this command there")
-    entry = Entry(
+    entry = DrillEntry(
         at, f"group {group} there and back", group=group, stay_s=stay_s, late_s=60 * late_min,
         check=_parse_check_command(check), report=str(page_file.resolve()) if page_file else "",
     )  # fmt: skip
-    diary = Diary(NodePaths(node))
+    diary = DrillStore(NodePaths(node))
     diary.plan(entry)
     _notify_hafwd(node)
     click.echo(
-        f"{node} moves {entry.what} at {local(at)}, if the cluster is healthy then\n"
+        f"{node} moves {entry.what} at {format_local_time(at)}, if the cluster is healthy then\n"
         f"the report will be {entry.report or diary.file(entry, 'html')}\n"
         f"to cancel it: hafwctl drill schedule cancel {entry.id}",
         err=True,
@@ -284,18 +284,19 @@ def add(
 def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List this machine's past and scheduled drills, with their results and reports."""
     require_root()
-    from hafw.report.diary import STAGES, Diary
-    from hafw.report.words import local
+    from hafw.report.drill_store import STAGES, DrillStore
+    from hafw.report.text import format_local_time
 
     rows = [
         {
             "id": entry.id, "node": name,
-            "at": local(entry.at) if fmt == "pretty" else entry.at.isoformat(timespec="seconds"),
+            "at": format_local_time(entry.at) if fmt == "pretty"
+            else entry.at.isoformat(timespec="seconds"),
             "what": entry.what, "state": entry.state, "why": entry.why, "report": entry.report,
         }
         for name in find_scope(node, config_file).nodes
         for stage in STAGES
-        for entry in Diary(NodePaths(name)).entries(stage)
+        for entry in DrillStore(NodePaths(name)).entries(stage)
     ]  # fmt: skip
     if fmt != "pretty":
         click.echo(render(rows, fmt), nl=False)
@@ -313,10 +314,10 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
 def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
     """Cancel a drill that has not started. Run this on the node that scheduled it."""
     require_root()
-    from hafw.report.diary import Diary
+    from hafw.report.drill_store import DrillStore
 
     for name in find_scope(node, config_file).nodes:
-        diary = Diary(NodePaths(name))
+        diary = DrillStore(NodePaths(name))
         for entry in diary.entries("planned") + diary.entries("running"):
             if entry.id == wanted:
                 diary.cancel(entry)

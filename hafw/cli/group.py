@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cluster.raft.state import Command
     from hafw.config.model import ClusterConfig
     from hafw.node.local import api
-    from hafw.node.status.model import Document, GroupRow
+    from hafw.status.model import GroupRow, StatusDocument
 
 
 REPORT_S, POLL_S = 5.0, 0.25
@@ -54,7 +54,7 @@ def move(
     taken over.
     """
     require_root()
-    from hafw.cli.show.differences import say_differences
+    from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
     from hafw.node.local import api
 
@@ -72,7 +72,7 @@ def move(
     asked = holder if NodePaths(holder).run.is_dir() else scope.nodes[0]
     _request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
     click.echo(_describe_move(document, name, holder, target, rows[0]), err=True)
-    say_differences(document, holder, [target])
+    print_differences(document, holder, [target])
     if not yes:
         click.confirm("Move it?", abort=True, err=True)
     _request_move(scope, asked, api.Move(name, target, wait_s))
@@ -184,9 +184,9 @@ def weights(
     require_root()
     from cluster.raft.state import SetWeights, decode_state
     from cluster.raft.state_machine import apply
-    from hafw.cli.raft_asking import ask_raft, propose
+    from hafw.cli.raft import ask_raft, propose
     from hafw.node.local.raft import LEADER_S
-    from hafw.node.status.weights import not_online, weights_in_force
+    from hafw.status.weights import weights_in_force, why_not_online
 
     scope = find_scope(node, config_file)
     config = scope.config()
@@ -208,14 +208,16 @@ def weights(
             f"hafwctl: there is no Raft leader: this is the last state that {asked} knew", err=True
         )
     wanted = weights_in_force(config, state, name)
-    online = {owner: weight for owner, weight in wanted.items() if not not_online(state, owner)}
+    online = {
+        owner: weight for owner, weight in wanted.items() if not why_not_online(state, owner)
+    }
     rows = [
         {
             "node": owner,
             "weight": weight,
             "percent": round(100 * online.get(owner, 0) / (sum(online.values()) or 1), 1),
             "configured": config.groups[name].weight(owner),
-            "state": not_online(state, owner) or "online",
+            "state": why_not_online(state, owner) or "online",
         }
         for owner, weight in wanted.items()
     ]
@@ -248,7 +250,7 @@ def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywh
     would refuse the command and stop following the log.
     """
     from hafw.cli.status import collect
-    from hafw.node.status.verdict import newest_reports
+    from hafw.status.verdict import newest_reports
 
     if not config.groups[name].is_balanced:
         raise RefusedError(
@@ -274,7 +276,7 @@ def _require_balanced(scope: Scope, config: ClusterConfig, name: str, *, everywh
 def _propose(node: str | None, config_file: Path | None, command: Command) -> None:
     """Commit a command through the Raft of a local node. Raises RefusedError or StateError."""
     require_root()
-    from hafw.cli.raft_asking import ask_raft, propose
+    from hafw.cli.raft import ask_raft, propose
 
     asked, _ = ask_raft(find_scope(node, config_file))
     propose(asked, command)
@@ -295,7 +297,9 @@ def _holder(name: str, rows: list[GroupRow]) -> str:
     return str(candidates[0])
 
 
-def _describe_move(document: Document, name: str, holder: str, target: str, row: GroupRow) -> str:
+def _describe_move(
+    document: StatusDocument, name: str, holder: str, target: str, row: GroupRow
+) -> str:
     """Describe a planned move in one line: the group, its VIPs and flows, and both nodes."""
     owned = next(
         (r["owned"] for r in document["sync"] if r["node"] == holder and r["group"] == name), None
@@ -317,7 +321,7 @@ def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
     """
     import asyncio
 
-    from hafw.node.group_move import move_group, unanswered
+    from hafw.node.group_move import move_group, unanswered_move_error
     from hafw.node.local.client import MOVE_MARGIN_S, Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(asked), request, request.wait_s + MOVE_MARGIN_S + 1.0)
@@ -326,7 +330,7 @@ def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
             raise RefusedError(reply.error)
         result = reply.result
     elif reply.state == "silent":
-        raise StateError(f"{asked}: {unanswered(reply, request)}")
+        raise StateError(f"{asked}: {unanswered_move_error(reply, request)}")
     else:
         result = asyncio.run(move_group(scope.config(), asked, request))
     if result["moved"]:

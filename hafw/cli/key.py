@@ -43,7 +43,7 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
     key and the raft key, but never the sync key.
     """
     from hafw.errors import RefusedError
-    from hafw.node.keepers.keys import init_keys
+    from hafw.node.membership.keys import init_keys
     from hafw.paths import NodePaths
 
     if not witness and _is_witness(node):
@@ -74,8 +74,8 @@ def show(node: str, fmt: str) -> None:
                not heard: the peer is unreachable. another key N: two rotations were started
     """
     from hafw.keyring import read_keyring
-    from hafw.node.keepers.rotate import syncd_status
-    from hafw.node.keepers.rotation import conflicts, peers_of, phase, step_of
+    from hafw.node.membership.rotate import syncd_status
+    from hafw.node.membership.rotation import conflicts, peers_of, phase, step_of
     from hafw.paths import NodePaths
 
     paths = NodePaths(node)
@@ -118,7 +118,7 @@ def _row(
 
 def _is_witness(node: str) -> bool:
     """Return True if the local cluster.yaml is readable and makes this node a witness."""
-    from hafw.cli.where import find_scope
+    from hafw.cli.scope import find_scope
     from hafw.errors import HafwError
 
     named = os.environ.get("HAFW_CONFIG")
@@ -264,8 +264,8 @@ def _rotate_step(
     without: tuple[str, ...] = (),
 ) -> Keyring:
     """Carry out one step of a sync key rotation on this node, and return the new keyring."""
-    from hafw.cli.where import require_root
-    from hafw.node.keepers.rotate import rotate as do
+    from hafw.cli.scope import require_root
+    from hafw.node.membership.rotate import rotate as do
     from hafw.paths import NodePaths
 
     require_root()

@@ -77,7 +77,7 @@ def up(
 
     Succeeds if the lab is already up with the same parameters. A broken lab is rebuilt.
     """
-    from hafw.lab.recipe import balanced_config_file
+    from hafw.lab.config_files import balanced_config_file
 
     if balance and config_file:
         raise click.UsageError("--balance or --config: write `balance: syn-owner` into your file")
@@ -134,9 +134,9 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
     Existing files with different content are not overwritten.
     """
     from hafw.errors import RefusedError, StateError
-    from hafw.lab.recipe import drawn_files
+    from hafw.lab.config_files import generated_lab_files
 
-    drawn = drawn_files(folder, gateways, groups, segments)
+    drawn = generated_lab_files(folder, gateways, groups, segments)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         kept = [file for file, text in drawn.items() if file.exists() and file.read_text() != text]

@@ -24,7 +24,7 @@ EXIT_UNKNOWN = 3
 
 _COMMANDS: dict[str, tuple[str, str]] = {
     # Each entry is the command's name: ("module:object", its line in --help).
-    "setup": ("hafw.cli.setup.command:setup", "Create a cluster from this machine and others."),
+    "setup": ("hafw.cli.setup_command:setup", "Create a cluster from this machine and others."),
     "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
     "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
     "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
@@ -57,7 +57,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
     "check": ("hafw.cli.check:check", "Validate a cluster.yaml or a policy without loading it."),
     "import": (
-        "hafw.cli.importing:import_",
+        "hafw.cli.import_keepalived:import_",
         "Convert keepalived.conf and conntrackd.conf to a cluster.yaml.",
     ),
     "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from hafw.cli.raft_asking import ProposalRefusedError, ask_raft, own_node, propose
-from hafw.cli.where import Scope, find_scope, require_root, scope_options, wait_option
+from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options, wait_option
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from cluster.raft.state import Member, State
+    from cluster.raft.state import ClusterMember, State
     from hafw.messages import LeasedStatus
 
 
 POLL_S = 0.1
 FLOWS_POLL_S = 0.5
-SAY_EACH_S = 5.0
+PROGRESS_INTERVAL_S = 5.0
 WHY_CHARS_MAX = 100
 
 
@@ -227,7 +227,7 @@ def leave(
 # ---- parts ----------------------------------------------------------------------------------
 
 
-def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Member, State]:
+def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[ClusterMember, State]:
     """Return the named member (by default this node) and the Raft state, for a change.
 
     Raises RefusedError if there is no such member, or Raft has no leader within `within_s`.
@@ -251,7 +251,7 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Memb
     return member, state
 
 
-def _own_voter(scope: Scope, name: str, force: bool) -> Member | None:
+def _own_voter(scope: Scope, name: str, force: bool) -> ClusterMember | None:
     """Return this node's member record if it is known to vote, or else None.
 
     Raises RefusedError if too few voters would remain without it.
@@ -272,7 +272,7 @@ def _own_voter(scope: Scope, name: str, force: bool) -> Member | None:
 
 
 def _require_transition(
-    state: State, member: Member, to: Literal["draining", "maintenance"]
+    state: State, member: ClusterMember, to: Literal["draining", "maintenance"]
 ) -> None:
     """Raise RefusedError if Raft would refuse this change of a member's state."""
     from cluster.raft.state import SetMemberState
@@ -284,7 +284,7 @@ def _require_transition(
 
 
 def _set_state(
-    scope: Scope, member: Member, to: Literal["online", "draining", "maintenance"], why: str
+    scope: Scope, member: ClusterMember, to: Literal["online", "draining", "maintenance"], why: str
 ) -> None:
     """Commit a member's new state, with the operator's reason, through Raft."""
     from cluster.raft.state import SetMemberState
@@ -295,17 +295,17 @@ def _set_state(
     propose(asked, SetMemberState(member.name, to, why, round(time.time())))
 
 
-def _print_differences(scope: Scope, member: Member, state: State, held: list[str]) -> None:
+def _print_differences(scope: Scope, member: ClusterMember, state: State, held: list[str]) -> None:
     """Print how the nodes that may take over the `held` groups differ from this member."""
-    from hafw.cli.show.differences import say_differences
+    from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
 
     successors = {name for group in state.groups if group.name in held for name in group.ranked}
     with suppress(HafwError):  # A drain needs no status.
-        say_differences(collect(scope), member.name, sorted(successors - {member.name}))
+        print_differences(collect(scope), member.name, sorted(successors - {member.name}))
 
 
-def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -> None:
+def _confirm(scope: Scope, member: ClusterMember, state: State, yes: bool, what: str) -> None:
     """Print what the member will hand over, and ask for confirmation if it holds a group."""
     holders = _holders(scope)
     held = sorted(group for group, holder in holders.items() if holder == member.name)
@@ -319,7 +319,7 @@ def _confirm(scope: Scope, member: Member, state: State, yes: bool, what: str) -
         click.confirm("Continue?", abort=True, err=True)
 
 
-def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> None:
+def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: float) -> None:
     """Wait until other nodes hold all groups and the member carries no flow.
 
     Raises RefusedError or StateError after `wait_s`.
@@ -354,7 +354,7 @@ def _wait_drained(scope: Scope, member: Member, state: State, wait_s: float) -> 
     )
 
 
-def _may_carry(scope: Scope, member: Member) -> bool:
+def _may_carry(scope: Scope, member: ClusterMember) -> bool:
     """Return True if flows can be handed off to the member, as a candidate of a balanced group."""
     return any(at.is_balanced and member.name in at.order for at in scope.config().groups.values())
 
@@ -373,21 +373,21 @@ def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> 
             )
         if time.monotonic() >= print_at:
             click.echo(f"waiting for {name}: {left}", err=True)
-            print_at = time.monotonic() + SAY_EACH_S
+            print_at = time.monotonic() + PROGRESS_INTERVAL_S
         time.sleep(FLOWS_POLL_S)
 
 
 def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
     """Return why each other candidate cannot take the group, according to the holder's leased."""
     from cluster.raft.state_machine import find_group, find_member
-    from hafw.node.keepers.mover import fit_problem
+    from hafw.node.membership.mover import move_target_problem
 
     found = find_group(state, group)
     leased = _leased_statuses(scope).get(node)
     if found is None or leased is None:
         return [f"leased of {node} cannot be asked here"]
     members = [find_member(state, name) for name in found.ranked if name != node]
-    problems = [fit_problem(leased, found.index, m) for m in members if m is not None]
+    problems = [move_target_problem(leased, found.index, m) for m in members if m is not None]
     return [problem for problem in problems if problem] or ["no move was tried yet"]
 
 
@@ -417,7 +417,7 @@ def _holders(scope: Scope) -> dict[str, str | None]:
     return found
 
 
-def _why_not_ready(scope: Scope, member: Member, state: State) -> str:
+def _why_not_ready(scope: Scope, member: ClusterMember, state: State) -> str:
     """Return why the member could not take over its groups now, or "" if it could."""
     leased = _leased_statuses(scope)
     own = leased.pop(member.name, None)

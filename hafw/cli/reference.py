@@ -26,7 +26,7 @@ go to standard output, messages to standard error. Exit codes: 0 success, 1 refu
 
 Many commands share these options, and list them in their last line. All take `--help`:
 """
-COMMON_TO = 10
+COMMON_OPTION_THRESHOLD = 10
 """An identical option that more commands than this share is explained only once."""
 
 
@@ -58,7 +58,7 @@ def _subcommands(
             yield from _subcommands(command, inner)
 
 
-class Texts(NamedTuple):
+class HelpTexts(NamedTuple):
     """The help texts of all commands, as the reference page and the man page print them."""
 
     common: str
@@ -67,14 +67,14 @@ class Texts(NamedTuple):
     """The full name, short description and full help of each command."""
 
 
-def texts(width: int = WIDTH) -> Texts:
+def help_texts(width: int = WIDTH) -> HelpTexts:
     """Collect the help texts of all commands, with the shared options set apart."""
     found = list(commands(width))
     counted = Counter(record for _, _, ctx in found for record in _options(ctx))
-    common = [record for record, times in counted.most_common() if times > COMMON_TO]
+    common = [record for record, times in counted.most_common() if times > COMMON_OPTION_THRESHOLD]
     formatter = found[0][2].make_formatter()
     formatter.write_dl(common)
-    return Texts(
+    return HelpTexts(
         formatter.getvalue().rstrip(),
         [
             (name, command.get_short_help_str(WIDTH), _help(command, ctx, common))
@@ -85,7 +85,7 @@ def texts(width: int = WIDTH) -> Texts:
 
 def page() -> str:
     """Return the command reference as Markdown."""
-    common, found = texts()
+    common, found = help_texts()
     lines = [HEAD, "```", common, "```", ""]
     lines += ["| command | what |", "| --- | --- |"]
     lines += [f"| [`{name}`](#{name.replace(' ', '-')}) | {short} |" for name, short, _ in found]

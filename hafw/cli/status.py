@@ -13,15 +13,14 @@ import click
 from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.causes import causes
-from hafw.cli.show.glance import first_line, glance
+from hafw.cli.show.overview import first_line, render_overview
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError
 from hafw.human import format_duration_s
-from hafw.node.status.model import (
+from hafw.status.model import (
     CounterRow,
-    Document,
     GroupRow,
     LeaseRow,
     LoopRow,
@@ -29,9 +28,10 @@ from hafw.node.status.model import (
     PolicyRow,
     RaftRow,
     ReportRow,
+    StatusDocument,
+    StatusTables,
     StreamRow,
     SyncRow,
-    Tables,
 )
 
 WATCH_S = 1.0
@@ -74,7 +74,7 @@ def status(
     # HAFW_NODE says who this machine is, --node that one node is meant.
     alone = ctx.get_parameter_source("node") is ParameterSource.COMMANDLINE
 
-    def poll() -> Document:
+    def poll() -> StatusDocument:
         """Collect the status of the nodes that the options select."""
         require_root()
         return collect(find_scope(node, config_file), alone=alone)
@@ -90,7 +90,7 @@ def status(
     ctx.exit(_exit_code(document))
 
 
-def _exit_code(document: Document) -> int:
+def _exit_code(document: StatusDocument) -> int:
     """Return 0 if the cluster is healthy, else 1."""
     return 0 if document["healthy"] else EXIT_REFUSED
 
@@ -101,7 +101,7 @@ def _print_error(error: HafwError) -> None:
         click.echo(f"hafwctl: error: {line}", err=True)
 
 
-def _render_status(document: Document, fmt: str, verbose: bool) -> str:
+def _render_status(document: StatusDocument, fmt: str, verbose: bool) -> str:
     """Render the status document in the chosen output format."""
     if fmt == "pretty":
         return _pretty(document, verbose)
@@ -111,7 +111,9 @@ def _render_status(document: Document, fmt: str, verbose: bool) -> str:
     return render_tables(tables, fmt)
 
 
-def _watch(poll: Callable[[], Document], show: Callable[[Document], str], *, lines: str) -> int:
+def _watch(
+    poll: Callable[[], StatusDocument], show: Callable[[StatusDocument], str], *, lines: str
+) -> int:
     """Print the status every second until Ctrl-C, and return the last status's exit code."""
     screen = lines == "pretty" and sys.stdout.isatty()
     code = 0
@@ -134,32 +136,32 @@ def _watch(poll: Callable[[], Document], show: Callable[[Document], str], *, lin
         return code
 
 
-def _log_line(document: Document) -> str:
+def _log_line(document: StatusDocument) -> str:
     """Return one log line with the time, the verdict and the first problem."""
     now = datetime.now().astimezone().isoformat(timespec="seconds")
     problems = [f"{row['scope']}: {row['problem']}" for row in causes(document["problems"])[:1]]
     return " - ".join([f"{now} {first_line(document)}", *problems]) + "\n"
 
 
-def collect(scope: Scope, *, alone: bool = False) -> Document:
+def collect(scope: Scope, *, alone: bool = False) -> StatusDocument:
     """Ask all nodes of the scope in parallel, and return the merged status document.
 
     With `alone`, the problems that other nodes report do not count. Raises HafwError if the scope
     has a single node and its status is unavailable.
     """
-    from hafw.node.status.document import merge
+    from hafw.status.document import merge
 
     with ThreadPoolExecutor(len(scope.nodes)) as pool:
         parts = pool.map(lambda node: _collect_node(scope, node), scope.nodes)
         return merge(scope.cluster_name(), list(parts), alone=alone)
 
 
-def _collect_node(scope: Scope, node: str) -> Tables:
+def _collect_node(scope: Scope, node: str) -> StatusTables:
     """Return a node's tables from its hafwd, or gathered directly, or with only the error."""
     from hafw.node.local.client import Unavailable
-    from hafw.node.status.asking import collect_status, gather_tables
-    from hafw.node.status.document import unknown_tables
     from hafw.paths import NodePaths
+    from hafw.status.client import collect_status, gather_tables
+    from hafw.status.document import unknown_tables
 
     paths = NodePaths(node)
     try:
@@ -181,16 +183,16 @@ def _collect_node(scope: Scope, node: str) -> Tables:
 # ---- for people ---------------------------------------------------------------------------------
 
 
-def _pretty(document: Document, verbose: bool) -> str:
+def _pretty(document: StatusDocument, verbose: bool) -> str:
     """Render the status for people: the overview and, with `verbose`, all tables."""
-    shown = glance(document, width=terminal_width(), now=datetime.now(UTC))
+    shown = render_overview(document, width=terminal_width(), now=datetime.now(UTC))
     if not verbose:
         return shown
     tables = [render(rows, "pretty", title=title) for title, rows in _sections(document) if rows]
     return "\n".join([shown, *tables])
 
 
-def _sections(document: Document) -> list[tuple[str, Sequence[Row]]]:
+def _sections(document: StatusDocument) -> list[tuple[str, Sequence[Row]]]:
     """Return the title and the rows of each table of `hafwctl status -v`."""
     return [
         ("groups", [_group(row) for row in document["groups"]]),
@@ -242,7 +244,7 @@ def _replication(row: SyncRow) -> Cells:
     return shown
 
 
-def _nodes(document: Document) -> list[Cells]:
+def _nodes(document: StatusDocument) -> list[Cells]:
     """Return a row for people for each node, with the state of each of its daemons."""
     rows = []
     for node in document["nodes"]:
@@ -365,7 +367,7 @@ def _edge(ms: float) -> str:
     return f"{ms * 1000:.0f} us" if ms < 1 else f"{ms:.0f} ms"
 
 
-def _survival(document: Document, verbose: bool) -> list[Cells]:
+def _survival(document: StatusDocument, verbose: bool) -> list[Cells]:
     """Format the table ``survival`` for people.
 
     Without `verbose`, only the ACTIVE node's rows are kept for a group that has one.

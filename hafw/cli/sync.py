@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hafw.cli.main import EXIT_REFUSED
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.node.local.api import SyncResync, SyncVerify
-    from hafw.node.status.sync_rows import VerifyRow
+    from hafw.status.sync_rows import VerifyRow
 
 
 RESYNC_WAIT_S = 300.0
-LOOK_EVERY_S = 0.3
+POLL_S = 0.3
 
 
 @click.group()
@@ -40,7 +40,7 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     """
     require_root()
     from hafw.cli.status import collect
-    from hafw.node.status.sync_rows import sync_rows
+    from hafw.status.sync_rows import sync_rows
 
     scope = find_scope(node, config_file)
     rows = sync_rows(collect(Scope(_gateways(scope), scope.config_file)))
@@ -141,13 +141,13 @@ def _verify(scope: Scope, node: str) -> list[VerifyRow]:
     """
     from hafw.node.local import api
     from hafw.node.local.client import VERIFY_S
-    from hafw.node.status.sync_rows import unverified, verified
+    from hafw.status.sync_rows import unverified_row, verify_rows
 
     try:
         result = _ask_syncd(scope, node, api.SyncVerify(), VERIFY_S)
     except HafwError as error:
-        return [unverified(node, str(error))]
-    return verified(node, result["groups"])
+        return [unverified_row(node, str(error))]
+    return verify_rows(node, result["groups"])
 
 
 def _resync(scope: Scope, node: str) -> dict[str, Any]:
@@ -165,7 +165,7 @@ def _ask_syncd(
     from hafw.messages import VerifyReply
     from hafw.node.local import api
     from hafw.node.local.client import LocalClient, Unavailable, ask_hafwd
-    from hafw.node.status.sync_rows import resynced, verdicts
+    from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 
     paths = NodePaths(node)
     reply = ask_hafwd(paths, request, timeout_s + 1.0)
@@ -180,8 +180,8 @@ def _ask_syncd(
     if isinstance(answer, Unavailable):
         raise StateError(f"{node}: hafwd is down and {answer.reason}")
     if isinstance(answer, VerifyReply):
-        return verdicts(scope.config(), answer)
-    return resynced(scope.config(), answer)
+        return encode_verify_reply(scope.config(), answer)
+    return encode_resync_reply(scope.config(), answer)
 
 
 def _snapshot_state(scope: Scope, node: str) -> tuple[int, dict[str, str]]:
@@ -217,4 +217,4 @@ def _wait_for_snapshots(scope: Scope, node: str, groups: list[str], before: int)
         if time.monotonic() - began > RESYNC_WAIT_S:
             why = "; ".join(f"group {group}: {reason}" for group, reason in waiting.items())
             raise StateError(f"{node} is not in sync after {RESYNC_WAIT_S:g} s: {why}")
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_S)

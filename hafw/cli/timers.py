@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hafw.cli.main import EXIT_REFUSED
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, render_tables
-from hafw.cli.where import find_scope, require_root, scope_options
 from hafw.human import format_duration_s
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.node.status.model import LinkRow, PeerRow, Tables
-    from hafw.node.status.worst_case import Fault, Measured, Votes
+    from hafw.status.model import LinkRow, PeerRow, StatusTables
+    from hafw.status.worst_case import Fault, MeasuredDelays, Votes
 
 
 Rows = list[dict[str, Any]]
@@ -48,7 +48,7 @@ def timers(
     code is 0 if every relation between the timers holds, and 1 otherwise.
     """
     from hafw.config.load import load_cluster
-    from hafw.node.status.document import empty_tables
+    from hafw.status.document import empty_tables
 
     status = empty_tables()
     if file is not None:
@@ -72,15 +72,15 @@ def timers(
 
 
 def timers_document(
-    config: ClusterConfig, status: Tables, rtt_ms: float | None = None
+    config: ClusterConfig, status: StatusTables, rtt_ms: float | None = None
 ) -> Document:
     """Build the JSON document of `hafwctl timers`: profiles, relations and worst-case outages.
 
     `status` is the document of `hafwctl status`, or one without rows if nothing was measured.
     """
-    from hafw.node.status.worst_case import (
+    from hafw.status.worst_case import (
         ASSUMED_MS,
-        Measured,
+        MeasuredDelays,
         profile_of,
         relations,
         round_trip_needed,
@@ -94,7 +94,7 @@ def timers_document(
     source = "measured" if found is not None and rtt_ms is None else "assumed"
     trip_ms = rtt_ms if rtt_ms is not None else ASSUMED_MS if found is None else found
     loop_ms = max((row["loop_p99_ms"] for row in status["lease"]), default=0.0)
-    measured = Measured(trip_ms, loop_ms)
+    measured = MeasuredDelays(trip_ms, loop_ms)
     return {
         "cluster": config.name,
         "profile": profile_of(config.lease),
@@ -118,9 +118,9 @@ def timers_document(
     }  # fmt: skip
 
 
-def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
+def _profiles(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> Rows:
     """Return a row for each timer profile: whether it fits, and its outage after a power cut."""
-    from hafw.node.status.worst_case import PROFILES, needed_ms, profile_of, worst_cases
+    from hafw.status.worst_case import PROFILES, needed_ms, profile_of, worst_cases
 
     own = profile_of(config.lease)
     every = {**PROFILES, **({} if own in PROFILES else {own: config.lease})}
@@ -139,7 +139,7 @@ def _profiles(config: ClusterConfig, measured: Measured, votes: Votes) -> Rows:
     return rows
 
 
-def _round_trips(status: Tables) -> Rows:
+def _round_trips(status: StatusTables) -> Rows:
     """Return a row of measured round-trip times for each peer and each link."""
     paths: list[tuple[str, PeerRow | LinkRow]] = [("fastest", row) for row in status["peers"]]
     paths += [(row["link"], row) for row in status["links"]]

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.cli.raft_asking import ask_raft, propose
+from hafw.cli.raft import ask_raft, propose
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options, wait_option
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import Scope, find_scope, require_root, scope_options, wait_option
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from cluster.raft.state import Member, State
+    from cluster.raft.state import ClusterMember, State
     from hafw.config.model import ClusterConfig
     from hafw.messages import LeasedStatus
 
@@ -83,7 +83,7 @@ def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
     raise StateError("; ".join(reasons))
 
 
-def member_of(scope: Scope, name: str) -> Member:
+def member_of(scope: Scope, name: str) -> ClusterMember:
     """Return the Raft member with this name or id. Raises RefusedError if there is none."""
     state = _raft_state(scope)
     found = [m for m in state.members if m.name == name]
@@ -108,11 +108,11 @@ def _parse_node_id(name: str) -> int:
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 3 else 0
 
 
-def check_change(scope: Scope, member: Member, *, add: bool) -> None:
+def check_change(scope: Scope, member: ClusterMember, *, add: bool) -> None:
     """Raise RefusedError if the local leased finds that the voter cannot be added or removed
     now.
     """
-    from hafw.node.keepers.voters import change_problem
+    from hafw.node.membership.voters import change_problem
 
     asked, leased = ask_leased(scope)
     if leased.voters is None:
@@ -125,12 +125,12 @@ def check_change(scope: Scope, member: Member, *, add: bool) -> None:
         raise RefusedError(f"{asked}: {problem}{forced}; nothing was changed")
 
 
-def wait_for_change(scope: Scope, member: Member, *, add: bool, wait_s: float) -> None:
+def wait_for_change(scope: Scope, member: ClusterMember, *, add: bool, wait_s: float) -> None:
     """Wait until the member has been added to or removed from the voter set in force.
 
     Raises RefusedError after `wait_s`.
     """
-    from hafw.node.keepers.voters import change_words, spare_words
+    from hafw.node.membership.voters import describe_change, redundancy_warning
 
     deadline = time.monotonic() + wait_s
     while True:
@@ -139,25 +139,30 @@ def wait_for_change(scope: Scope, member: Member, *, add: bool, wait_s: float) -
         if voters is not None and (member.id in voters.members) is add:
             word = "votes" if add else "no longer votes"
             click.echo(f"{member.name} {word}: voter set {voters.id} is in force", err=True)
-            if spare := "" if add else spare_words(voters.members):
+            if spare := "" if add else redundancy_warning(voters.members):
                 click.echo(spare, err=True)
             return
         if time.monotonic() >= deadline:
             break
         time.sleep(POLL_S)
-    words = change_words(leased, _current_member(scope, member)) or "no node has requested it yet"
+    words = (
+        describe_change(leased, _current_member(scope, member)) or "no node has requested it yet"
+    )
     raise RefusedError(
         f"after {wait_s:g} s {asked} still acts without that change: {member.name} {words}; the "
         "change continues: see hafwctl cluster members"
     )
 
 
-def _current_member(scope: Scope, member: Member) -> Member:
+def _current_member(scope: Scope, member: ClusterMember) -> ClusterMember:
     """Return Raft's current record of a member, or the given one if Raft has none."""
-    from cluster.raft.state_machine import outsiders
+    from cluster.raft.state_machine import dropped_voters_as_members
 
     state = _raft_state(scope)
-    return next((m for m in (*state.members, *outsiders(state)) if m.id == member.id), member)
+    return next(
+        (m for m in (*state.members, *dropped_voters_as_members(state)) if m.id == member.id),
+        member,
+    )
 
 
 def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -> None:
@@ -181,18 +186,18 @@ def _change(scope: Scope, name: str, *, add: bool, force: bool, wait_s: float) -
         wait_for_change(scope, member, add=add, wait_s=wait_s)
 
 
-def _nonmember_voter(scope: Scope, name: str, leased: LeasedStatus) -> Member | None:
+def _nonmember_voter(scope: Scope, name: str, leased: LeasedStatus) -> ClusterMember | None:
     """Return a placeholder member for a voter that is not a member of the cluster, or else
     None.
     """
-    from cluster.raft.state import Dropped, State
-    from cluster.raft.state_machine import outsiders
+    from cluster.raft.state import DroppedVoter, State
+    from cluster.raft.state_machine import dropped_voters_as_members
 
     node, state = _parse_node_id(name), _raft_state(scope)
     known = any(m.name == name or m.id == node for m in state.members)
     if known or leased.voters is None or node not in leased.voters.members:
         return None
-    return outsiders(State(dropped=(Dropped(node),)))[0]
+    return dropped_voters_as_members(State(dropped=(DroppedVoter(node),)))[0]
 
 
 def _rows(config: ClusterConfig, leased: LeasedStatus) -> list[dict[str, object]]:

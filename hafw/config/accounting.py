@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Self
 
-from hafw.config.fields import Address, Model, Network, refuse
-from hafw.config.modelling import BeforeValidator, Field, model_validator
+from hafw.config.fields import Address, Model, Network, raise_problems
+from hafw.config.pydantic_shim import BeforeValidator, Field, model_validator
 
 PROTOCOLS = {
     "icmp": 1, "tcp": 6, "udp": 17, "gre": 47, "esp": 50, "ah": 51, "icmpv6": 58, "sctp": 132,
@@ -115,5 +115,5 @@ class AccountingConfig(Model):
                 problems.append(f"ipfix.{place}: is listed twice, so flows would count double")
             elif one.address.is_unspecified:
                 problems.append(f"ipfix.{place}.address: give the address of the collector")
-        refuse(problems)
+        raise_problems(problems)
         return self

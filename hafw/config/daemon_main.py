@@ -7,16 +7,16 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from hafw.config.given import given_cluster
+from hafw.config.inherited import inherited_cluster
 from hafw.config.model import ClusterConfig
-from hafw.config.modelling import is_given
+from hafw.config.pydantic_shim import inherits_cluster
 from hafw.errors import ConfigError, ConfigProblem, HafwError
 
 
 def load_cluster(file: Path) -> ClusterConfig:
     """Return the configuration that hafwd passed down, else load `file`. Raises ConfigError."""
-    if is_given():
-        return given_cluster()
+    if inherits_cluster():
+        return inherited_cluster()
     from hafw.config import load  # Imported late: the YAML parser takes 50 ms.
 
     return load.load_cluster(file)

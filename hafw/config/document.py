@@ -5,7 +5,7 @@ strings, numbers and booleans, and duplicate keys are noted. The model validates
 strict JSON, so that ``id: true`` or ``id: "1"`` is not a number. `hafw.config.problems` rewords
 its errors, and each gets the line of its path. All errors are reported at once, in file order.
 
-The full YAML parser (`hafw.config.whole_yaml`) takes ten seconds per megabyte, and generated
+The full YAML parser (`hafw.config.full_yaml`) takes ten seconds per megabyte, and generated
 policies have tens of thousands of rules. So a text is first tried as JSON and as a simple subset
 of YAML (`hafw.config.plain_yaml`), and line numbers are looked up only after an error.
 """
@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from hafw.config.parsed import DEPTH_MAX, Mark, Path_
+from hafw.config.parsed import DEPTH_MAX, Path_, SourcePosition
 from hafw.config.plain_yaml import read_plain
 from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem, KeyMessage
@@ -50,10 +50,10 @@ class Document:
     file: str
     text: str
     value: Any
-    marks: dict[Path_, Mark] = field(default_factory=dict)
+    marks: dict[Path_, SourcePosition] = field(default_factory=dict)
     problems: list[ConfigProblem] = field(default_factory=list)
 
-    def mark(self, path: Path_) -> Mark | None:
+    def mark(self, path: Path_) -> SourcePosition | None:
         """Return the source position of `path`, or of its nearest ancestor in the file."""
         if not self.marks:
             self.marks = _marks(self.file, self.text)
@@ -86,23 +86,23 @@ def parse_document(name: str, text: str) -> Document:
 
 def _parse_full_yaml(name: str, text: str) -> Document:
     """Parse the text with the full YAML parser."""
-    from hafw.config.whole_yaml import Composer  # Most files never need it.
+    from hafw.config.full_yaml import FullYamlParser  # Most files never need it.
 
-    return Document(name, text, *Composer(name).compose(text))
+    return Document(name, text, *FullYamlParser(name).compose(text))
 
 
-def _marks(name: str, text: str) -> dict[Path_, Mark]:
+def _marks(name: str, text: str) -> dict[Path_, SourcePosition]:
     """Parse the text again to find the line and source text of every value, by path."""
-    marks: dict[Path_, Mark] = {}
+    marks: dict[Path_, SourcePosition] = {}
 
     def mark(path: Path_, line: int, words: str | None) -> None:
         """Record the position of one value."""
-        marks[path] = Mark(line, words)
+        marks[path] = SourcePosition(line, words)
 
     if read_plain(text, mark) is not None:
         return marks
     if len(text) > LINES_CHARACTERS_MAX:
-        return {(): Mark(1)}
+        return {(): SourcePosition(1)}
     return _parse_full_yaml(name, text).marks
 
 

@@ -15,7 +15,7 @@ from ipaddress import (
 )
 from typing import Annotated
 
-from hafw.config.modelling import (
+from hafw.config.pydantic_shim import (
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -32,7 +32,7 @@ COMMENT_PATTERN = r'^[^\x00-\x1f"\\]{1,100}$'
 CHAIN_PATTERN = r"^[A-Za-z_][A-Za-z0-9_.-]{0,63}$"
 DEVICES_PATTERN = r"^[^\s/:*]{1,15}$|^[^\s/:*]{1,14}\*$"
 
-PATTERN_WORDS = {
+PATTERN_DESCRIPTIONS = {
     CHAIN_PATTERN: "the name of a chain: a letter, then up to 63 letters, digits, _, . and -",
     NAME_PATTERN: "a lower-case letter, then up to 31 of a-z, 0-9 and -",
     SEGMENT_PATTERN: "a lower-case letter, then up to 7 of a-z and 0-9",
@@ -125,7 +125,7 @@ class Model(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
 
 
-def refuse(problems: list[str]) -> None:
+def raise_problems(problems: list[str]) -> None:
     """Raise one ValueError that lists the violated constraints, if there are any.
 
     Each starts with a dotted path relative to the model and a colon. The loader uses that path to

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 
-def named(names: str, device: str) -> bool:
+def name_matches(names: str, device: str) -> bool:
     """Return True if `device` matches `names`: an exact name, or a prefix followed by ``*``."""
     return device.startswith(names[:-1]) if names.endswith("*") else device == names

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hafw.config.fields import Model, Name, Port
-from hafw.config.modelling import Field
+from hafw.config.pydantic_shim import Field
 
 LOOPBACK = ("127.0.0.1", "::1")
 

@@ -29,10 +29,10 @@ from hafw.config.fields import (
     Network,
     Port,
     SegmentName,
-    refuse,
+    raise_problems,
 )
 from hafw.config.metrics import MetricsConfig
-from hafw.config.modelling import Field, model_validator
+from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.roles import (
     COMMANDS_MAX,
     ROUTES_MAX,
@@ -41,7 +41,7 @@ from hafw.config.roles import (
     RoleCommand,
 )
 
-RELATIONS = (
+CONSTRAINTS = (
     "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
     "`sync.refresh_s` * 2 <= `sync.hold_s`: a replica outlives one missed refresh.",
     "`damping.quiet_s` <= `damping.quiet_s_max`.",
@@ -1001,5 +1001,5 @@ class ClusterConfig(Model):
     def _check_constraints(self) -> Self:
         """Check the constraints between the sections of the file."""
         # Each message starts with its dotted path, which the loader splits off.
-        refuse(cluster_problems(self))
+        raise_problems(cluster_problems(self))
         return self

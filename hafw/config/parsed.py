@@ -18,7 +18,7 @@ Path_ = tuple[str | int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class SourcePosition:
     """Where a value begins (1-based line of its key or list item), and its text if a scalar."""
 
     line: int
@@ -29,5 +29,5 @@ class ParsedYaml(NamedTuple):
     """A YAML text as plain Python values, with the position of each and the errors found."""
 
     value: Any
-    marks: dict[Path_, Mark]
+    marks: dict[Path_, SourcePosition]
     problems: list[ConfigProblem]

@@ -3,7 +3,7 @@
 `problems_of` turns a ValidationError into (path, message, hint) triples. The names of union
 branches are removed from the path, and the errors of a union's branches are merged. Ranges and
 formats are described from the model's JSON Schema, and an unknown key gets a suggestion. Violated
-constraints (`hafw.config.fields.refuse`) are split into one problem per line.
+constraints (`hafw.config.fields.raise_problems`) are split into one problem per line.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from hafw.config.fields import PATTERN_WORDS
+from hafw.config.fields import PATTERN_DESCRIPTIONS
 from hafw.errors import KeyMessage
 
 Path_ = tuple[str | int, ...]
@@ -128,10 +128,10 @@ def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Ite
     """Yield the operator's message and hint for one pydantic error."""
     kind = item["type"]
     schema = _item_schema(schema_at(model, path), _value_at(value, path))
-    if kind == "value_error" and (words := format_words(schema)) and _is_address_error(item):
+    if kind == "value_error" and (words := describe_format(schema)) and _is_address_error(item):
         yield path, f"must be an {words}", _address_hint(words, _value_at(value, path))
     elif kind in ("value_error", "assertion_error"):
-        yield from relation_problems(item["msg"].split(", ", 1)[1], path, model)
+        yield from constraint_problems(item["msg"].split(", ", 1)[1], path, model)
     elif kind == "missing":
         yield path, "is required", None
     elif kind == "extra_forbidden":
@@ -147,16 +147,16 @@ def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Ite
             if item["loc"][-1] == "[key]"
             else "is not valid"
         )
-        yield path, message, f"must be {PATTERN_WORDS.get(pattern, f'text like {pattern}')}"
+        yield path, message, f"must be {PATTERN_DESCRIPTIONS.get(pattern, f'text like {pattern}')}"
     elif kind in _RANGES:
-        yield path, f"must be {range_words(schema) or item['msg']}", None
+        yield path, f"must be {describe_range(schema) or item['msg']}", None
     elif kind == "literal_error":
         yield path, *_choice(item, path, value)
     elif kind in ("too_short", "too_long"):
         bound = item["ctx"].get("min_length" if kind == "too_short" else "max_length")
         few = "at least" if kind == "too_short" else "at most"
         yield path, f"needs {few} {bound} {'entry' if bound == 1 else 'entries'}", None
-    elif kind == "string_type" and (words := format_words(schema)):
+    elif kind == "string_type" and (words := describe_format(schema)):
         yield path, f"must be an {words}", None
     else:
         hint = _type_hint(kind, schema, _value_at(value, path))
@@ -195,7 +195,7 @@ def _is_address_error(item: Any) -> bool:
     )
 
 
-def relation_problems(message: str, path: Path_, model: type[BaseModel]) -> Iterator[Problem]:
+def constraint_problems(message: str, path: Path_, model: type[BaseModel]) -> Iterator[Problem]:
     """Split violated constraints into problems. Each line starts with a path below `path`."""
     for line in message.split("\n"):
         match = _RELATION.match(line)
@@ -237,12 +237,12 @@ def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
     if kind == "list_type" and fits and "$ref" not in schema and schema.get("type") != "object":
         return f"write [{here}]"
     if kind == "string_type":
-        words = PATTERN_WORDS.get(pattern, f"text like {pattern}")
+        words = PATTERN_DESCRIPTIONS.get(pattern, f"text like {pattern}")
         return f'write "{here}" if you mean text' if fits else f"must be {words}"
     return None
 
 
-def format_words(schema: dict[str, Any]) -> str | None:
+def describe_format(schema: dict[str, Any]) -> str | None:
     """Describe the address type that a schema requires, or return None if it is no address."""
     options = [schema, *schema.get("anyOf", [])]
     formats = [option["format"] for option in options if option.get("format") in _FORMATS]
@@ -253,7 +253,7 @@ def format_words(schema: dict[str, Any]) -> str | None:
     return _FORMATS[formats[0]] if len(formats) == 1 else None
 
 
-def range_words(schema: dict[str, Any]) -> str | None:
+def describe_range(schema: dict[str, Any]) -> str | None:
     """Describe a schema's bounds, such as ``between 1 and 62``. Return None if it has none."""
     options = [schema, *schema.get("anyOf", [])]
     low = next((o["minimum"] for o in options if "minimum" in o), None)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal, Self
 
-from hafw.config.fields import Address, Device, Interface, Model, Network, refuse
-from hafw.config.modelling import Field, model_validator
+from hafw.config.fields import Address, Device, Interface, Model, Network, raise_problems
+from hafw.config.pydantic_shim import Field, model_validator
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
 """The limits per group."""
@@ -63,7 +63,7 @@ class ActiveRoute(Model):
         ]
         if self.via and self.via.version == 6 and self.via.is_link_local and not self.device:
             problems.append("via: a link-local router needs its `device`")
-        refuse(problems)
+        raise_problems(problems)
         return self
 
 

@@ -19,7 +19,7 @@ _Address = IPv4Address | IPv6Address
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentWay:
+class SegmentPath:
     """A segment as a fallback path for replication: our interface and address, and the peers'."""
 
     segment: str
@@ -28,12 +28,12 @@ class SegmentWay:
     peers: dict[int, _Address]
 
 
-def segment_ways(cluster: ClusterConfig, node_name: str) -> list[SegmentWay]:
+def segment_paths(cluster: ClusterConfig, node_name: str) -> list[SegmentPath]:
     """Return the segments over which a node may replicate, in order of preference."""
     node = cluster.nodes[node_name]
     allowed = cluster.sync.segments
     names = sorted(node.segments) if allowed is None else allowed
-    found: list[SegmentWay] = []
+    found: list[SegmentPath] = []
     for name in names:
         ports = {n.id: n.segments[name] for n in cluster.nodes.values() if name in n.segments}
         if node.id not in ports:
@@ -41,7 +41,7 @@ def segment_ways(cluster: ClusterConfig, node_name: str) -> list[SegmentWay]:
         addresses = _of_one_family(ports)
         own = addresses.pop(node.id, None)
         if own is not None and addresses:
-            found.append(SegmentWay(name, node.segments[name].device, own, addresses))
+            found.append(SegmentPath(name, node.segments[name].device, own, addresses))
     return found[:SEGMENTS_MAX]
 
 

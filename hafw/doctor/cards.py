@@ -16,7 +16,7 @@ from shlex import quote
 
 from hafw.conditions.model import FAILURE, WARNING
 from hafw.config.cpus import parse_cpus, plan_cpus, usable_cpus
-from hafw.doctor.findings import Examined, Finding, Said, read
+from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
 from hafw.errors import StateError
 from hafw.human import first_few
 
@@ -36,7 +36,7 @@ _OFFLOADS = (
 )
 
 
-def _cards(examined: Examined) -> list[Path]:
+def _cards(examined: CheckedNode) -> list[Path]:
     """Return the sysfs directories of the network cards that carry forwarded traffic."""
     devices = [port.device for port in examined.node.segments.values()]
     if any(at.is_balanced and examined.name in at.order for at in examined.config.groups.values()):
@@ -67,7 +67,7 @@ def _is_hardware(card: Path) -> bool:
     return (card / "device").exists()
 
 
-def offloads(examined: Examined) -> Said:
+def offloads(examined: CheckedNode) -> CheckOutput:
     """Check the cards' LRO, GRO, GSO and checksum offloads."""
     cards = _cards(examined)
     for card in cards:
@@ -87,7 +87,7 @@ def offloads(examined: Examined) -> Said:
     yield f"of {first_few([card.name for card in cards]) or 'no device'}"
 
 
-def scaling(examined: Examined) -> Said:
+def scaling(examined: CheckedNode) -> CheckOutput:
     """Check that the cards' queues, interrupts, RPS, RFS and XPS spread packets over the CPUs."""
     plan = plan_cpus(examined.config.cpus, usable_cpus())
     # Use hafw-syncd's CPUs, which exclude the lease loop's if there are more than two. The kernel
@@ -147,7 +147,7 @@ def _to_receive_queues(card: Path, name: str, value: str) -> list[str]:
     return [f"echo {value} | tee {quote(str(card))}/queues/rx-*/{name}"]
 
 
-def _channels(card: Path, cpus: list[int]) -> Said:
+def _channels(card: Path, cpus: list[int]) -> CheckOutput:
     """Yield a finding if a card uses at most half of the receive queues that it should."""
     output = _ethtool("-l", card)
     for kind in ("Combined", "RX"):
@@ -163,7 +163,7 @@ def _channels(card: Path, cpus: list[int]) -> Said:
             return
 
 
-def _interrupts(card: Path, cpus: list[int]) -> Said:
+def _interrupts(card: Path, cpus: list[int]) -> CheckOutput:
     """Yield a finding if all receive queues of a card interrupt the same CPU."""
     if len(_queues(card, "rx")) < 2 or Path("/run/irqbalance").exists():
         return
@@ -184,7 +184,7 @@ def _interrupts(card: Path, cpus: list[int]) -> Said:
         )
 
 
-def _rps(card: Path, cpus: list[int]) -> Said:
+def _rps(card: Path, cpus: list[int]) -> CheckOutput:
     """Yield a finding if a card with few queues has no RPS, or RPS steers everything to one
     CPU.
     """
@@ -201,7 +201,7 @@ def _rps(card: Path, cpus: list[int]) -> Said:
     yield Finding("rps", problem, commands, safe=True)
 
 
-def _rfs(card: Path) -> Said:
+def _rfs(card: Path) -> CheckOutput:
     """Yield a finding if a card uses RFS, which does not help forwarded packets."""
     if any(_masks(card, "rx", "rps_flow_cnt")):
         yield Finding(
@@ -213,7 +213,7 @@ def _rfs(card: Path) -> Said:
         )
 
 
-def _xps(card: Path, cpus: list[int], receive_queues_min: int) -> Said:
+def _xps(card: Path, cpus: list[int], receive_queues_min: int) -> CheckOutput:
     """Yield a finding if a card needs XPS to use all of its transmit queues.
 
     Without XPS a forwarded packet leaves by the queue with the number of its receive queue

@@ -13,10 +13,16 @@ import time
 from dataclasses import dataclass
 
 from hafw.conditions.model import FAILURE, WARNING
-from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
+from hafw.doctor.findings import (
+    CheckedNode,
+    CheckOutput,
+    Finding,
+    persistent_sysctl_commands,
+    read,
+)
 from hafw.kernel import sysctl
-from hafw.kernel.figures import conntrack_failures
-from hafw.kernel.nft_tables import asking_socket
+from hafw.kernel.counters import conntrack_failures
+from hafw.kernel.nft.tables import open_query_socket
 
 WATCH_S = 1.0
 FLOW_BYTES = 256 + 128 + 32
@@ -31,7 +37,7 @@ _MAX, _BUCKETS = "net.netfilter.nf_conntrack_max", "net.netfilter.nf_conntrack_b
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class ConntrackUsage:
     """The size, limits and growth of the conntrack table.
 
     A `limit` of 0 means no limit, which older kernels allow. `evicts` is True if early drop
@@ -52,9 +58,9 @@ class Table:
         return self.memory_bytes // 4 // FLOW_BYTES // 1024 * 1024
 
 
-def conntrack(examined: Examined) -> Said:
+def conntrack(examined: CheckedNode) -> CheckOutput:
     """Measure the conntrack table for `WATCH_S`, and check its fill, limit and buckets."""
-    with asking_socket() as netlink:
+    with open_query_socket() as netlink:
         before, first, begun = conntrack_failures(netlink), _size("count"), time.monotonic()
         time.sleep(WATCH_S)
         failures, count = conntrack_failures(netlink), _size("count")
@@ -62,7 +68,9 @@ def conntrack(examined: Examined) -> Said:
     memory = int(read("/proc/meminfo").split()[1]) * 1024
     evicts = failures.get("early_drop") != before.get("early_drop")
     peak = max(examined.peak, first, count)
-    yield from judge(Table(count, peak, _size("max"), _size("buckets"), memory, growth, evicts))
+    yield from check_usage(
+        ConntrackUsage(count, peak, _size("max"), _size("buckets"), memory, growth, evicts)
+    )
     if failures:
         yield (
             f"so far {failures['early_drop']:,} entries dropped early, {failures['drop']:,} "
@@ -75,7 +83,7 @@ def _size(name: str) -> int:
     return int(sysctl.read(f"net/netfilter/nf_conntrack_{name}"))
 
 
-def judge(table: Table) -> Said:
+def check_usage(table: ConntrackUsage) -> CheckOutput:
     """Yield the observations and findings for a measured conntrack table. Pure."""
     needs = f"{table.limit * FLOW_BYTES >> 20:,} MiB of {table.memory_bytes >> 20:,}"
     if table.limit:
@@ -87,7 +95,9 @@ def judge(table: Table) -> Said:
         yield Finding(
             "table-memory",
             f"{problem}: a flood of flows can use up the memory",
-            set_for_good(_MAX, table.room) if table.peak < FULL * table.room else ["hafwctl top"],
+            persistent_sysctl_commands(_MAX, table.room)
+            if table.peak < FULL * table.room
+            else ["hafwctl top"],
             f"This memory is for {table.room:,} flows, and the peak was {table.peak:,}.",
             machine=True,
         )
@@ -99,12 +109,12 @@ def judge(table: Table) -> Said:
     )
 
 
-def _walk_ms(table: Table) -> int:
+def _walk_ms(table: ConntrackUsage) -> int:
     """Estimate how long the kernel's garbage collector takes to scan the table."""
     return max(1, round((table.buckets * _BUCKET_NS + table.count * _ENTRY_NS) / 1e6))
 
 
-def _fill(table: Table) -> Said:
+def _fill(table: ConntrackUsage) -> CheckOutput:
     """Yield a finding if the table is full, has been nearly full, or will be full soon."""
     full, soon, when = table.evicts or table.count >= table.limit, False, ""
     if table.growth_per_s > 0 and not full:
@@ -122,7 +132,7 @@ def _fill(table: Table) -> Said:
         "table-full",
         f"the table of {table.limit:,} entries {state}{when and f', and is {when}'}. At the limit "
         "the kernel drops flows that are not assured (early drop), then new ones and replicas",
-        set_for_good(_MAX, wanted) if fits else ["hafwctl top"],
+        persistent_sysctl_commands(_MAX, wanted) if fits else ["hafwctl top"],
         "On each gateway." if fits else "Add memory, or see there who makes the flows.",
         FAILURE if full else WARNING,
         safe=fits,
@@ -130,7 +140,7 @@ def _fill(table: Table) -> Said:
     )
 
 
-def _buckets(table: Table) -> Said:
+def _buckets(table: ConntrackUsage) -> CheckOutput:
     """Yield a finding if the table has far too few or too many hash buckets for its limit."""
     if table.limit > 4 * table.buckets:
         harm = f"in a full table a packet searches among {2 * table.limit // table.buckets}"
@@ -141,7 +151,7 @@ def _buckets(table: Table) -> Said:
     yield Finding(
         "buckets",
         f"{table.buckets:,} buckets for {table.limit:,} entries: {harm}",
-        set_for_good(_BUCKETS, table.limit),
+        persistent_sysctl_commands(_BUCKETS, table.limit),
         "Do it while this node is BACKUP: packets are lost while the table is rebuilt.",
         machine=True,
     )

@@ -47,7 +47,7 @@ class Finding:
     machine: bool = False
 
 
-Said = Iterator[Finding | str]
+CheckOutput = Iterator[Finding | str]
 """The output of a subject's checks: findings, and strings that describe what was observed."""
 
 
@@ -98,7 +98,7 @@ class Diagnosis(TypedDict):
 
 
 @dataclass(frozen=True, slots=True)
-class Examined:
+class CheckedNode:
     """The node that the doctor checks. `peak` is the most conntrack entries its hafwd has seen."""
 
     config: ClusterConfig
@@ -116,7 +116,7 @@ class Examined:
         return self.node.role == "gateway"
 
 
-def chosen(only: Collection[str] = (), skip: Collection[str] = ()) -> set[str]:
+def select_checks(only: Collection[str] = (), skip: Collection[str] = ()) -> set[str]:
     """Return the names of the checks that ``--only`` and ``--skip`` select."""
     return {
         check
@@ -135,7 +135,7 @@ def read(file: str | Path) -> str:
         return ""
 
 
-def set_for_good(key: str, value: int) -> list[str]:
+def persistent_sysctl_commands(key: str, value: int) -> list[str]:
     """Return the shell commands that set a sysctl now and at every boot.
 
     sysctl(8) prints the line that its files need. At boot, conntrack's keys exist only if its

@@ -8,15 +8,15 @@ from pathlib import Path
 from shlex import quote
 
 from hafw.conditions.model import FAILURE
-from hafw.doctor.findings import Examined, Finding, Said, read
+from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
 from hafw.errors import StateError
 from hafw.kernel.device_list import mtu_of
-from hafw.kernel.nat_anchor import ANCHOR_TABLE
-from hafw.kernel.nft_chains import foreign_base_chains
-from hafw.kernel.nft_tables import OWN_TABLES
+from hafw.kernel.nft.foreign_chains import foreign_base_chains
+from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
+from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.keyring import KeyAccessError, KeyFileError, read_key, read_key_file
-from hafw.node.keepers.keys import KEY_NAMES
-from hafw.node.machine.blocked import find_dead_ends
+from hafw.node.membership.keys import KEY_NAMES
+from hafw.node.network.foreign_chains import find_dead_ends
 from hafw.paths import NodePaths
 from sync.peers.link_state import HEADERS_BYTES, SIZES
 
@@ -32,7 +32,7 @@ _RIVALS = ("keepalived", "conntrackd")
 _INTO_POLICY = "Move what is meant into policy.yaml (hafwctl policy import), then delete it there."
 
 
-def links(examined: Examined) -> Said:
+def links(examined: CheckedNode) -> CheckOutput:
     """Check that each link's MTU is large enough for replication."""
     gateways = [node for node in examined.config.nodes.values() if node.role == "gateway"]
     for name, link in examined.node.links.items():
@@ -49,7 +49,7 @@ def links(examined: Examined) -> Said:
             )
 
 
-def keys(examined: Examined) -> Said:
+def keys(examined: CheckedNode) -> CheckOutput:
     """Check the node's key files, and that its configuration is not world-writable."""
     directory, names = NodePaths(examined.name).etc, KEY_NAMES[examined.node.role]
     yield f"in {directory}"
@@ -65,7 +65,7 @@ def keys(examined: Examined) -> Said:
             yield Finding("writable", problem, [command], severity=FAILURE, safe=True)
 
 
-def _key(examined: Examined, file: Path) -> Said:
+def _key(examined: CheckedNode, file: Path) -> CheckOutput:
     """Yield a finding if a daemon could not read this key file at its next start."""
     try:
         (read_key_file if file.name == "sync.key" else read_key)(file)
@@ -85,7 +85,7 @@ def _key(examined: Examined, file: Path) -> Said:
             yield Finding("key-file", problem, [command], advice, FAILURE)
 
 
-def rules(examined: Examined) -> Said:
+def rules(examined: CheckedNode) -> CheckOutput:
     """Check for foreign firewall rules and enabled services that interfere with hafw."""
     ends = find_dead_ends(examined.config, examined.name)
     for end in ends:
@@ -112,7 +112,7 @@ def rules(examined: Examined) -> Said:
         yield from _legacy(family)
 
 
-def _legacy(family: str) -> Said:
+def _legacy(family: str) -> CheckOutput:
     """Yield a finding for each iptables-legacy table that drops packets.
 
     Only loaded tables are listed, because listing a table loads it.

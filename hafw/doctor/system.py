@@ -10,12 +10,18 @@ from shlex import quote
 from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE
 from hafw.config.model import DRIFT
-from hafw.doctor.findings import Examined, Finding, Said, read, set_for_good
+from hafw.doctor.findings import (
+    CheckedNode,
+    CheckOutput,
+    Finding,
+    persistent_sysctl_commands,
+    read,
+)
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of
 from hafw.kernel.features import MissingModule, missing_features
-from hafw.node.machine.interfaces import uses_ipv6
-from hafw.node.machine.settings import node_sysctls, virtual_sysctls
+from hafw.node.network.interfaces import uses_ipv6
+from hafw.node.network.sysctls import node_sysctls, virtual_sysctls
 
 TCP_IDLE_S_MIN = 7440
 """RFC 5382, REQ-5: hosts send their first keepalive after two hours."""
@@ -33,7 +39,7 @@ def _number(key: str) -> int | None:
     return int(text) if text else None
 
 
-def kernel(examined: Examined) -> Said:
+def kernel(examined: CheckedNode) -> CheckOutput:
     """Check that the kernel has the features that hafw needs, and that the BPF JIT is on."""
     yield f"Linux {platform.release()}"
     ipv6 = uses_ipv6(examined.config, examined.name)
@@ -45,10 +51,10 @@ def kernel(examined: Examined) -> Said:
     if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
         problem = "BPF is not compiled: the gate is interpreted for each packet"
         advice = "It counts for what is loaded from then on."
-        yield Finding("jit", problem, set_for_good(key, 1), advice, machine=True)
+        yield Finding("jit", problem, persistent_sysctl_commands(key, 1), advice, machine=True)
 
 
-def sysctls(examined: Examined) -> Said:
+def sysctls(examined: CheckedNode) -> CheckOutput:
     """Check the sysctls that hafwd needs, and conntrack, neighbour and backlog settings."""
     wanted = node_sysctls(examined.node)
     made = [at for at in group_interfaces(examined.config, examined.name) if index_of(at.name)]
@@ -57,7 +63,7 @@ def sysctls(examined: Examined) -> Said:
         yield f"{len(wanted)} that hafwd sets"
         for setting in wanted:
             if (value := read(f"/proc/sys/{setting.key}")) not in ("", setting.value):
-                key = sysctl.as_typed(setting.key)
+                key = sysctl.dotted_name(setting.key)
                 problem = f"{key} is {value} and must be {setting.value}: {setting.why}"
                 command = f"sysctl -w {quote(key)}={setting.value}"
                 yield Finding("sysctl", problem, [command], severity=FAILURE, safe=True)
@@ -66,20 +72,20 @@ def sysctls(examined: Examined) -> Said:
     yield from _sysctl_files(wanted)
     if _number(key := "net.netfilter.nf_conntrack_log_invalid"):
         problem = "the kernel logs invalid packets: whoever sends them fills the log"
-        yield Finding("log-invalid", problem, set_for_good(key, 0))
+        yield Finding("log-invalid", problem, persistent_sysctl_commands(key, 0))
     idle_s = _number(key := "net.netfilter.nf_conntrack_tcp_timeout_established")
     if idle_s is not None and idle_s < TCP_IDLE_S_MIN:
         problem = (
             f"idle TCP connections are forgotten after {idle_s} s, before their first keepalive, "
             "and strict tracking does not pick them up again"
         )
-        yield Finding("tcp-timeout", problem, set_for_good(key, TCP_IDLE_S_MIN))
+        yield Finding("tcp-timeout", problem, persistent_sysctl_commands(key, TCP_IDLE_S_MIN))
     yield from _neighbours("ipv4", "arp_cache")
     yield from _neighbours("ipv6", "ndisc_cache")
     yield from _backlog()
 
 
-def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
+def _sysctl_files(wanted: list[sysctl.Sysctl]) -> CheckOutput:
     """Yield a finding for each line in sysctl's files that sets forwarding or contradicts
     hafwd.
     """
@@ -88,7 +94,7 @@ def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
     for file in sorted({file.resolve() for file in files}):
         for number, line in enumerate(read(file).split("\n"), 1):
             key, _, value = (part.strip() for part in line.lstrip("- \t").partition("="))
-            path = key if key.startswith("net/") else sysctl.as_typed(key)
+            path = key if key.startswith("net/") else sysctl.dotted_name(key)
             if value and re.fullmatch(r"net/ipv[46]/(ip_forward|conf/all/forwarding)", path):
                 harm = "if hafwd is ever disabled, this node boots as an unfiltered router"
                 if value == "0":
@@ -102,7 +108,7 @@ def _sysctl_files(wanted: list[sysctl.Sysctl]) -> Said:
             yield Finding("sysctl-file", problem, [command], machine=True)
 
 
-def _neighbours(family: str, cache: str) -> Said:
+def _neighbours(family: str, cache: str) -> CheckOutput:
     """Yield a finding if a neighbour table is close to its limits.
 
     Above gc_thresh2 the kernel evicts entries, and at gc_thresh3 it refuses new ones
@@ -116,21 +122,23 @@ def _neighbours(family: str, cache: str) -> Said:
             "neighbours",
             f"{count:,} IPv{family[-1]} neighbours: from {soft:,} on the kernel forgets some, and "
             f"at {hard:,} it reaches no new host",
-            set_for_good(f"{key}3", max(hard, 2 * soft_wanted))
-            + set_for_good(f"{key}2", soft_wanted),
+            persistent_sysctl_commands(f"{key}3", max(hard, 2 * soft_wanted))
+            + persistent_sysctl_commands(f"{key}2", soft_wanted),
             "On each gateway.",
             safe=True,
             machine=True,
         )
 
 
-def _backlog() -> Said:
+def _backlog() -> CheckOutput:
     """Yield a finding if packets were dropped because netdev_max_backlog is too small."""
     size = _number(key := "net.core.netdev_max_backlog")
     dropped = sum(int(row[1], 16) for row in _rows("softnet_stat"))
     if dropped and size is not None and size < BACKLOG:
         problem = f"{dropped:,} packets were dropped since the boot at a CPU's backlog of {size:,}"
-        yield Finding("backlog", problem, set_for_good(key, BACKLOG), safe=True, machine=True)
+        yield Finding(
+            "backlog", problem, persistent_sysctl_commands(key, BACKLOG), safe=True, machine=True
+        )
 
 
 def _rows(name: str) -> list[list[str]]:
@@ -138,7 +146,7 @@ def _rows(name: str) -> list[list[str]]:
     return [line.split() for line in read(f"/proc/thread-self/net/{name}").splitlines()]
 
 
-def clock(_examined: Examined) -> Said:
+def clock(_examined: CheckedNode) -> CheckOutput:
     """Check that the clock source is precise, and that chrony cannot slew the clock too fast."""
     source = read(f"{_CLOCKSOURCE}/current_clocksource")
     yield f"source {source or 'unknown'}"

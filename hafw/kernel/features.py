@@ -38,14 +38,14 @@ def _missing_module(symptom: str, option: str, module: str) -> MissingModule:
 
 def missing_features(
     role: Literal["gateway", "witness"] = "gateway",
-    probes: Probes | None = None,
+    probes: FeatureProbes | None = None,
     *,
     ipv6: bool = False,
 ) -> list[str]:
     """Return a sentence with a remedy for each feature or capability that a node would lack.
 
     `ipv6` says that the node is configured with IPv6 addresses."""
-    probe = probes or Probes()
+    probe = probes or FeatureProbes()
     wanted = _CAPABILITIES if role == "gateway" else _WITNESS_CAPABILITIES
     lacking = _missing_capabilities(wanted, probe.capabilities())
     if ipv6 and not probe.ipv6():
@@ -80,7 +80,7 @@ def _missing_capabilities(wanted: dict[int, str], held: int) -> list[str]:
     return [f"this process lacks {', '.join(names)}: run it as root (uid is {os.geteuid()})"]
 
 
-def _missing_bpf(probe: Probes) -> Iterator[str]:
+def _missing_bpf(probe: FeatureProbes) -> Iterator[str]:
     """Yield a message if the kernel lacks mappable BPF arrays or the tcx hook."""
     try:
         probe.make_array()
@@ -94,7 +94,7 @@ def _missing_bpf(probe: Probes) -> Iterator[str]:
         )
 
 
-def _missing_netlink(probe: Probes) -> Iterator[str]:
+def _missing_netlink(probe: FeatureProbes) -> Iterator[str]:
     """Yield a message for each of nf_tables, ctnetlink and macvlan that the kernel lacks."""
     # nfnetlink tries to load the module of a missing subsystem, then replies EINVAL.
     if probe.netlink(uapi.NETLINK_NETFILTER, NFTABLES | uapi.NFT_MSG_GETGEN, 0, nfgenmsg()):
@@ -113,7 +113,7 @@ def _missing_netlink(probe: Probes) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Probes:
+class FeatureProbes:
     """The functions that query the kernel for its features. Tests replace them."""
 
     capabilities: Callable[[], int] = _capabilities

@@ -21,7 +21,7 @@ _LINK_DATA = {("macvlan", "private"): u32(uapi.IFLA_MACVLAN_MODE, uapi.MACVLAN_M
 """The content of IFLA_INFO_DATA for each kind and mode of interface that can be created."""
 
 
-class Links:
+class LinkEditor:
     """A context manager that changes interfaces and addresses. Its methods raise KernelError."""
 
     def __init__(self) -> None:

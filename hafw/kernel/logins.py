@@ -62,7 +62,7 @@ def sshd_port(connection: str) -> int:
     return SSH_PORT
 
 
-def clients(connection: str, logins: Iterable[Login]) -> tuple[IPv4Address | IPv6Address, ...]:
+def ssh_clients(connection: str, logins: Iterable[Login]) -> tuple[IPv4Address | IPv6Address, ...]:
     """Return the distinct remote addresses of ssh clients.
 
     The client in `connection` (SSH_CONNECTION) comes first: under mosh or tmux it has no socket.

@@ -16,11 +16,11 @@ from hafw.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, change_routing, dump_datagrams, open_socket, u32
 from hafw.kernel.rtnetlink import IP_VERSIONS, parse_route, route_header
-from hafw.kernel.rules import FAMILIES, OF_UPLINKS
+from hafw.kernel.rules import FAMILIES, UPLINK_PROTOCOL
 
 _RTPROT_ZSTATIC = 196
 """The protocol of FRR's static routes."""
-SET_BY = {
+CONFIGURED_PROTOCOLS = {
     uapi.RTPROT_BOOT: "boot",
     uapi.RTPROT_STATIC: "static",
     uapi.RTPROT_RA: "ra",
@@ -30,7 +30,7 @@ SET_BY = {
 """The protocols of configured routes. All others belong to the kernel or to a routing daemon."""
 ROUTES_MAX = 4096
 """Reading stops after this many routes of one family and protocol."""
-MAIN = uapi.RT_TABLE_MAIN
+MAIN_TABLE = uapi.RT_TABLE_MAIN
 _KINDS = {
     uapi.RTN_UNICAST: "",
     uapi.RTN_BLACKHOLE: "blackhole",
@@ -42,7 +42,7 @@ _KINDS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class KernelRoute:
     """A route in a form that gateways can compare, even if their interfaces have other names."""
 
     family: int
@@ -55,45 +55,45 @@ class Route:
     """Empty for a unicast route, or a type such as ``blackhole``."""
     on_link: bool = False
     """Whether the destination is reached without a router."""
-    table: int = MAIN
+    table: int = MAIN_TABLE
     ifindex: int = field(default=0, compare=False)
     """The interface of the first next hop."""
 
     @property
     def default(self) -> bool:
         """Whether this is a unicast default route of the main table."""
-        return self.to in ("0.0.0.0/0", "::/0") and not self.kind and self.table == MAIN
+        return self.to in ("0.0.0.0/0", "::/0") and not self.kind and self.table == MAIN_TABLE
 
 
-def read_routes(others: Iterable[int] = ()) -> list[Route]:
+def read_routes(others: Iterable[int] = ()) -> list[KernelRoute]:
     """Return the configured routes of the main table and `others`, sorted. Raises KernelError."""
     try:
         names = dict(socket.if_nameindex())
     except OSError as error:
         raise KernelError(error.errno or errno.EIO, "a list of the devices", "rtnetlink") from None
-    found: list[Route] = []
-    for table in (MAIN, *others):
+    found: list[KernelRoute] = []
+    for table in (MAIN_TABLE, *others):
         for family in (socket.AF_INET, socket.AF_INET6):
-            for protocol in SET_BY:
+            for protocol in CONFIGURED_PROTOCOLS:
                 found += _dump(family, table, protocol, names)
     return sorted(
-        found, key=lambda r: (r.table != MAIN, r.table, r.family, not r.default, r.to, r.via)
+        found, key=lambda r: (r.table != MAIN_TABLE, r.table, r.family, not r.default, r.to, r.via)
     )
 
 
-def read_local_routes() -> list[Route]:
+def read_local_routes() -> list[KernelRoute]:
     """List the routes of all tables, except those of routing daemons. Raises KernelError."""
     return [
         route
         for family in (socket.AF_INET, socket.AF_INET6)
-        for protocol in (uapi.RTPROT_KERNEL, *SET_BY, OF_UPLINKS)
+        for protocol in (uapi.RTPROT_KERNEL, *CONFIGURED_PROTOCOLS, UPLINK_PROTOCOL)
         for route in _dump(family, uapi.RT_TABLE_UNSPEC, protocol, {})
     ]
 
 
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
     """Return the interface index and router of an uplink table's route. Raises KernelError."""
-    for route in _dump(FAMILIES[family], table, OF_UPLINKS, {}):
+    for route in _dump(FAMILIES[family], table, UPLINK_PROTOCOL, {}):
         return route.ifindex, "" if route.on_link else ",".join(route.via)
     return None
 
@@ -106,7 +106,7 @@ def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> No
     ifindex, router = way or (0, "")
     body = route_header(
         FAMILIES[family],
-        protocol=OF_UPLINKS,
+        protocol=UPLINK_PROTOCOL,
         scope=uapi.RT_SCOPE_UNIVERSE if way else uapi.RT_SCOPE_NOWHERE,
         kind=uapi.RTN_UNICAST,
         flags=uapi.RTNH_F_ONLINK if router else 0,
@@ -118,10 +118,10 @@ def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> No
     change_routing(kind, flags, body, f"the IPv{family} default route of table {table}")
 
 
-def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list[Route]:
+def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list[KernelRoute]:
     """Read the routes of one address family, table and protocol. Raises KernelError."""
     query = route_header(family, protocol=protocol) + u32(uapi.RTA_TABLE, table)
-    found: list[Route] = []
+    found: list[KernelRoute] = []
     try:
         with open_socket(uapi.NETLINK_ROUTE, timeout_s=1) as sock:
             sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_GET_STRICT_CHK, 1)
@@ -139,7 +139,7 @@ def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list
 
 def routes_in(
     received: Iterable[tuple[int, bytes]], family: int, names: dict[int, str]
-) -> list[Route]:
+) -> list[KernelRoute]:
     """Convert rtnetlink messages to routes, skipping local and multicast routes.
 
     Other families are skipped too: a kernel without IPv6 answers an IPv6 dump with all of them.
@@ -155,11 +155,11 @@ def routes_in(
             via = [names.get(index, f"device {index}") for index, _ in hops]
         to = route.attributes.get(uapi.RTA_DST, bytes(4 if family == socket.AF_INET else 16))
         routes.append(
-            Route(
+            KernelRoute(
                 family=IP_VERSIONS[family],
                 to=f"{ip_address(to)}/{route.prefix_length}",
                 via=tuple(sorted(via)) if unicast else (),
-                set_by=SET_BY.get(route.protocol, str(route.protocol)),
+                set_by=CONFIGURED_PROTOCOLS.get(route.protocol, str(route.protocol)),
                 kind=_KINDS[route.kind],
                 on_link=on_link and unicast,
                 table=route.table,

@@ -13,7 +13,7 @@ from hafw.kernel.netlink import attribute, change_routing, dump, u32
 from hafw.kernel.rtnetlink import FIB_RULE_HDR, IP_VERSIONS, RuleMessage, parse_rule
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-OF_UPLINKS = 141
+UPLINK_PROTOCOL = 141
 """The routing protocol number of the uplinks' rules and routes. No routing daemon uses it."""
 UPLINK_BITS, UPLINK_ASKED = 0xFF000000, 0x80000000
 """The bits of a packet mark for uplinks. The top one asks whether the uplink accepts new flows,
@@ -25,7 +25,7 @@ _CONFIGURED = (uapi.RTPROT_UNSPEC, uapi.RTPROT_BOOT, uapi.RTPROT_STATIC)
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class RoutingRule:
     """A routing rule that selects a table, without its priority, ports and user ids.
 
     `source` and `to` are networks, or empty for all. `mark` is written as by `ip rule`."""
@@ -58,10 +58,10 @@ def uplink_mark(uplink_id: int) -> int:
     return uplink_id << 24
 
 
-def read_rules() -> list[Rule]:
+def read_rules() -> list[RoutingRule]:
     """Return the configured rules that select a table, in their order. Raises KernelError."""
     return [
-        Rule(
+        RoutingRule(
             family=IP_VERSIONS[rule.family],
             table=rule.table,
             source=_format_network(*rule.source),
@@ -83,7 +83,7 @@ def uplink_rules() -> set[UplinkRule]:
             r.priority, IP_VERSIONS[r.family], r.mark, r.mask, r.table, r.suppresses_default
         )
         for r in _dump()
-        if r.protocol == OF_UPLINKS
+        if r.protocol == UPLINK_PROTOCOL
     }
 
 
@@ -94,7 +94,7 @@ def set_uplink_rule(rule: UplinkRule, *, present: bool) -> None:
     body += u32(uapi.FRA_PRIORITY, rule.priority) + u32(uapi.FRA_TABLE, rule.table)
     body += u32(uapi.FRA_FWMARK, rule.mark) + u32(uapi.FRA_FWMASK, rule.mask)
     body += u32(uapi.FRA_SUPPRESS_PREFIXLEN, 0) if rule.but_default else b""
-    body += attribute(uapi.FRA_PROTOCOL, bytes([OF_UPLINKS]))
+    body += attribute(uapi.FRA_PROTOCOL, bytes([UPLINK_PROTOCOL]))
     kind, flags = (uapi.RTM_NEWRULE, uapi.NLM_F_CREATE) if present else (uapi.RTM_DELRULE, 0)
     change_routing(kind, flags, body, f"IPv{rule.family} rule {rule.priority}")
 

@@ -167,7 +167,7 @@ def _write_all(keys: Iterable[str], value: str) -> list[str]:
         try:
             if read(key) != value:
                 write(key, value)
-                changed.append(as_typed(key))
+                changed.append(dotted_name(key))
         except KernelError as error:
             if error.errno != errno.ENOENT or "/conf/" not in key:
                 raise
@@ -175,6 +175,6 @@ def _write_all(keys: Iterable[str], value: str) -> list[str]:
     return changed
 
 
-def as_typed(key: str) -> str:
+def dotted_name(key: str) -> str:
     """Convert a path below /proc/sys to the notation of sysctl(8), swapping slashes and dots."""
     return key.translate(str.maketrans("/.", "./"))

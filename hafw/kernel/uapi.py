@@ -1,7 +1,7 @@
 """The kernel's numbers for netlink, under the names that they have in its headers.
 
-Only the numbers that hafw uses are listed. tests/unit/hafw/test_netlink.py compares each one with
-the header that is named above it.
+Only the numbers that hafw uses are listed. tests/unit/hafw/kernel/test_netlink.py compares each
+one with the header that is named above it.
 """
 
 # asm/socket.h

@@ -8,9 +8,9 @@ match the lab's switch::
     /run/hafw                the directory that the containers share for sockets
     /sys/fs/bpf/hafw         the directory that they share for BPF pins
 
-Drills, probes and checkers then work as in a lab of namespaces. `leave` removes the links without
-affecting the containers. Containers are recognized by their init process (`hafw.lab.container`),
-whatever started them.
+Drills, probes and checkers then work as in a lab of namespaces. `remove_adoption_links` removes
+the links without affecting the containers. Containers are recognized by their init process
+(`hafw.lab.container`), whatever started them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel import netns
 from hafw.lab import container, files, topology
-from hafw.lab.files import LabState, lab_folder, run_root
+from hafw.lab.files import LabState, lab_directory, run_root
 from hafw.lab.namespaces import (
     SWITCH,
     call_in,
@@ -36,7 +36,7 @@ from hafw.lab.namespaces import (
     namespace_of,
     read_cmdline,
 )
-from hafw.lab.patience import wait_until
+from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
 
 BRIDGE_PREFIX = "hafw-"
@@ -55,7 +55,7 @@ def adopt(source: Path) -> None:
     Raises RefusedError if the machine already has a lab or a node, or if two containers claim one
     host name. Raises StateError or KernelError for other failures.
     """
-    leave()
+    remove_adoption_links()
     found = _containers()
     if not found:
         raise StateError(
@@ -78,10 +78,10 @@ def adopt(source: Path) -> None:
             raise StateError("the containers have no devices of the lab: `docker compose logs`")
         for host in plan.hosts:
             _name_ports(host)
-        lab_folder().mkdir(exist_ok=True)
+        lab_directory().mkdir(exist_ok=True)
         for name in ("cluster.yaml", "policy.yaml"):
             text = (root / "etc/hafw" / name).read_text()
-            (lab_folder() / name).write_text(text)
+            (lab_directory() / name).write_text(text)
         files.write_state(
             LabState(
                 complete=True,
@@ -95,11 +95,11 @@ def adopt(source: Path) -> None:
             )
         )
     except BaseException:
-        leave()
+        remove_adoption_links()
         raise
 
 
-def leave() -> bool:
+def remove_adoption_links() -> bool:
     """Remove the symbolic links that `adopt` created. Return False if there were none."""
     if not is_adopted():
         return False

@@ -21,7 +21,8 @@ from hafw.errors import StateError
 from hafw.instance import write_atomically
 from hafw.lab import files, labd, machine, topology, wipe
 from hafw.lab.clock import make_clocks
-from hafw.lab.files import LabState, lab_folder
+from hafw.lab.config_files import default_config_file
+from hafw.lab.files import LabState, lab_directory
 from hafw.lab.namespaces import (
     SWITCH,
     kill_all_in,
@@ -29,10 +30,9 @@ from hafw.lab.namespaces import (
     namespace_of,
     namespace_path,
 )
-from hafw.lab.patience import Patience, run_patiently
-from hafw.lab.recipe import default_config_file
+from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 from hafw.lab.topology import Topology
-from hafw.node.keepers.keys import init_keys
+from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 
 LABD_START_WAIT_S = 10.0
@@ -47,17 +47,17 @@ def build(
 
     Raises HafwError, leaving whatever was created for `remove_all`.
     """
-    lab_folder().mkdir(mode=0o755, parents=True, exist_ok=True)
+    lab_directory().mkdir(mode=0o755, parents=True, exist_ok=True)
     state = replace(wanted, conntrack_max_before=machine.low_conntrack_max())
     files.write_state(state)  # First, so that `remove_all` knows what to remove.
     if state.conntrack_max_before is not None:
         machine.raise_conntrack_max()
     mount_bpffs()
     topology.build(plan)
-    _write(lab_folder() / "cluster.yaml", document)
+    _write(lab_directory() / "cluster.yaml", document)
     for name, text in (policy or {}).items():
-        (lab_folder() / name).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        _write(lab_folder() / name, text)
+        (lab_directory() / name).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        _write(lab_directory() / name, text)
     make_keys(config)
     if not state.bare:
         make_clocks(list(config.nodes))
@@ -74,7 +74,7 @@ def make_keys(config: ClusterConfig) -> None:
     keys_of: Path | None = None
     for name, node in sorted(config.nodes.items(), key=lambda item: item[1].role):
         paths = NodePaths(name)
-        files.claim_node_folders(paths)  # Gateways come first: a witness has no sync key.
+        files.create_node_directories(paths)  # Gateways come first: a witness has no sync key.
         init_keys(paths, role=node.role, source=keys_of, missing=True)
         keys_of = keys_of or paths.etc
 
@@ -84,14 +84,14 @@ def _start_labd(state: LabState) -> None:
     environment = {k: v for k, v in os.environ.items() if k != labd.GATE_ALWAYS_PASS}
     if "gate" in state.without:
         environment[labd.GATE_ALWAYS_PASS] = "1"
-    log_file = lab_folder() / "labd.log"
+    log_file = lab_directory() / "labd.log"
     with log_file.open("ab") as log:
-        starter = run_patiently(
+        starter = run_with_idle_timeout(
             [sys.executable, "-m", "hafw.lab.labd",
-             "--config", str(lab_folder() / "cluster.yaml"), *state.nodes],
+             "--config", str(lab_directory() / "cluster.yaml"), *state.nodes],
             LABD_START_WAIT_S, stdout=log, stderr=log, env=environment, cwd="/",
         )  # fmt: skip
-    patience = Patience(LABD_START_WAIT_S)
+    patience = IdleTimeout(LABD_START_WAIT_S)
     while starter.returncode == 0 and not patience.is_over:
         if labd.running_labd() is not None:
             return
@@ -105,7 +105,7 @@ def remove_all(source: Path) -> bool:
     state = files.read_state()
     nodes, plan = _what_to_remove(state, source)
     present = [name for name in plan if namespace_path(name).exists()]
-    if state is None and not present and not nodes and not lab_folder().exists():
+    if state is None and not present and not nodes and not lab_directory().exists():
         return False
     _stop_labd()
     kill_all_in(present)
@@ -114,13 +114,13 @@ def remove_all(source: Path) -> bool:
             # Before the pins: without its gate an interface would be open.
             wipe.remove_vmac_devices(namespace_of(node))
         machine.unmount_tmpfs(NodePaths(node).lib)
-        files.remove_node_folders(node)
+        files.remove_node_directories(node)
     topology.remove_namespaces(tuple(present))
     if state is not None and state.conntrack_max_before is not None:
         machine.restore_conntrack_max(state.conntrack_max_before)
-    shutil.rmtree(lab_folder(), ignore_errors=True)
-    if lab_folder().exists():
-        raise StateError(f"cannot remove {lab_folder()}")
+    shutil.rmtree(lab_directory(), ignore_errors=True)
+    if lab_directory().exists():
+        raise StateError(f"cannot remove {lab_directory()}")
     return True
 
 

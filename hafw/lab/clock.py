@@ -14,8 +14,8 @@ import struct
 from pathlib import Path
 
 from hafw.errors import StateError
-from hafw.lab.files import lab_folder
-from hafw.lab.patience import run_patiently
+from hafw.lab.files import lab_directory
+from hafw.lab.timeouts import run_with_idle_timeout
 
 _PAGE = struct.Struct("=qQ")
 _NS_PER_S = 1_000_000_000
@@ -24,12 +24,12 @@ COMPILE_WAIT_S = 30.0
 
 def _library() -> Path:
     """Return the path of the compiled preload library that offsets the wall clock."""
-    return lab_folder() / "clock_step.so"
+    return lab_directory() / "clock_step.so"
 
 
 def _page_of(node: str) -> Path:
     """Return the path of the file that holds a node's clock offset and read counter."""
-    return lab_folder() / f"{node}.clock"
+    return lab_directory() / f"{node}.clock"
 
 
 def make_clocks(nodes: list[str]) -> None:
@@ -42,7 +42,7 @@ def make_clocks(nodes: list[str]) -> None:
     source = Path(__file__).with_name("clock_step.c")
     fresh = _library().with_suffix(".new")
     compiler = ["gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(fresh), str(source)]
-    done = run_patiently(compiler, COMPILE_WAIT_S)
+    done = run_with_idle_timeout(compiler, COMPILE_WAIT_S)
     if done.returncode:
         raise StateError(f"cannot compile {source.name}: {done.stderr.strip()[-300:]}")
     for node in nodes:

@@ -35,7 +35,7 @@ def main() -> None:
     (name,) = sys.argv[1:]
     try:
         config = load_cluster(CONFIG)
-        topology.settle(topology.plan(config, str(CONFIG)).host(name))
+        topology.configure_container_host(topology.plan(config, str(CONFIG)).host(name))
         node = config.nodes.get(name)
         if node is None:
             signal.sigwait({signal.SIGTERM, signal.SIGINT})

@@ -39,14 +39,14 @@ def run_root() -> Path:
     return NodePaths("lab").run.parent
 
 
-def lab_folder() -> Path:
+def lab_directory() -> Path:
     """Return the lab's runtime directory, /run/hafw/lab."""
     return run_root() / "lab"
 
 
 def hold_file(node: str) -> Path:
     """Return the path of the file whose presence stops labd from restarting a node."""
-    return lab_folder() / f"{node}.hold"
+    return lab_directory() / f"{node}.hold"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +74,13 @@ class LabState:
 def write_state(state: LabState) -> None:
     """Write the lab's state.json atomically."""
     text = json.dumps(asdict(state), indent=1) + "\n"
-    write_atomically(lab_folder() / "state.json", text.encode(), mode=0o644)
+    write_atomically(lab_directory() / "state.json", text.encode(), mode=0o644)
 
 
 def read_state() -> LabState | None:
     """Read the lab's state.json. Return None if it is missing or damaged."""
     try:
-        document = json.loads((lab_folder() / "state.json").read_text())
+        document = json.loads((lab_directory() / "state.json").read_text())
         document["without"] = tuple(document["without"])
         document["nodes"] = tuple(document["nodes"])
         return LabState(**document)
@@ -89,7 +89,7 @@ def read_state() -> LabState | None:
 
 
 @contextmanager
-def exclusive(what: str) -> Iterator[None]:
+def lab_lock(what: str) -> Iterator[None]:
     """Hold the lab's lock for the operation `what`. Raises RefusedError if it is already held.
 
     The holder deletes the lock file before releasing it. After locking, check that the path still
@@ -135,7 +135,7 @@ def _node_folders(paths: NodePaths) -> tuple[Path, Path]:
     return paths.etc, paths.lib
 
 
-def require_node_folders_free(nodes: list[str]) -> None:
+def require_node_directories_free(nodes: list[str]) -> None:
     """Raise RefusedError if a node's directory has content that the lab did not create."""
     for node in nodes:
         for folder in _node_folders(NodePaths(node)):
@@ -147,7 +147,7 @@ def require_node_folders_free(nodes: list[str]) -> None:
                 )
 
 
-def claim_node_folders(paths: NodePaths) -> None:
+def create_node_directories(paths: NodePaths) -> None:
     """Create /etc/hafw/NODE and /var/lib/hafw/NODE with mode 0700, marked as the lab's."""
     for folder in _node_folders(paths):
         folder.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -161,7 +161,7 @@ def is_marked(node: str) -> bool:
     return any((folder / MARKER).exists() for folder in _node_folders(NodePaths(node)))
 
 
-def remove_node_folders(node: str) -> None:
+def remove_node_directories(node: str) -> None:
     """Remove a node's marked directories, its run directory and its BPF pins."""
     paths = NodePaths(node)
     for folder in _node_folders(paths):

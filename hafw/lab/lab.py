@@ -29,7 +29,14 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.instance import running_pid
 from hafw.lab import adopted, builder, files, labd, machine, topology, wipe
-from hafw.lab.files import LabState, hold_file, lab_folder
+from hafw.lab.config_files import (
+    FEATURES,
+    default_config_file,
+    describe,
+    read_policy,
+    render_config,
+)
+from hafw.lab.files import LabState, hold_file, lab_directory
 from hafw.lab.namespaces import (
     SWITCH,
     kill_all_in,
@@ -38,10 +45,9 @@ from hafw.lab.namespaces import (
     namespace_path,
     processes_in,
 )
-from hafw.lab.patience import Patience
-from hafw.lab.ready import not_ready
-from hafw.lab.recipe import FEATURES, default_config_file, describe, read_policy, render_config
+from hafw.lab.readiness import not_ready
 from hafw.lab.switch import Direction, FaultTime, Switch
+from hafw.lab.timeouts import IdleTimeout
 from hafw.lab.topology import Topology
 from hafw.paths import NodePaths
 
@@ -66,7 +72,7 @@ class Lab:
     @property
     def config_file(self) -> Path:
         """The path of the running lab's cluster.yaml, or of the source file if no lab is up."""
-        running = lab_folder() / "cluster.yaml"
+        running = lab_directory() / "cluster.yaml"
         return running if running.exists() else self.source
 
     @property
@@ -184,7 +190,7 @@ class Lab:
                 f"the lab in containers is broken: {'; '.join(problems)}. `hafwctl lab adopt` "
                 "takes the containers that run now, `hafwctl lab down` forgets them"
             )
-        with files.exclusive("lab up"):
+        with files.lab_lock("lab up"):
             present = self.state()
             if present is not None and present.complete and not self.problems():
                 if present.asked_for() == wanted.asked_for():
@@ -196,7 +202,7 @@ class Lab:
                 )
             self._switch.close()
             builder.remove_all(self.source)
-            files.require_node_folders_free(list(config.nodes))
+            files.require_node_directories_free(list(config.nodes))
             try:
                 builder.build(wanted, plan, config, document, policy)
             except BaseException:
@@ -220,8 +226,8 @@ class Lab:
             if self.exists():
                 self.heal_all()
             self._switch.close()
-            return adopted.leave()
-        with files.exclusive("lab down"):
+            return adopted.remove_adoption_links()
+        with files.lab_lock("lab down"):
             self._switch.close()
             return builder.remove_all(self.source)
 
@@ -249,7 +255,7 @@ class Lab:
 
     def environment(self, host: str) -> dict[str, str]:
         """Return the environment variables that `hafwctl` and the daemons need on a host."""
-        variables = {"HAFW_CONFIG": str(lab_folder() / "cluster.yaml")}
+        variables = {"HAFW_CONFIG": str(lab_directory() / "cluster.yaml")}
         if host in self.config.nodes:
             variables["HAFW_NODE"] = host
         return variables
@@ -288,7 +294,7 @@ class Lab:
         node.
         """
         if self.exists() and not self.in_containers:
-            files.claim_node_folders(self.paths(node))
+            files.create_node_directories(self.paths(node))
         self.release(node)
 
     def power_off(self, node: str) -> None:
@@ -360,12 +366,12 @@ class Lab:
             raise StateError("there is no lab; `hafwctl lab up` first")
         if state.bare:
             raise StateError("this lab is bare: it has no daemons that could become ready")
-        patience = Patience(timeout_s)
+        patience = IdleTimeout(timeout_s)
         while missing := not_ready(self.config, with_sync="sync" not in state.without):
             if patience.is_over:
                 raise StateError(
                     f"the lab is up but was not ready after {patience.waited_s:.3g} s: "
-                    f"{'; '.join(missing)} (logs: {lab_folder()}/*.hafwd.log)"
+                    f"{'; '.join(missing)} (logs: {lab_directory()}/*.hafwd.log)"
                 )
             show(missing)
             time.sleep(READY_POLL_S)
@@ -386,7 +392,7 @@ class Lab:
             "in_containers": self.in_containers,
             "without": list(state.without),
             "source": state.source,
-            "config": str(lab_folder() / "cluster.yaml"),
+            "config": str(lab_directory() / "cluster.yaml"),
             "heartbeat_ms": self.config.lease.heartbeat_ms,
             "lease_ms": self.config.lease.lease_ms,
             "labd": labd.running_labd(),

@@ -31,7 +31,7 @@ import msgspec
 from hafw.errors import HafwError, StateError
 from hafw.instance import running_pid
 from hafw.lab.clock import clock_environment
-from hafw.lab.files import hold_file, lab_folder
+from hafw.lab.files import hold_file, lab_directory
 from hafw.lab.namespaces import namespace_of, namespace_path
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
@@ -95,7 +95,7 @@ class _Node:
     def start(self, now: float) -> None:
         """Start the node's hafwd process."""
         command = [str(hafwd_script()), "--node", self.name, "--config", str(self._config)]
-        log_file = lab_folder() / f"{self.name}.hafwd.log"
+        log_file = lab_directory() / f"{self.name}.hafwd.log"
         if not self._here:
             command = ["nsenter", f"--net={namespace_path(namespace_of(self.name))}", *command]
         with contextlib.nullcontext() if self._here else log_file.open("ab") as log:
@@ -231,7 +231,7 @@ def _claim(pid_file: Path) -> int:
 def running_labd() -> int | None:
     """Return the PID of the running labd, or None if none is running."""
     try:
-        fd = os.open(lab_folder() / "labd.pid", os.O_RDWR | os.O_CLOEXEC)
+        fd = os.open(lab_directory() / "labd.pid", os.O_RDWR | os.O_CLOEXEC)
     except OSError:
         return None
     try:
@@ -259,7 +259,7 @@ def main() -> None:
     arguments = parser.parse_args()
     try:
         hafwd_script()
-        fd = _claim(lab_folder() / "labd.pid")
+        fd = _claim(lab_directory() / "labd.pid")
         _detach()
         os.truncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)

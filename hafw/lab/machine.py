@@ -90,7 +90,7 @@ def unmount_tmpfs(folder: Path) -> None:
 
 
 @contextmanager
-def room_for(entries: int) -> Iterator[None]:
+def conntrack_capacity(entries: int) -> Iterator[None]:
     """Raise nf_conntrack_max to at least `entries` while the block runs.
 
     The old value is restored unless somebody else has changed it meanwhile.

@@ -19,7 +19,7 @@ from typing import Generic, TypeVar
 
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netns
-from hafw.lab.patience import Patience
+from hafw.lab.timeouts import IdleTimeout
 
 SWITCH = "sw"
 """The name of the lab host that contains the bridges."""
@@ -209,7 +209,7 @@ def kill_all_in(namespaces: Collection[str]) -> int:
     """
     inodes = {inode for name in namespaces if (inode := namespace_inode(name)) is not None}
     killed: set[int] = set()
-    patience = Patience(KILL_WAIT_S)
+    patience = IdleTimeout(KILL_WAIT_S)
     empty_looks = 0
     while empty_looks < 2:
         pids = {*processes_in(inodes), *_entering(namespaces)}

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from hafw.errors import KernelError, StateError
-from hafw.kernel.nftables import Nftables
+from hafw.kernel.nft.libnftables import Nftables
 from hafw.lab.namespaces import PASS_MARK, SWITCH, enter, namespace_inode, namespace_of
 
 Direction = Literal["both", "from", "to"]

@@ -48,7 +48,7 @@ from hafw.lab.namespaces import (
     namespace_of,
     namespace_path,
 )
-from hafw.lab.patience import Patience
+from hafw.lab.timeouts import IdleTimeout
 
 CLIENT = "client"
 SERVER = "server"
@@ -318,7 +318,7 @@ def _build_switch(topology: Topology) -> None:
                 ipr.link("set", index=port.port_index, master=masters[port.bridge], state="up")
 
 
-def settle(host: Host) -> None:
+def configure_container_host(host: Host) -> None:
     """Rename and configure this container's interfaces to match a planned host.
 
     The interfaces come with arbitrary names, so each is identified by its first address.
@@ -384,7 +384,7 @@ def build(topology: Topology) -> None:
             error.errno or 0, "the lab's topology", str(error.filename or "a namespace"),
             error.strerror,
         ) from None  # fmt: skip
-    patience = Patience(CARRIER_WAIT_S)
+    patience = IdleTimeout(CARRIER_WAIT_S)
     while problems := verify(topology):
         if patience.is_over:
             raise StateError("the lab's links did not come up: " + "; ".join(problems))

@@ -16,7 +16,7 @@ from pyroute2 import IPRoute, NetlinkError
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netlink, uapi
 from hafw.lab.namespaces import call_in, namespace_path
-from hafw.lab.patience import run_patiently
+from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.paths import NodePaths
 
 TABLE_PREFIX = "hafw_"
@@ -70,7 +70,7 @@ def clear_kernel_state(namespace: str) -> None:
 def _delete_tables(namespace: str) -> None:
     """Delete all of hafw's nftables tables in a namespace."""
     nft = ["nsenter", f"--net={namespace_path(namespace)}", "nft"]
-    listed = run_patiently([*nft, "list", "tables"], NFT_WAIT_S)
+    listed = run_with_idle_timeout([*nft, "list", "tables"], NFT_WAIT_S)
     if listed.returncode != 0:
         raise StateError(f"nft list tables failed in {namespace}: {listed.stderr.strip()}")
     ours = [
@@ -81,7 +81,7 @@ def _delete_tables(namespace: str) -> None:
     if not ours:
         return
     commands = "".join(f"delete table {table}\n" for table in ours)
-    deleted = run_patiently([*nft, "-f", "-"], NFT_WAIT_S, stdin=commands)
+    deleted = run_with_idle_timeout([*nft, "-f", "-"], NFT_WAIT_S, stdin=commands)
     if deleted.returncode != 0:
         raise StateError(f"nft delete table failed in {namespace}: {deleted.stderr.strip()}")
 

@@ -1,8 +1,8 @@
 """The list of all metrics, and the table and column that each one is read from. Pure.
 
 Names and labels are a contract: docs/reference/metrics.md lists them, and a test compares the two.
-The tables are those of `hafwctl status`, of `more_tables` and of the metrics component. An unknown
-value has no sample. A name that ends in ``_total`` is a counter. Times are in seconds.
+The tables are those of `hafwctl status`, of `metric_tables` and of the metrics component. An
+unknown value has no sample. A name that ends in ``_total`` is a counter. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, cast
 
 from cluster import refusals
 from hafw.conditions.model import FAILURE, WARNING, without_numbers
-from hafw.node.status.condition_rows import unfit_of_report
-from hafw.node.status.model import Tables
-from hafw.node.status.verdict import find_problems
+from hafw.status.condition_rows import unfit_of_report
+from hafw.status.model import StatusTables
+from hafw.status.verdict import find_problems
 
 
 class Metric(NamedTuple):
@@ -123,10 +123,10 @@ def _declared() -> Iterator[Metric]:
 
 
 METRICS = tuple(_declared())
-_REFUSALS = {"leased": refusals.LEASED, "raftd": refusals.RAFTD}
+_REFUSALS = {"leased": refusals.LEASED_REFUSALS, "raftd": refusals.RAFTD_REFUSALS}
 
 
-def more_tables(tables: Tables) -> MetricTables:
+def metric_tables(tables: StatusTables) -> MetricTables:
     """Return one node's status tables, extended by the numeric columns that metrics need."""
     report = tables["reports"][0]
     problems = find_problems(tables, alone=True)

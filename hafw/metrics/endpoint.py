@@ -20,7 +20,7 @@ _READS_MAX = 16
 _IP_FREEBIND = 15
 
 
-def listening(address: str, port: int) -> socket.socket:
+def open_listener(address: str, port: int) -> socket.socket:
     """Return a non-blocking TCP socket that listens on the address. Raises OSError.
 
     The address need not exist yet, because hafwd starts before the network is configured.

@@ -1,9 +1,10 @@
 """Read the counters of named nftables rules in the background of hafwd. Shell.
 
 A rule is named by its comment. In the kernel it is a rule or an element of a map
-(`hafw.policy.rules.merged`). The first scan of a policy finds the chains and maps that have named
-rules, and later scans read only those. A scan pauses often, and scans are spaced so that they take
-`SHARE` of the time. A caller never waits long: it gets the last counters and their age.
+(`hafw.policy.compiler.verdict_maps`). The first scan of a policy finds the chains and maps that
+have named rules, and later scans read only those. A scan pauses often, and scans are spaced so
+that they take `SHARE` of the time. A caller never waits long: it gets the last counters and their
+age.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 
 from hafw.kernel import uapi
-from hafw.kernel.figures import dump_chunks
+from hafw.kernel.counters import dump_chunks
 from hafw.kernel.netlink import (
     NFTABLES,
     attribute,
@@ -26,8 +27,8 @@ from hafw.kernel.netlink import (
     string,
     text,
 )
-from hafw.kernel.nft_messages import TABLE_ATTRIBUTE, list_items, parse_comment
-from hafw.kernel.nft_tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
+from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, list_items, parse_comment
+from hafw.kernel.nft.tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
 from hafw.metrics.catalogue import MetricTables
 
 SHARE = 0.003

@@ -14,13 +14,13 @@ from contextlib import suppress
 import msgspec
 import structlog
 
-from hafw.accounting.terms import DAEMON as ACCTD
-from hafw.accounting.terms import REPORT_FILE as ACCTD_REPORT_FILE
-from hafw.accounting.terms import STOP_S as ACCTD_STOP_S
-from hafw.accounting.terms import SYSCTLS, config_id, read_report
-from hafw.classifier.terms import DAEMON as CLASSD
-from hafw.classifier.terms import ORDERS_FILE, Order, Report
-from hafw.classifier.terms import REPORT_FILE as CLASSD_REPORT_FILE
+from hafw.accounting.contract import DAEMON as ACCTD
+from hafw.accounting.contract import REPORT_FILE as ACCTD_REPORT_FILE
+from hafw.accounting.contract import STOP_S as ACCTD_STOP_S
+from hafw.accounting.contract import SYSCTLS, config_id, read_report
+from hafw.classifier.protocol import DAEMON as CLASSD
+from hafw.classifier.protocol import REPORT_FILE as CLASSD_REPORT_FILE
+from hafw.classifier.protocol import SPECS_FILE, ClassdReport, ClassifierSpec
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.catalogue import FROM_SERVICES
 from hafw.conditions.model import received
@@ -29,8 +29,6 @@ from hafw.errors import KernelError, StateError
 from hafw.instance import running_pid, write_atomically
 from hafw.kernel import sysctl
 from hafw.node.children import Children
-from hafw.node.roles.record import DAEMON as ROLED
-from hafw.node.roles.record import read_record, record_file
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     Component,
@@ -42,6 +40,8 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers, ChildReport
 from hafw.paths import NodePaths
+from hafw.roles.record import DAEMON as ROLED
+from hafw.roles.record import read_record, record_file
 
 CRASH_ALARM_S = 60.0
 """How long a crash of hafw-acctd or hafw-classd is reported."""
@@ -137,7 +137,7 @@ class ClassifierDaemon(Reconciler):
         self,
         paths: NodePaths,
         children: Children,
-        classifiers: Callable[[], Sequence[Order] | None],
+        classifiers: Callable[[], Sequence[ClassifierSpec] | None],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
@@ -147,7 +147,7 @@ class ClassifierDaemon(Reconciler):
         children.add_auxiliary(CLASSD, command, CLASSD_TIMERS, self._on_exit)
         self._in_use: bool | None = None
         """Whether the policy had classifiers at the last pass; None while that is not known."""
-        self._written: Sequence[Order] = ()
+        self._written: Sequence[ClassifierSpec] = ()
         self._write_error = ""
         self._touched_ns, self._polls_left = self._lock_mtime_ns(), CLASSD_START_POLLS
 
@@ -198,16 +198,16 @@ class ClassifierDaemon(Reconciler):
         crashes = self._children.report(CLASSD).crashes
         return self._read_report().counters | {"classd_ended": crashes}
 
-    def _read_report(self) -> Report:
+    def _read_report(self) -> ClassdReport:
         """Return hafw-classd's latest report, or an empty one if there is none."""
         with suppress(OSError, msgspec.MsgspecError):
             content = (self._paths.run / CLASSD_REPORT_FILE).read_bytes()
-            return msgspec.json.decode(content, type=Report)
-        return Report(0.0, {}, [])
+            return msgspec.json.decode(content, type=ClassdReport)
+        return ClassdReport(0.0, {}, [])
 
-    def _write_classifiers(self, classifiers: Sequence[Order]) -> None:
+    def _write_classifiers(self, classifiers: Sequence[ClassifierSpec]) -> None:
         """Write the file from which hafw-classd reads its classifiers, unless it is current."""
-        file = self._paths.run / ORDERS_FILE
+        file = self._paths.run / SPECS_FILE
         try:
             if classifiers != self._written or not file.exists():
                 write_atomically(file, msgspec.json.encode(classifiers), mode=0o600)
@@ -253,7 +253,7 @@ class RoleDaemon(Reconciler):
         self._paths, self._children = paths, children
         self._wanted = bool(config.followed_groups(paths.node))
         self._is_first_pass = True
-        command = [sys.executable, "-m", "hafw.node.roles.daemon", *arguments]
+        command = [sys.executable, "-m", "hafw.roles.daemon", *arguments]
         children.add_auxiliary(ROLED, command, ROLED_TIMERS)
 
     async def reconcile(self) -> NextPass:

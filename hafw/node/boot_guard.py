@@ -22,8 +22,8 @@ from pathlib import Path
 
 from hafw.errors import HafwError
 from hafw.kernel import sysctl
-from hafw.kernel.nft_tables import BOOT_TABLE, own_tables_exist
-from hafw.kernel.nftables import Nftables
+from hafw.kernel.nft.libnftables import Nftables
+from hafw.kernel.nft.tables import BOOT_TABLE, own_tables_exist
 from hafw.node.forwarding_off import role_by_keys
 from hafw.node.notify import Notifier
 from hafw.paths import NodePaths

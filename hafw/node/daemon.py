@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from hafw.errors import HafwError, StateError
-from hafw.node.forwarding_off import role_by_keys, shut_unless_filtered
-from hafw.node.keepers.programs import Parts, real_parts
+from hafw.node.dependencies import HafwdDependencies, real_dependencies
+from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def main(argv: list[str] | None = None) -> NoReturn:
     """Run hafwd as a console script, and exit with code 1 if it cannot start."""
     arguments = parse_arguments(argv)
     try:
-        run_hafwd(arguments, real_parts())
+        run_hafwd(arguments, real_dependencies())
     except HafwError as error:
         for line in str(error).splitlines():
             sys.stderr.write(f"hafwd: error: {line}\n")
@@ -59,29 +59,29 @@ def parse_arguments(argv: list[str] | None) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def run_hafwd(arguments: argparse.Namespace, parts: Parts) -> None:
+def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     """Check that the node can run, then run hafwd until it is told to stop. Raises HafwError."""
     name: str = arguments.node
     paths = NodePaths(name)
     by_keys = role_by_keys(paths)
     if by_keys == "gateway":
-        shut_unless_filtered(name, parts)
+        disable_unfiltered_forwarding(name, parts)
     config_file: Path = arguments.config.absolute()
     try:
         config = _load(config_file)
     except HafwError:
         if by_keys == "unknown":
-            shut_unless_filtered(name, parts)
+            disable_unfiltered_forwarding(name, parts)
         raise
     if name not in config.nodes:
         known = ", ".join(config.nodes)
         raise StateError(f"{config_file}: no node is named {name}; its nodes are {known}")
     if os.geteuid() != 0:
         raise StateError(f"hafwd must run as root, not as uid {os.geteuid()}")
-    check_one_folder()
+    check_one_installation()
     role = config.nodes[name].role
     if role == "gateway" != by_keys:
-        shut_unless_filtered(name, parts)
+        disable_unfiltered_forwarding(name, parts)
     if lacking := parts.missing_features(config, name):
         raise StateError("\n".join(f"cannot be a {role}: {line}" for line in lacking))
     if role == "gateway":
@@ -106,7 +106,11 @@ def _load(config_file: Path) -> ClusterConfig:
 
 
 def _serve(
-    config: ClusterConfig, config_file: Path, paths: NodePaths, parts: Parts, stop_children: bool
+    config: ClusterConfig,
+    config_file: Path,
+    paths: NodePaths,
+    parts: HafwdDependencies,
+    stop_children: bool,
 ) -> None:
     """Take hafwd's lock, install its signal handlers and run the node's event loop to its end."""
     import asyncio
@@ -116,7 +120,7 @@ def _serve(
     from hafw.logs import configure_logs
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
-    from hafw.node.run_folder import write_hafwd_record
+    from hafw.node.run_directory import write_hafwd_record
 
     notifier = Notifier(os.environ)
     name = paths.node
@@ -153,7 +157,7 @@ def _serve(
         log.info("hafwd_stopped", children_stopped=asyncio.run(run()))
 
 
-def check_one_folder() -> None:
+def check_one_installation() -> None:
     """Raise StateError unless the packages hafw, cluster and sync come from one directory.
 
     Their names are generic, so another installation could shadow one of them.

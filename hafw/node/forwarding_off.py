@@ -21,8 +21,8 @@ from hafw.errors import KernelError
 from hafw.paths import NodePaths
 
 
-class Kernel(Protocol):
-    """The two functions of `hafw.node.keepers.programs.Parts` that this module needs."""
+class ForwardingControl(Protocol):
+    """The two functions of `hafw.node.dependencies.HafwdDependencies` that this module needs."""
 
     @property
     def policy_in_kernel(self) -> Callable[[], bool]: ...
@@ -32,13 +32,13 @@ class Kernel(Protocol):
 
 
 def role_by_keys(paths: NodePaths) -> Literal["gateway", "witness", "unknown"]:
-    """Return the node's role as its key files show it (`hafw.node.keepers.keys.KEY_NAMES`)."""
+    """Return the node's role as its key files show it (`hafw.node.membership.keys.KEY_NAMES`)."""
     if os.path.exists(paths.sync_key):  # Also False without permission to look.
         return "gateway"
     return "witness" if os.path.exists(paths.lease_key) else "unknown"
 
 
-def shut_unless_filtered(node: str, kernel: Kernel) -> None:
+def disable_unfiltered_forwarding(node: str, kernel: ForwardingControl) -> None:
     """Switch forwarding off unless a hafw policy is in the kernel; warn on stderr if it was on."""
     if os.geteuid() != 0:
         return  # The start is about to be refused, and nothing could be changed.

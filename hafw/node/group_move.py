@@ -14,12 +14,12 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.human import format_epoch
 from hafw.messages import MoveReply, MoveRequest
-from hafw.node.keepers.raft_relay import planned_move
 from hafw.node.local import api
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
-from hafw.node.status.raft_rows import target_problem
+from hafw.node.membership.raft_relay import planned_move
 from hafw.paths import NodePaths
+from hafw.status.raft_rows import target_problem
 
 
 async def move_group(
@@ -47,7 +47,7 @@ async def move_group(
         MoveRequest(group.index, target.id, request.wait_s, request.force, request.dry_run)
     )
     if isinstance(answer, Unavailable):
-        raise StateError(unanswered(answer, request))
+        raise StateError(unanswered_move_error(answer, request))
     if answer.moved:
         await _record(config, node, raft, request, answer, by)
     return {
@@ -58,7 +58,7 @@ async def move_group(
     }
 
 
-def unanswered(answer: Unavailable, request: api.Move) -> str:
+def unanswered_move_error(answer: Unavailable, request: api.Move) -> str:
     """Return the error text for a move request without an answer, saying whether it may have
     moved.
     """

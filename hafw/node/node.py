@@ -5,9 +5,8 @@ and add one line to `Node._add_components`.
 
 A node starts in this order, because each step makes the next one safe::
 
-    devices with the gate attached   (worker: hafw.node.machine.setup) ─┐
-    the policy in force              (worker: hafw.policy.worker)       ├→ forwarding → hafw-leased
-                                      gateways only                    ─┘
+    devices with the gate attached (hafw.node.network.setup)      ─┐
+    on a gateway, the policy in force (hafw.policy.loader.worker) ─┴→ forwarding → hafw-leased
     devices with the gate attached → hafw-syncd
     hafw-leased answers, or `RAFT_WAIT_S` → hafw-raftd, which nothing waits for
 
@@ -32,34 +31,34 @@ import structlog
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
 from hafw.instance import Instance
-from hafw.kernel.events import KernelEvents
-from hafw.kernel.nft_tables import OWN_TABLES
-from hafw.metrics.keeper import MetricsKeeper
-from hafw.node.answers import ApiHandler
+from hafw.kernel.nft.tables import OWN_TABLES
+from hafw.metrics.exporter import MetricsExporter
+from hafw.node.api_handler import ApiHandler
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.children import Children
-from hafw.node.generations.keeper import GenerationKeeper
-from hafw.node.keepers.policy import PolicyKeeper
-from hafw.node.keepers.policy_care import PolicyCare
-from hafw.node.keepers.programs import Parts
-from hafw.node.keepers.raft_relay import RaftRelay
-from hafw.node.lasting_logs import LastingLogs
+from hafw.node.dependencies import HafwdDependencies
+from hafw.node.drill_scheduler import DrillScheduler
+from hafw.node.kernel_events import KernelEvents
 from hafw.node.local.server import ApiServer
-from hafw.node.machine.blocked import OtherChains
-from hafw.node.machine.devices import DeviceKeeper, DeviceReconciler, devices_used
-from hafw.node.machine.forwarding import ForwardingKeeper
-from hafw.node.machine.group_devices import GroupDevices
-from hafw.node.machine.mended import Mended
-from hafw.node.machine.punctual import LeaseLoopScheduling
-from hafw.node.machine.strict_routers import ArpResolver
-from hafw.node.machine.tunnels import Tunnels
-from hafw.node.machine.uplinks import Uplinks
+from hafw.node.log_copier import LogCopier
+from hafw.node.membership.raft_relay import RaftRelay
+from hafw.node.network.devices import DeviceReconciler, DeviceSetup, devices_used
+from hafw.node.network.foreign_chains import ForeignChainMonitor
+from hafw.node.network.forwarding import ForwardingSwitch
+from hafw.node.network.group_devices import GroupDevices
+from hafw.node.network.scheduling import LeaseLoopScheduling
+from hafw.node.network.strict_routers import ArpResolver
+from hafw.node.network.tunnels import TunnelTakeover
+from hafw.node.network.uplinks import UplinkRouting
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.reconciler import PolicyReconciler
+from hafw.node.poller import DaemonPoller
 from hafw.node.readiness import Readiness
-from hafw.node.reporter import Reporter
-from hafw.node.rounds import DaemonPoller
-from hafw.node.run_folder import RunDirectory
+from hafw.node.reporter import ReportExchange
+from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import (
     Component,
     Components,
@@ -71,9 +70,9 @@ from hafw.node.runtime.component import (
     StopRequested,
     SysctlsChanged,
 )
-from hafw.node.status.weights import WeightKeeper
+from hafw.node.runtime.repair_log import RepairLog
 from hafw.paths import NodePaths
-from hafw.report.keeper import DrillKeeper
+from hafw.status.weights import WeightTracker
 
 
 class Node:
@@ -85,7 +84,7 @@ class Node:
         config_file: Path,
         name: str,
         paths: NodePaths,
-        parts: Parts,
+        parts: HafwdDependencies,
         cpus: CpuPlan,
         log: structlog.stdlib.BoundLogger,
         *,
@@ -111,24 +110,24 @@ class Node:
         watch_devices = partial(parts.watch_node, config, name)
         find_dead_ends = partial(parts.dead_ends, config, name)
         policy, setup = self._policy_manager(), self._device_setup(unsafe_gate=unsafe_gate)
-        weights, repairs = WeightKeeper(config, paths.weights), Mended()
+        weights, repairs = WeightTracker(config, paths.weights), RepairLog()
 
         self._children = children = add(Children(config, paths, cpus, self._commands(), log))
         daemons = add(DaemonClients(config, paths))
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
-        chains = add(OtherChains(config, name, daemons.client, find_dead_ends, log))
-        add(Uplinks(config.nodes[name], lambda: daemons.leased, repairs, log))
+        chains = add(ForeignChainMonitor(config, name, daemons.client, find_dead_ends, log))
+        add(UplinkRouting(config.nodes[name], lambda: daemons.leased, repairs, log))
         add(GroupDevices(config, name, paths, log))
         add(ArpResolver(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = add(
-            GenerationKeeper(config, paths, policy, policy_checked, chains.withhold, log)
+            GenerationManager(config, paths, policy, policy_checked, chains.withhold, log)
         )
-        tunnels = add(Tunnels(config, name, paths, log))
-        forwarding = add(ForwardingKeeper(self._set_forwarding, repairs, log))
+        tunnels = add(TunnelTakeover(config, name, paths, log))
+        forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
-            PolicyCare(
+            PolicyReconciler(
                 policy, forwarding, repairs, policy_checked, log,
                 repair_tables=config.repair_policy, reload_by=generations.reload,
             )
@@ -138,8 +137,8 @@ class Node:
         add(RoleDaemon(config, paths, children, arguments))
         add(AccountingDaemon(config, paths, children, arguments))
         add(ClassifierDaemon(paths, children, policy.classifiers, log))
-        drills = add(DrillKeeper(config, paths, cpus.hafwd, arguments, log))
-        reporter = add(Reporter(config, config_file, name, daemons.raft))
+        drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
+        reporter = add(ReportExchange(config, config_file, name, daemons.raft))
         self.status = status = StatusCollector(
             config, paths, self.components, children, daemons, generations, reporter, drills,
             weights,
@@ -150,13 +149,13 @@ class Node:
                 weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
-        metrics = add(MetricsKeeper(config, name, status.recent_facts, log))
+        metrics = add(MetricsExporter(config, name, status.recent_facts, log))
         self.api_handler = ApiHandler(
             config, name, status, daemons, generations, reporter, drills, metrics, publish
         )
         api = add(ApiServer(paths, self.api_handler.handle))
         add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
-        add(LastingLogs(paths, children.names))
+        add(LogCopier(paths, children.names))
         add(ServiceStatus(notifier, status.summary))
         add(repairs)
 
@@ -201,9 +200,9 @@ class Node:
         names = ("leased", "syncd", "raftd") if self._is_gateway else ("leased", "raftd")
         return {name: [*self._parts.children[name], *self._arguments] for name in names}
 
-    def _policy_manager(self) -> PolicyKeeper:
+    def _policy_manager(self) -> PolicyManager:
         """Build the node's policy manager. That of a witness never asks the kernel."""
-        return PolicyKeeper(
+        return PolicyManager(
             self._paths,
             configured=self._config_file.parent / self._config.policy,
             config_file=self._config_file,
@@ -213,12 +212,12 @@ class Node:
             cluster=self._config,
         )
 
-    def _device_setup(self, *, unsafe_gate: bool) -> DeviceKeeper:
+    def _device_setup(self, *, unsafe_gate: bool) -> DeviceSetup:
         """Build the object that checks the node's devices and runs the set-up worker."""
         check = partial(self._parts.check_node, self._config, self._name, unsafe_gate)
         command = [*self._parts.setup, *self._arguments]
         command += ["--gate-always-pass"] if unsafe_gate else []
-        return DeviceKeeper(check, command, self._cpus.all, self._log, self._config)
+        return DeviceSetup(check, command, self._cpus.all, self._log, self._config)
 
     def _set_forwarding(self, on: bool) -> list[str]:
         """Switch forwarding on or off; return the sysctls that had to be changed."""

@@ -14,13 +14,16 @@ from hafw.config.model import ClusterConfig
 from hafw.instance import process_state
 from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.node.children import Children
-from hafw.node.generations.keeper import GenerationKeeper
+from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
-from hafw.node.reporter import Reporter
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import Component, Components
-from hafw.node.status.facts import DaemonFacts, NodeFacts
-from hafw.node.status.gather import (
+from hafw.node.supervisor import ChildState
+from hafw.paths import NodePaths
+from hafw.status.facts import DaemonFacts, NodeFacts
+from hafw.status.gather import (
     SYNC_DISABLED,
     daemon_facts,
     now_ns,
@@ -28,10 +31,7 @@ from hafw.node.status.gather import (
     read_gates,
     read_traffic,
 )
-from hafw.node.status.weights import WeightKeeper
-from hafw.node.supervisor import ChildState
-from hafw.paths import NodePaths
-from hafw.report.keeper import DrillKeeper
+from hafw.status.weights import WeightTracker
 
 RECENT_S = 2.5
 """How long the answers of a poll may stand in for fresh ones."""
@@ -84,10 +84,10 @@ class StatusCollector:
         components: Components,
         children: Children,
         daemons: DaemonClients,
-        generations: GenerationKeeper,
-        reporter: Reporter,
-        drills: DrillKeeper,
-        weights: WeightKeeper,
+        generations: GenerationManager,
+        reporter: ReportExchange,
+        drills: DrillScheduler,
+        weights: WeightTracker,
     ) -> None:
         self._config, self._paths, self._components = config, paths, components
         self._node = paths.node

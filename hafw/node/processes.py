@@ -18,12 +18,12 @@ from pathlib import Path
 import msgspec
 
 from hafw.config.cpus import CpuPlan
-from hafw.config.given import cluster_file
+from hafw.config.inherited import cluster_memfd
 from hafw.config.model import ClusterConfig
-from hafw.config.modelling import GIVEN
+from hafw.config.pydantic_shim import INHERIT_ON_STDIN
 from hafw.errors import HafwError
 from hafw.instance import running_pid
-from hafw.node.local.worker import children_on, set_oom_score
+from hafw.node.runtime.worker import set_oom_score, temporary_affinity
 from hafw.node.supervisor import ChildStarted, StartFailed
 from hafw.paths import NodePaths
 
@@ -73,7 +73,7 @@ class Processes:
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._running: dict[str, _Process] = {}
-        self._cluster_fd = cluster_file(cluster)
+        self._cluster_fd = cluster_memfd(cluster)
 
     def start(self, name: str) -> ChildStarted | StartFailed:
         """Adopt the process that holds the lock of `name`, or else spawn one."""
@@ -119,7 +119,7 @@ class Processes:
     def _spawn(self, name: str) -> ChildStarted:
         """Start a new process for a daemon, with its log file, CPUs and priorities."""
         # raftd may not remove its old socket. If that stayed, the new socket of a slowly starting
-        # daemon would look as if somebody had replaced it (`hafw.node.run_folder`).
+        # daemon would look as if somebody had replaced it (`hafw.node.run_directory`).
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
         log = self._log_file(name)
         offset = self._log_size(name)
@@ -127,7 +127,7 @@ class Processes:
         try:
             # leased pins itself to its CPU later; the others stay off that CPU.
             own = {"leased": self._cpus.all, "syncd": self._cpus.syncd}
-            with children_on(own.get(name, self._cpus.hafwd)):
+            with temporary_affinity(own.get(name, self._cpus.hafwd)):
                 popen = subprocess.Popen(
                     list(self._commands[name]),
                     stdin=self._cluster_fd,
@@ -135,7 +135,7 @@ class Processes:
                     stderr=fd,
                     cwd="/",
                     start_new_session=True,
-                    env=os.environ | GIVEN,
+                    env=os.environ | INHERIT_ON_STDIN,
                 )
         finally:
             os.close(fd)
@@ -177,7 +177,7 @@ class Processes:
         """Return the last ``hafw-NAME: error: …`` message that a child logged after `offset`."""
         with suppress(OSError), self._log_file(name).open("rb") as file:
             size = self._log_size(name)
-            # The log is truncated when it grows too long (`hafw.node.lasting_logs`).
+            # The log is truncated when it grows too long (`hafw.node.log_copier`).
             file.seek(max(offset if offset <= size else 0, size - 4096))
             for line in reversed(file.read().decode(errors="replace").splitlines()):
                 if ": error: " in line[:40]:

@@ -11,10 +11,10 @@ import structlog
 
 from hafw.config.model import ClusterConfig
 from hafw.node.children import Children
-from hafw.node.generations.keeper import GenerationKeeper
-from hafw.node.keepers.policy import PolicyKeeper
-from hafw.node.machine.devices import DeviceKeeper
-from hafw.node.machine.forwarding import ForwardingKeeper
+from hafw.node.network.devices import DeviceSetup
+from hafw.node.network.forwarding import ForwardingSwitch
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import (
     Component,
     DevicesChecked,
@@ -38,10 +38,10 @@ class Readiness(Component):
         self,
         config: ClusterConfig,
         node: str,
-        devices: DeviceKeeper,
-        policy: PolicyKeeper,
-        generations: GenerationKeeper,
-        forwarding: ForwardingKeeper,
+        devices: DeviceSetup,
+        policy: PolicyManager,
+        generations: GenerationManager,
+        forwarding: ForwardingSwitch,
         children: Children,
         log: structlog.stdlib.BoundLogger,
     ) -> None:

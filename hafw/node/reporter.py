@@ -1,6 +1,6 @@
 """Exchange node reports with the other nodes, and read the facts about this host. Shell.
 
-hafwd gives its report (`hafw.node.rounds`) to hafw-raftd, which decides when to send it
+hafwd gives its report (`hafw.node.poller`) to hafw-raftd, which decides when to send it
 (`cluster.raft.reports`). The answer carries the other nodes' reports. Without hafw-raftd, or with
 one of a release that has no reports, the known reports only grow old.
 """
@@ -12,17 +12,17 @@ import time
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
-from hafw.kernel.figures import conntrack_size
+from hafw.kernel.counters import conntrack_size
 from hafw.messages import ReportsReply, ReportsRequest
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.runtime.component import (
     Component,
 )
-from hafw.node.status.facts import HeardFacts, HostFacts
-from hafw.node.status.host import HostReader
-from hafw.node.status.peer_report import accept_report
-from hafw.node.status.report import NodeReport, change_number, encode_report
+from hafw.status.facts import HostFacts, PeerReportFacts
+from hafw.status.host import HostReader
+from hafw.status.peer_report import accept_report
+from hafw.status.report import NodeReport, change_checksum, encode_report
 
 HOST_S = 5.0
 """The shortest time between two reads of the host's routes and sysctls."""
@@ -32,7 +32,7 @@ routes. Elapsed time would be far longer on a busy machine, and a fixed problem 
 """
 
 
-class Reporter(Component):
+class ReportExchange(Component):
     """The component that sends this node's report, stores the peers' reports and reads host
     facts.
     """
@@ -74,7 +74,7 @@ class Reporter(Component):
     async def send(self, report: NodeReport) -> None:
         """Give this node's report to hafw-raftd, and store the new reports of the other nodes."""
         await self._exchange(
-            ReportsRequest(encode_report(report), change_number(report), self._numbers)
+            ReportsRequest(encode_report(report), change_checksum(report), self._numbers)
         )
 
     async def receive(self) -> None:
@@ -87,10 +87,12 @@ class Reporter(Component):
         if not isinstance(answer, Unavailable):
             self._store_reports(answer, time.monotonic())
 
-    def peer_reports(self) -> list[HeardFacts]:
+    def peer_reports(self) -> list[PeerReportFacts]:
         """Return the latest report of each other node, with its age."""
         now = time.monotonic()
-        return [HeardFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()]
+        return [
+            PeerReportFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()
+        ]
 
     def _store_reports(self, answer: ReportsReply, now: float) -> None:
         """Validate and store the peers' reports that are new in hafw-raftd's answer."""

@@ -45,6 +45,7 @@ NEXT_STOP_S = 2.5
 
 class ChildState(Enum):
     """The state of a child daemon, as the supervisor knows it."""
+
     DOWN = "down"
     UP = "up"
     STOPPING = "stopping"
@@ -60,6 +61,7 @@ class ChildStarted(msgspec.Struct, frozen=True):
 
 class StartFailed(msgspec.Struct, frozen=True):
     """The event that a child's process could not be spawned."""
+
     name: str
     reason: str
 
@@ -149,6 +151,7 @@ class AuxiliaryTimers(msgspec.Struct, frozen=True):
 
 class _Child(msgspec.Struct):
     """The supervisor's mutable state for one child daemon."""
+
     name: str
     auxiliary: AuxiliaryTimers | None = None
     """None for a main child."""

@@ -1,7 +1,7 @@
 """Compile a policy for one gateway to libnftables JSON: one transaction, two tables. Pure.
 
 Table hafw_policy is replaced as a whole. It holds anti-spoofing, the cluster's own rules,
-filtering and NAT. Table hafw_state keeps its sets (`hafw.policy.tables.state_table`).
+filtering and NAT. Table hafw_state keeps its sets (`hafw.policy.compiler.state_table`).
 
 The same input gives the same document, byte for byte. An empty chain in hafw_policy named
 ``loaded-HASH`` carries the document's hash, so a listing of chains shows which ruleset is loaded.
@@ -17,18 +17,18 @@ import msgspec
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
-from hafw.policy.checks.coverage import disagreements
-from hafw.policy.file.model import Policy
-from hafw.policy.rules.filter import filter_part
-from hafw.policy.tables.expressions import TableWriter, removed
-from hafw.policy.tables.marks import marks_part
-from hafw.policy.tables.names import FORMER_TABLES, MARKER, POLICY_TABLE
-from hafw.policy.tables.names import TABLES as TABLES  # Of the first release.
-from hafw.policy.tables.nat import nat_part
-from hafw.policy.tables.site import Site
-from hafw.policy.tables.sources import sources_part
-from hafw.policy.tables.state_table import state_table
-from hafw.policy.tables.vip_part import vip_part
+from hafw.policy.compiler.antispoof import add_raw_chains
+from hafw.policy.compiler.expressions import TableWriter, delete_table_commands
+from hafw.policy.compiler.filter import add_filter_rules
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.marks import add_mark_rules
+from hafw.policy.compiler.names import FORMER_TABLES, MARKER, POLICY_TABLE
+from hafw.policy.compiler.names import TABLES as TABLES  # Of the first release.
+from hafw.policy.compiler.nat import add_nat_rules
+from hafw.policy.compiler.nat_coverage import cluster_conflicts
+from hafw.policy.compiler.state_table import state_table
+from hafw.policy.compiler.vip_rules import add_vip_rules
+from hafw.policy.schema.model import Policy
 
 
 def compile_policy(
@@ -36,20 +36,24 @@ def compile_policy(
 ) -> dict[str, Any]:
     """Compile a policy to the libnftables JSON document for one gateway.
 
-    Parts written in nft syntax are not included (`hafw.policy.door`). Raises ConfigError if the
-    policy contradicts the cluster configuration, and RefusedError if the node is not a gateway.
+    Parts written in nft syntax are not included (`hafw.policy.nft_files`). Raises ConfigError if
+    the policy contradicts the cluster configuration, and RefusedError if the node is not a
+    gateway.
     """
-    if problems := disagreements(policy, cluster):
+    if problems := cluster_conflicts(policy, cluster):
         split = [problem.split(": ", 1) for problem in problems]
         raise ConfigError("policy", [ConfigProblem(path, text) for path, text in split])
-    site = Site(policy, cluster, node_name)
+    site = GatewayView(policy, cluster, node_name)
     table = TableWriter(POLICY_TABLE)
-    sources_part(table, site)
-    filter_part(table, site, merged=merged)
-    nat_part(table, site)
-    marks_part(table, site)
-    vip_part(table, site)
-    rest = [*state_table().kept(), *(c for name in FORMER_TABLES for c in removed(name))]
+    add_raw_chains(table, site)
+    add_filter_rules(table, site, merged=merged)
+    add_nat_rules(table, site)
+    add_mark_rules(table, site)
+    add_vip_rules(table, site)
+    rest = [
+        *state_table().kept(),
+        *(c for name in FORMER_TABLES for c in delete_table_commands(name)),
+    ]
     commands = table.replaced()
     nft_source = (
         [line.text for line in policy.nft_text.lines],

@@ -17,7 +17,7 @@ import msgspec
 
 from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem
-from hafw.policy.file.nft_text import Line
+from hafw.policy.schema.nft_text import Line
 
 MAGIC, VERSION = b"\0hafw policy\0", 1
 PACK_BYTES_MAX = 4 * FILE_BYTES_MAX

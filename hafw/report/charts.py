@@ -60,7 +60,7 @@ def round_step(span: float, most: int) -> float:
     return next(digit * power for digit in (1, 2, 5, 10) if span <= digit * power * most * 1.001)
 
 
-def whole(line: Timeline) -> Html:
+def full_timeline_chart(line: Timeline) -> Html:
     """Render the timeline of a whole drill, skipping the time before traffic started."""
     before = line.counts[: int(min(line.marks, default=0))]
     start = next((at for at, count in enumerate(before) if count), 0)
@@ -68,7 +68,9 @@ def whole(line: Timeline) -> Html:
     return _figure("The whole drill", "", *window.lanes(line))
 
 
-def around(line: Timeline, at_ms: float, lasted_ms: float, title: str, words: str) -> Html:
+def fault_timeline_chart(
+    line: Timeline, at_ms: float, lasted_ms: float, title: str, words: str
+) -> Html:
     """Render the part of a timeline from shortly before a fault until well after its effect."""
     after_ms = max(1.6 * lasted_ms, 160)
     start = max(int(at_ms - after_ms / 4), 0)

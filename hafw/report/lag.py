@@ -21,7 +21,7 @@ def ms_since(began_ns: int) -> float:
 
 
 @contextmanager
-def watched_lag(nodes: Iterable[str], group: int, began_ns: int) -> Iterator[dict[str, list[Lag]]]:
+def sample_lag(nodes: Iterable[str], group: int, began_ns: int) -> Iterator[dict[str, list[Lag]]]:
     """Poll each node's replication lag while the block runs, and yield the growing sample lists.
 
     A sample is added only when the value changes. Each node has its own thread, so that a frozen

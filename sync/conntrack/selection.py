@@ -198,7 +198,9 @@ def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterato
         yield from filter(wanted.matches, table.get([key]))
         return
     for only in wanted.for_kernel(ungrouped=ungrouped):
-        yield from filter(wanted.matches, map(entry_of, having(table, only, wanted.patterns())))
+        yield from filter(
+            wanted.matches, map(entry_of, messages_matching(table, only, wanted.patterns()))
+        )
 
 
 def _pattern(kind: int, first: bytes, last: bytes) -> bytes:
@@ -211,7 +213,7 @@ def _pattern(kind: int, first: bytes, last: bytes) -> bytes:
     return begun + rb"[\x%02x-\x%02x]" % (first[at], last[at])
 
 
-def having(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator[bytes]:
+def messages_matching(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator[bytes]:
     """Yield the raw messages of a dump that match all patterns, which is cheaper than parsing."""
     *others, rarest = [re.compile(each).search for each in sorted(patterns or [b""], key=len)]
     for chunk in table.dump(only):

@@ -83,7 +83,7 @@ def _nest(kind: int, *values: bytes) -> bytes:
     return attribute(kind | nl.NLA_F_NESTED, inner)
 
 
-class Table:
+class LocalConntrackTable:
     """The conntrack table of the current network namespace. All methods raise KernelError."""
 
     def __init__(self, gather: Gather | None = None) -> None:
@@ -116,7 +116,7 @@ class Table:
     def network(self) -> Iterator[bytes]:
         """Yield rtnetlink dumps of the devices, addresses, routes and routing rules.
 
-        `hafw.trace.twin` needs them to reproduce how flows are routed.
+        `hafw.policy.trace.sandbox` needs them to reproduce how flows are routed.
         """
         for kind in _NETWORK:
             dumped = dump(uapi.NETLINK_ROUTE, kind, DUMP_REQUESTS[kind], "the network")

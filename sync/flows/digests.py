@@ -20,22 +20,22 @@ from sync.flows.registry import FlowRegistry
 from sync.wire.delta import GroupDigest, Version
 from sync.wire.flow_hash import BUCKETS
 
-BUCKETS_SAID = 32
+BUCKETS_PER_MESSAGE = 32
 """The buckets per delta. The delta has about 270 bytes, and so fits the smallest datagram."""
 FAILURES_MAX = 2
 """The number of consecutive unsuccessful repairs after which a full snapshot is fetched."""
 
 
-def say_digest(registry: FlowRegistry, group: int, epoch: int) -> list[GroupDigest]:
+def digest_deltas(registry: FlowRegistry, group: int, epoch: int) -> list[GroupDigest]:
     """Return the deltas that carry the group's current digest."""
     sums = tuple(total for total, _ in registry.digest(group))
     return [
-        GroupDigest(group, first, sums[first : first + BUCKETS_SAID], Version(epoch, 0))
-        for first in range(0, BUCKETS, BUCKETS_SAID)
+        GroupDigest(group, first, sums[first : first + BUCKETS_PER_MESSAGE], Version(epoch, 0))
+        for first in range(0, BUCKETS, BUCKETS_PER_MESSAGE)
     ]
 
 
-class DigestWatch(msgspec.Struct):
+class DigestState(msgspec.Struct):
     """A follower's record of one group's digest comparisons and of the repairs they cause."""
 
     differing: set[int] = msgspec.field(default_factory=set)

@@ -128,7 +128,7 @@ class Flag(IntEnum):
     """Liberal since a hand-off. `sync.handoff.windows` makes it strict."""
 
 
-OF_HANDOFF = Flag.HANDED | Flag.UNPROVED
+HANDOFF_FLAGS = Flag.HANDED | Flag.UNPROVED
 """The flags of flows that only the hand-off may make strict."""
 
 

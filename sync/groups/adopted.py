@@ -14,11 +14,11 @@ from hafw.flow import FlowEntry, FlowKey
 from sync.conntrack.operations import KernelOp, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag, FlowRegistry
-from sync.groups.own_pass import normal_timeout_s
 from sync.groups.publisher import PublishEffect, Publisher, publishable
+from sync.groups.table_pass import normal_timeout_s
 
 
-class Asked(Protocol):
+class EntryAccess(Protocol):
     """The part of `sync.conntrack.applier.Applier` that `AdoptedFlows` uses."""
 
     def look_up(self, key: FlowKey) -> FlowEntry | None: ...
@@ -34,7 +34,7 @@ class AdoptedFlows:
     def __init__(
         self,
         registry: FlowRegistry,
-        applier: Asked,
+        applier: EntryAccess,
         publisher: Publisher,
         timeouts_s: Mapping[str, int],
         say: Callable[[list[PublishEffect]], None],

@@ -33,13 +33,13 @@ import msgspec
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.flows.registry import Flag, FlowRegistry
-from sync.groups.intake import Intake, Stopped
-from sync.groups.repair import Upkeep
+from sync.groups.delta_processor import DeltaProcessor, StoppedAtNewerEpoch
+from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import Compared, Hole, ReplicaGroup, ReplicaTable, Superseded
 from sync.groups.roles import RoleState
-from sync.peers.inbox import Arrived, Incoming
+from sync.peers.acks import ReceiveDelays
+from sync.peers.inbox import Incoming, ReceivedDeltas
 from sync.peers.incoming_stream import SessionAccepted, StreamBroken, StreamReceiver
-from sync.peers.ledger import Delays
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.messages import (
     SnapshotChunk,
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from sync.native._codec import Receiver
 
 
-class Source(msgspec.Struct, frozen=True):
+class SnapshotSource(msgspec.Struct, frozen=True):
     """The holder and session that a complete snapshot came from, and its starting stream
     position.
     """
@@ -64,7 +64,7 @@ class Source(msgspec.Struct, frozen=True):
     seq: int
 
 
-class Phase(Enum):
+class SnapshotPhase(Enum):
     """The stage that a snapshot transfer has reached."""
 
     IDLE = "idle"
@@ -79,13 +79,13 @@ alive.
 """
 
 
-class Fetch(msgspec.Struct):
+class SnapshotFetch(msgspec.Struct):
     """The follower's state of the snapshot that is being transferred."""
 
     group: int
     holder_id: int
     session: int
-    phase: Phase
+    phase: SnapshotPhase
     progress_at: float
     head: SnapshotHead | None = None
     began_at: float = 0.0
@@ -113,7 +113,11 @@ class Fetch(msgspec.Struct):
         A transfer can be resumed only after a chunk has arrived.
         """
         self.resumed += 1
-        return self.phase is Phase.RECEIVING and self.chunks > 0 and self.resumed <= RESUMES_MAX
+        return (
+            self.phase is SnapshotPhase.RECEIVING
+            and self.chunks > 0
+            and self.resumed <= RESUMES_MAX
+        )
 
 
 RETRY_S = 0.1
@@ -226,36 +230,36 @@ class Follower:
         self._start_sweep = start_sweep
         self._clock_ns = clock_ns
         self.table = ReplicaTable(registry, groups)
-        self.processor = Intake(self.table, applier, receiver)
-        self.reconciler = Upkeep(
+        self.processor = DeltaProcessor(self.table, applier, receiver)
+        self.reconciler = ReplicaReconciler(
             registry, roles, applier, start_dump=start_sweep,
             delete_unknown_raw=partial(self.processor.sweep_raw, passing=True),
             is_whole=lambda group: group in self.sources,
         )  # fmt: skip
-        self.sources: dict[int, Source] = {}
+        self.sources: dict[int, SnapshotSource] = {}
         """For each group, the source of its last complete snapshot, while that is still valid."""
         self._unbroken: dict[int, set[int]] = {}
         """For each group, the senders of which nothing was missed since the group's last
         digest.
         """
-        self.delays = Delays()
+        self.delays = ReceiveDelays()
         self.refusals: dict[int, str] = {}
         """For each group, the errno name with which the kernel has refused replicas since the last
         full snapshot. A full table is not listed here.
         """
-        self._fetch: Fetch | None = None
+        self._fetch: SnapshotFetch | None = None
         self.retries = SnapshotRetries()
         self.counters: Counter[str] = Counter()
 
     # -- the stream
 
-    def on_incoming(self, item: Incoming, *, now: float) -> Stopped | None:
+    def on_incoming(self, item: Incoming, *, now: float) -> StoppedAtNewerEpoch | None:
         """Process one item of a peer's stream, collecting kernel operations for `flush`.
 
         Return where processing stopped if a delta has an epoch newer than `ReplicaGroup.epoch`.
         """
         match item:
-            case Arrived():
+            case ReceivedDeltas():
                 stopped = self.processor.live(item, lambda delta: self._on_delta(delta, item, now))
                 self.count_deltas()
                 if stopped is not None:
@@ -297,7 +301,7 @@ class Follower:
                     self.table.forget(key)
         self.delays.applied(self._clock_ns(), now=now)
 
-    def _on_delta(self, delta: Delta, item: Arrived, now: float) -> Superseded | None:
+    def _on_delta(self, delta: Delta, item: ReceivedDeltas, now: float) -> Superseded | None:
         """Handle one stream delta in Python. Return `Superseded` if it has a newer epoch."""
         for effect in self.table.on_delta(delta, item.sender_id):
             match effect:
@@ -315,7 +319,7 @@ class Follower:
                     self.processor.ask(effect)
         return None
 
-    def _switch_holder(self, group: int, digest: Arrived, now: float) -> None:
+    def _switch_holder(self, group: int, digest: ReceivedDeltas, now: float) -> None:
         """On a new holder's digest, accept it as the group's source without a snapshot, if
         safe.
         """
@@ -324,12 +328,16 @@ class Follower:
         if source is not None and source.holder_id != holder_id:
             fetch = self._fetch if self._fetch and self._fetch.group == group else None
             missed = holder_id not in self._unbroken.pop(group, ())
-            if missed or self._is_stale(group) or (fetch and fetch.phase is not Phase.ASKED):
+            if (
+                missed
+                or self._is_stale(group)
+                or (fetch and fetch.phase is not SnapshotPhase.ASKED)
+            ):
                 return
             if fetch is not None:
                 self._client.credit(0, done=True)
                 self._abort("not_needed", now, next_link=False)
-            self.sources[group] = Source(holder_id, sessions[holder_id], digest.seq)
+            self.sources[group] = SnapshotSource(holder_id, sessions[holder_id], digest.seq)
             self.reconciler.watches[group].begin_anew(seq=digest.seq - 1)
             self.counters["snapshots_spared"] += 1
         self._unbroken[group] = set(sessions)
@@ -412,7 +420,10 @@ class Follower:
     def left_s(self, group: int, *, now: float) -> float:
         """Estimate the seconds until the group's snapshot is complete, or return 0."""
         fetch = self._fetch
-        receiving = fetch is not None and (fetch.group, fetch.phase) == (group, Phase.RECEIVING)
+        receiving = fetch is not None and (fetch.group, fetch.phase) == (
+            group,
+            SnapshotPhase.RECEIVING,
+        )
         return fetch.left_s(now=now) if fetch and receiving else 0.0
 
     def wants_snapshot(self, group: int) -> bool:
@@ -438,7 +449,7 @@ class Follower:
         if fetch is None:
             self._request_next(now)
             return
-        if fetch.phase is Phase.SWEEPING:
+        if fetch.phase is SnapshotPhase.SWEEPING:
             self._sweep(fetch, now)
         else:
             message = self._client.receive()
@@ -447,7 +458,7 @@ class Follower:
         if self._fetch is fetch and now - fetch.progress_at > NO_PROGRESS_S:
             self._on_stall(fetch, now)
 
-    def _on_stall(self, fetch: Fetch, now: float) -> None:
+    def _on_stall(self, fetch: SnapshotFetch, now: float) -> None:
         """Handle a stalled transfer: resume it over the next link, or abort it and retry later."""
         holder_id, group = fetch.holder_id, fetch.group
         if fetch.may_resume():
@@ -482,7 +493,9 @@ class Follower:
             else:
                 watch.repair_begins()
             self.table.await_snapshot(group, buckets)
-            self._fetch = Fetch(group, holder_id, session, Phase.ASKED, now, buckets=buckets)
+            self._fetch = SnapshotFetch(
+                group, holder_id, session, SnapshotPhase.ASKED, now, buckets=buckets
+            )
             if not self._client.ask(
                 holder_id, group, attempt=self.retries.links[holder_id], buckets=buckets,
                 failures=watch.failures,
@@ -497,7 +510,7 @@ class Follower:
             return frozenset()
         return self.reconciler.watches[group].to_repair
 
-    def _on_reply(self, fetch: Fetch, message: SnapshotReply, now: float) -> None:
+    def _on_reply(self, fetch: SnapshotFetch, message: SnapshotReply, now: float) -> None:
         """Advance the snapshot transfer by one message from the server."""
         fetch.progress_at = now
         self.retries.answered(fetch.holder_id)
@@ -512,7 +525,7 @@ class Follower:
                     self._abort("older_epoch", now)
                 else:
                     self.table.begin_snapshot(fetch.group)
-                    fetch.head, fetch.phase, fetch.began_at = message, Phase.RECEIVING, now
+                    fetch.head, fetch.phase, fetch.began_at = message, SnapshotPhase.RECEIVING, now
             case SnapshotChunk():
                 self._on_chunk(fetch, message, now)
             case SnapshotEnd():
@@ -529,9 +542,12 @@ class Follower:
                     self.counters["sweeps_spared"] += 1
                     self._complete(fetch, fetch.head)
                 else:
-                    fetch.phase, fetch.sweep = Phase.SWEEPING, self._start_sweep(fetch.group)
+                    fetch.phase, fetch.sweep = (
+                        SnapshotPhase.SWEEPING,
+                        self._start_sweep(fetch.group),
+                    )
 
-    def _on_chunk(self, fetch: Fetch, chunk: SnapshotChunk, now: float) -> None:
+    def _on_chunk(self, fetch: SnapshotFetch, chunk: SnapshotChunk, now: float) -> None:
         """Apply one chunk of a snapshot, and grant the server credit for more."""
         if fetch.head is None or chunk.index != fetch.chunks:
             self._abort("chunk_out_of_turn", now)
@@ -551,7 +567,7 @@ class Follower:
         fetch.resumed = 0
         self._client.credit(fetch.chunks)
 
-    def _sweep(self, fetch: Fetch, now: float) -> None:
+    def _sweep(self, fetch: SnapshotFetch, now: float) -> None:
         """Delete the group's kernel entries that the holder does not have, one dump chunk per
         call.
         """
@@ -571,7 +587,7 @@ class Follower:
             self._applier.apply(self.table.expected_orphans(found, fetch.group))
             self._complete(fetch, fetch.head)
 
-    def _complete(self, fetch: Fetch, head: SnapshotHead) -> None:
+    def _complete(self, fetch: SnapshotFetch, head: SnapshotHead) -> None:
         """Finish a snapshot or repair, and record its source if it is complete."""
         if self._groups[fetch.group].dead_unknown:
             self.counters["snapshot_too_many_deaths"] += 1
@@ -585,7 +601,7 @@ class Follower:
         else:
             watch.begin_anew(seq=fetch.end_seq)
             if group not in self.retries.table_full_until and not fetch.incomplete:
-                self.sources[group] = Source(fetch.holder_id, fetch.session, head.seq)
+                self.sources[group] = SnapshotSource(fetch.holder_id, fetch.session, head.seq)
                 self.refusals.pop(group, None)
             self.counters["snapshots_done"] += 1
         self.retries.done(group)
@@ -608,5 +624,5 @@ class Follower:
         else:
             self.retries.refused_by_server(fetch.group, now=now)
         if reason == "no_progress":
-            asked = fetch.phase is Phase.ASKED
+            asked = fetch.phase is SnapshotPhase.ASKED
             self.retries.no_progress(fetch.holder_id, unanswered=asked)

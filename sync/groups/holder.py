@@ -28,19 +28,19 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.labels import LabelWatch
 from sync.conntrack.replies import CtEvent, EventKind, parse_dump
-from sync.flows.digests import say_digest
+from sync.flows.digests import digest_deltas
 from sync.flows.registry import Flag, FlowRegistry
 from sync.groups.adopted import AdoptedFlows
-from sync.groups.closings import Closings
-from sync.groups.deleted import DeletedFlows
-from sync.groups.held import Held, HolderPorts, PassProgress
+from sync.groups.close_verifier import CloseVerifier
+from sync.groups.flush_guard import FlushGuard
 from sync.groups.holder_expectations import HolderExpectations
+from sync.groups.holder_state import HeldGroupState, HolderServices, PassProgress
 from sync.groups.liberal import BY_GET_MAX, LiberalFlows
-from sync.groups.own_pass import OwnPass, PassOutput
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import StartHolding
 from sync.groups.synced import HoldFacts
+from sync.groups.table_pass import PassOutput, TablePass
 from sync.peers.outbox import Outbox
 
 TAKE_ENTRIES_PER_S = 20_000
@@ -73,7 +73,7 @@ class Holder:
         applier: Applier,
         outbox: Outbox,
         timeouts_s: dict[str, int],
-        ports: HolderPorts,
+        ports: HolderServices,
     ) -> None:
         self._refresh_s, self._hold_s = config.sync.refresh_s, config.sync.hold_s
         self._node_id = node_id
@@ -84,14 +84,14 @@ class Holder:
         self._outbox = outbox
         self._timeouts_s = timeouts_s
         self._ports = ports
-        self.held: dict[int, Held] = {}
-        self._previous: dict[int, Held] = {}  # The last state of groups no longer held.
+        self.held: dict[int, HeldGroupState] = {}
+        self._previous: dict[int, HeldGroupState] = {}  # The last state of groups no longer held.
         self._drained, self._drains = True, 0
         self._labels = LabelWatch(applier.probe_labels)
         self.expectations = HolderExpectations(registry, applier, publisher, self._publish)
         self._adopted = AdoptedFlows(registry, applier, publisher, timeouts_s, self._publish)
-        self.deleted = DeletedFlows(registry, applier, publisher, self._publish)
-        closings = Closings(applier, publisher, timeouts_s, self._publish, ports.ask)
+        self.deleted = FlushGuard(registry, applier, publisher, self._publish)
+        closings = CloseVerifier(applier, publisher, timeouts_s, self._publish, ports.ask)
         self.end_checks = self.deleted, closings
         self.counters: Counter[str] = Counter()
 
@@ -104,7 +104,7 @@ class Holder:
         if old is not None:
             old.cancel()
             liberal = old.liberal
-        held = Held(effect.epoch, liberal, refresh_at=now + self._refresh_s)
+        held = HeldGroupState(effect.epoch, liberal, refresh_at=now + self._refresh_s)
         self.held[effect.group] = held
         if effect.first:
             held.recovering = True
@@ -123,10 +123,10 @@ class Holder:
                 # not only after adoption.
                 self._send_digest(effect.group, held, now)
 
-    def _send_digest(self, group: int, held: Held, now: float) -> None:
+    def _send_digest(self, group: int, held: HeldGroupState, now: float) -> None:
         """Send the group's digest to the peers, and schedule the next one."""
         held.digest_at = now + DIGEST_S
-        for digest in say_digest(self._registry, group, held.epoch):
+        for digest in digest_deltas(self._registry, group, held.epoch):
             self._outbox.put(digest)
 
     def stop(self, group: int) -> None:
@@ -221,7 +221,7 @@ class Holder:
             if held.own_pass is not None and not held.own_pass.note_death(flow):
                 self._too_many_deaths(held)
 
-    def _too_many_deaths(self, held: Held) -> None:
+    def _too_many_deaths(self, held: HeldGroupState) -> None:
         """Restart a pass because more flows have ended than it can remember."""
         self.counters["passes_too_many_deaths"] += 1
         held.pass_again()
@@ -289,7 +289,7 @@ class Holder:
         for check in self.end_checks:
             check.work(self.held, now=now)
 
-    def _scan_for_recovery(self, group: int, held: Held, now: float) -> None:
+    def _scan_for_recovery(self, group: int, held: HeldGroupState, now: float) -> None:
         """After a restart, read the group's dump to find out whether there are flows to
         recover.
         """
@@ -312,7 +312,7 @@ class Holder:
             held.recovering = False
             held.want_take = True
 
-    def _await_epoch(self, group: int, held: Held, now: float) -> None:
+    def _await_epoch(self, group: int, held: HeldGroupState, now: float) -> None:
         """Ask hafw-leased for a new epoch, repeatedly, and give up after `NEW_EPOCH_WAIT_S`.
 
         When the new epoch arrives, `start` replaces this state.
@@ -327,14 +327,14 @@ class Holder:
             reason = "syncd restarted on the ACTIVE node and has no registry"
             self._ports.send_to_leased(NewEpochRequest(group, held.epoch, reason))
 
-    def _begin_pass(self, group: int, held: Held, now: float) -> None:
+    def _begin_pass(self, group: int, held: HeldGroupState, now: float) -> None:
         """Start a takeover, repair or refresh pass over the group's conntrack entries."""
         # A takeover publishes everything, even under an epoch in which that was already done: a
         # refresh may have been missed during the pause before it.
         held.says_all = held.want_refresh or held.want_take
         kind = "take" if held.want_take else "repair" if held.want_repair else "refresh"
         held.progress = PassProgress(kind, self._registry.count(group), now)
-        held.own_pass = OwnPass(
+        held.own_pass = TablePass(
             group,
             held.epoch,
             node_id=self._node_id,
@@ -355,7 +355,7 @@ class Holder:
         held.want_take = held.want_repair = held.want_refresh = False
         self.counters["passes_refresh" if kind == "refresh" else "passes_take"] += 1
 
-    def _advance_pass(self, group: int, held: Held, now: float) -> None:
+    def _advance_pass(self, group: int, held: HeldGroupState, now: float) -> None:
         """Process a few chunks of the running pass's dump, within the pass's rate limit."""
         assert held.own_pass is not None
         if held.dump is None:
@@ -404,7 +404,7 @@ class Holder:
         held.dump = None
         held.drains_wanted = self._drains + 1
 
-    def _adopt_natively(self, held: Held, chunk: bytes) -> tuple[int, list[FlowEntry]]:
+    def _adopt_natively(self, held: HeldGroupState, chunk: bytes) -> tuple[int, list[FlowEntry]]:
         """Adopt and publish the ordinary entries of a raw chunk natively.
 
         Return their number, and the remaining entries for the Python path.
@@ -420,7 +420,7 @@ class Holder:
         held.progress.note(done, adopted)
         return done, parse_dump(rest).entries
 
-    def _end_pass(self, group: int, held: Held, now: float) -> None:
+    def _end_pass(self, group: int, held: HeldGroupState, now: float) -> None:
         """End a pass whose dump is complete, once the event queue has been drained.
 
         Flows that neither the dump nor an event has shown are dropped from the registry.
@@ -452,7 +452,7 @@ class Holder:
         self._applier.apply(output.ops)
         self._publish(output.publications)
 
-    def _mark_ready(self, group: int, held: Held, now: float) -> None:
+    def _mark_ready(self, group: int, held: HeldGroupState, now: float) -> None:
         """Mark the group as fully published after a pass, and schedule its digest and next
         refresh.
         """

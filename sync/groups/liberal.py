@@ -22,8 +22,8 @@ from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import MakeStrict
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.requests import tcp_is_learnt
-from sync.flows.registry import OF_HANDOFF, Flag, FlowRegistry
-from sync.groups.own_pass import is_liberal
+from sync.flows.registry import HANDOFF_FLAGS, Flag, FlowRegistry
+from sync.groups.table_pass import is_liberal
 
 if TYPE_CHECKING:
     from sync.native._codec import StrictMaker
@@ -177,7 +177,7 @@ class LiberalFlows:
     def _is_handed_off(self, key: FlowKey) -> bool:
         """Return True if the hand-off manages this flow's TCP windows."""
         record = self._registry.get(key)
-        return record is not None and bool(record.flags & OF_HANDOFF)
+        return record is not None and bool(record.flags & HANDOFF_FLAGS)
 
     def _forget(self, key: FlowKey) -> None:
         """Stop polling a flow and clear its LIBERAL flag."""

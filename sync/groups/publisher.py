@@ -106,13 +106,13 @@ def _is_unchanged(entry: FlowEntry, record: Record) -> bool:
     )
 
 
-def is_reborn(entry: FlowEntry, record: Record) -> bool:
+def is_new_incarnation(entry: FlowEntry, record: Record) -> bool:
     """Return True if the entry is a new connection with the same tuples and NAT as the record.
 
     This is a TCP flow that had closed and is open again. Either a SYN created a new entry, whose
     NEW event is filtered out (`sync.conntrack.event_filter`), and the old one's DESTROY was lost;
     or the SYN reopened the old entry. It is also an SCTP association with other verification tags.
-    See `hafw.policy.tables.event_masks` for both.
+    See `hafw.policy.compiler.event_masks` for both.
     """
     if entry.tcp is not None:
         return entry.tcp.state <= _OPEN and record.tcp_state in TCP_OVER
@@ -180,12 +180,12 @@ class Publisher:
             self.counters["lookups"] += 1
             return [
                 LookUp(entry.key, epoch)
-            ]  # The tags are needed (`hafw.policy.tables.event_masks`).
+            ]  # The tags are needed (`hafw.policy.compiler.event_masks`).
         reported = entry
         if record.is_rich:
             entry = with_known(entry, record.rich)
         stored = self._registry.hashes.contribution(entry, record.incarnation)
-        if stored != record.contribution or is_reborn(entry, record):
+        if stored != record.contribution or is_new_incarnation(entry, record):
             # The tuple was reused while events were lost, so this is a new incarnation.
             self.counters["reused_unheard"] += 1
             entry = replace(reported, helper=entry.helper)

@@ -29,7 +29,7 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import Adopt, KernelOp, Remove
 from sync.conntrack.replies import CtEvent, EventKind
-from sync.flows.digests import DigestWatch
+from sync.flows.digests import DigestState
 from sync.flows.registry import Flag, FlowRegistry, Record
 from sync.groups.roles import RoleState
 
@@ -43,7 +43,7 @@ GONE_LOOKUPS_PER_S = 200
 MARKS_ALARM_S = 60.0
 
 
-class MarksRestored:
+class RestoredMarkCounts:
     """Counts, by group, the replicas whose ct mark had to be restored, for a status alarm."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class _Sweep(msgspec.Struct):
     dump: Dumper
 
 
-class Upkeep:
+class ReplicaReconciler:
     """Keeps a follower's kernel and registry consistent when replicas expire or others change
     them.
     """
@@ -93,13 +93,13 @@ class Upkeep:
         self._start_dump = start_dump
         self._delete_unknown_raw = delete_unknown_raw
         self._is_whole = is_whole
-        self.watches = {group: DigestWatch() for group in roles}
+        self.watches = {group: DigestState() for group in roles}
         self._left_overs: dict[FlowKey, float] = {}
         """When each leftover is checked again, oldest first."""
         self._sweep_at: dict[int, float] = {}
         self._sweep: _Sweep | None = None
         self._lookups_left, self._lookups_at = GONE_LOOKUPS_PER_S, 0.0
-        self.marks = MarksRestored()
+        self.marks = RestoredMarkCounts()
         self.blank: set[int] = set()
         """The groups that had no entries in this kernel at the start, and only replicas since."""
         self.counters: Counter[str] = Counter()

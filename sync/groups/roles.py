@@ -67,7 +67,8 @@ RoleEffect = StartHolding | StopHolding | BecomeStale | Follow
 
 
 class RoleState(msgspec.Struct):
-    """This node's role in one group, and the group's holder and epoch. Only `Roles` writes it."""
+    """This node's role in one group, and the group's holder and epoch. Only `GroupRoleTracker`
+    writes it."""
 
     known: bool = False
     """True once a RoleChange has arrived since the start."""
@@ -86,7 +87,7 @@ class RoleState(msgspec.Struct):
     heard_at: float | None = None
 
 
-class Roles:
+class GroupRoleTracker:
     """The state machine that decides whether this node holds or follows each group."""
 
     def __init__(self, node_id: int, groups: list[int]) -> None:

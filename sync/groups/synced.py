@@ -29,7 +29,7 @@ class HoldFacts(msgspec.Struct, frozen=True):
     """True until a restarted hafw-syncd has published all flows again."""
 
 
-def judge_holder(facts: HoldFacts) -> str:
+def why_holder_unsynced(facts: HoldFacts) -> str:
     """Return why a holder is not synced, or an empty string if it is synced."""
     if facts.replacing:
         return f"replacing own stale entries, {facts.stale} known to be left"
@@ -71,7 +71,7 @@ class FollowFacts(msgspec.Struct, frozen=True):
     """
 
 
-def judge_follower(facts: FollowFacts) -> str:
+def why_follower_unsynced(facts: FollowFacts) -> str:
     """Return why a follower is not synced, or an empty string if it is synced."""
     if not facts.holder:
         return "no holder known yet"

@@ -13,15 +13,15 @@ from hafw.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weight
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
-from sync.handoff.directing import Directing
-from sync.handoff.neighbours import Neighbours
-from sync.handoff.owning import Owning
-from sync.handoff.ports import Ports
+from sync.handoff.director_shell import DirectorShell
+from sync.handoff.neighbours import NeighbourProber
+from sync.handoff.owner_shell import OwnerShell
 from sync.handoff.routing import Routing
+from sync.handoff.services import HandoffServices
+from sync.handoff.settings import HandoffSettings
 from sync.handoff.shares import BusiestCpu
-from sync.handoff.site import Site
-from sync.handoff.windows import Windows
-from sync.wire.control import Answer, Order
+from sync.handoff.windows import WindowVerifier
+from sync.wire.control import HandoffAnswer, HandoffOrder
 
 TICK_S = 0.01
 """The interval between ticks while work is pending. Otherwise there is one tick per heartbeat."""
@@ -33,20 +33,20 @@ NEW_IPSEC_POLICY = "the director is comparing its flows with a new IPsec policy"
 OLD_RELEASE = "its release does not compare routes, and cluster.yaml lets them differ"
 
 
-class Balance:
+class BalancedGroup:
     """The hand-off of one balanced group: acts as director or owner according to this node's role.
 
     The constructor raises KernelError or OSError.
     """
 
-    def __init__(self, site: Site, ports: Ports) -> None:
+    def __init__(self, site: HandoffSettings, ports: HandoffServices) -> None:
         self._site, self._ports = site, ports
         self._role = ports.roles[site.group]
-        self.windows = Windows(ports.registry, ports.applier, self._leave_to_holder)
+        self.windows = WindowVerifier(ports.registry, ports.applier, self._leave_to_holder)
         self._routing = Routing(site)
-        self._directing = Directing(site, ports, self.windows, self._routing)
-        self._owning = Owning(site, ports, self.windows, self._routing)
-        self._neighbours = Neighbours(site.neighbours)
+        self._directing = DirectorShell(site, ports, self.windows, self._routing)
+        self._owning = OwnerShell(site, ports, self.windows, self._routing)
+        self._neighbours = NeighbourProber(site.neighbours)
         self._load = BusiestCpu()
         self._unheard: dict[int, str] = {}
         self._left_out: dict[int, str] = {}
@@ -89,11 +89,11 @@ class Balance:
             self._owning.release_all()
 
     def on_message(
-        self, sender: int, session: int, message: Order | Answer, *, now: float
+        self, sender: int, session: int, message: HandoffOrder | HandoffAnswer, *, now: float
     ) -> None:
         """Handle an order from the director, or an answer from an owner."""
         directing = self._directing
-        if isinstance(message, Answer):
+        if isinstance(message, HandoffAnswer):
             if self._is_director:
                 directing.carry_out(directing.core.on_answer(sender, message, now=now), now)
         elif sender == self._role.last_holder_id:

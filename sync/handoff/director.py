@@ -24,8 +24,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from sync.handoff.shares import LinkRoom, quotas, shares
-from sync.wire.control import Answer, End, Offer, Order
+from sync.handoff.shares import CongestionBackoff, quotas, shares
+from sync.wire.control import FlowEnd, FlowOffer, HandoffAnswer, HandoffOrder
 
 MOVES_PER_TICK = 20
 """The limit per tick on flows that are offered, and on flows that are taken back to rebalance."""
@@ -44,13 +44,13 @@ IDLE_POLLS = 10
 SILENT, NO_LINK = "its hafw-syncd does not answer", "no link carries dispatched packets to it"
 
 
-class Send(msgspec.Struct, frozen=True):
+class SendOrder(msgspec.Struct, frozen=True):
     """Effect: send an order to an owner."""
 
-    order: Order
+    order: HandoffOrder
 
 
-class Open(msgspec.Struct, frozen=True):
+class AllowDispatch(msgspec.Struct, frozen=True):
     """Effect: let the kernel dispatch to an owner until a deadline. 0 stops dispatching at
     once.
     """
@@ -72,20 +72,20 @@ class TakeBack(msgspec.Struct, frozen=True):
     flow: int
 
 
-Effect = Send | Open | Dispatch | TakeBack | End
+Effect = SendOrder | AllowDispatch | Dispatch | TakeBack | FlowEnd
 
 
-class Flow(msgspec.Struct):
+class DirectedFlow(msgspec.Struct):
     """A flow that the director may hand off, and its current owner."""
 
-    offer: Offer
+    offer: FlowOffer
     pinned: int
     """The node to which a rule pins the flow, or 0."""
     owner: int = 0
     """The node that has the flow or has been offered it, or 0 for the director."""
 
 
-class Peer(msgspec.Struct):
+class OwnerPeer(msgspec.Struct):
     """The director's state for one gateway that can own flows."""
 
     node: int
@@ -94,16 +94,16 @@ class Peer(msgspec.Struct):
     pinned: dict[int, None] = {}
     """The pinned flows that are dispatched to this gateway, as an ordered set."""
     releases: list[int] = []
-    order: Order | None = None
+    order: HandoffOrder | None = None
     """The order that has not been answered yet."""
     first_sent_at: float = 0.0
     sent_at: float = float("-inf")
-    answer: Answer | None = None
+    answer: HandoffAnswer | None = None
     trusted_until: float = 0.0
     linked: bool = False
     barred: str = ""
     """Why the director gives this gateway no flows, whatever the gateway reports."""
-    room: LinkRoom = msgspec.field(default_factory=LinkRoom)
+    room: CongestionBackoff = msgspec.field(default_factory=CongestionBackoff)
     lost: bool = False
     """True while nothing is dispatched to this gateway and its flows are being taken back."""
 
@@ -141,8 +141,8 @@ class Director:
         """
         self._group, self._node = group, node
         self._poll_s, self._patience_s = poll_s, patience_s
-        self.peers = {peer: Peer(peer) for peer in peers}
-        self.flows: dict[int, Flow] = {}
+        self.peers = {peer: OwnerPeer(peer) for peer in peers}
+        self.flows: dict[int, DirectedFlow] = {}
         self.weights: Mapping[int, int] = {}
         self.load = 0.0
         self.offers_max = MOVES_PER_TICK
@@ -154,9 +154,9 @@ class Director:
         self._number = first_number
         self.counters: Counter[str] = Counter()
 
-    def add(self, offer: Offer, pinned: int = 0) -> None:
+    def add(self, offer: FlowOffer, pinned: int = 0) -> None:
         """Add a flow as a candidate for hand-off. Its number must never be reused."""
-        self.flows[offer.flow] = Flow(offer, pinned)
+        self.flows[offer.flow] = DirectedFlow(offer, pinned)
         self._here[pinned][offer.flow] = None
         self._unpinned += not pinned
 
@@ -210,7 +210,7 @@ class Director:
         """Stop dispatching to all owners, because packets of any flow may have passed locally."""
         return [effect for peer in self.peers.values() for effect in self._lose(peer)]
 
-    def on_answer(self, node: int, answer: Answer, *, now: float) -> list[Effect]:
+    def on_answer(self, node: int, answer: HandoffAnswer, *, now: float) -> list[Effect]:
         """Process an owner's answer: dispatch the accepted flows and pass on the ends it
         reports.
         """
@@ -225,7 +225,7 @@ class Director:
         effects = self._lose_if_unusable(peer, now) if carried_out else self._lose(peer)
         takes = carried_out and not peer.lost and not peer.why_not(now)
         if takes:
-            effects.append(Open(node, peer.first_sent_at + 2 * self._patience_s))
+            effects.append(AllowDispatch(node, peer.first_sent_at + 2 * self._patience_s))
         for number in (offer.flow for offer in order.offers if offer.flow in self.flows):
             if takes and number not in answer.refused:
                 (peer.pinned if self.flows[number].pinned else peer.flows)[number] = None
@@ -252,26 +252,26 @@ class Director:
                 moves -= self._next_order(peer, wanted.get(peer.node, 0), moves, now)
             if peer.order is not None and (peer.first_sent_at == now or self._is_due(peer, now)):
                 peer.sent_at = now
-                effects.append(Send(peer.order))
+                effects.append(SendOrder(peer.order))
         return effects
 
-    def _is_due(self, peer: Peer, now: float) -> bool:
+    def _is_due(self, peer: OwnerPeer, now: float) -> bool:
         """Return True if it is time to poll the peer or to retransmit its order."""
         return now - peer.sent_at >= self._poll_s * (1 if peer.count else IDLE_POLLS)
 
-    def _lose_if_unusable(self, peer: Peer, now: float) -> list[Effect]:
+    def _lose_if_unusable(self, peer: OwnerPeer, now: float) -> list[Effect]:
         """Stop dispatching to the peer if it cannot take flows."""
         return self._lose(peer) if peer.why_not(now) else []
 
-    def _lose(self, peer: Peer) -> list[Effect]:
+    def _lose(self, peer: OwnerPeer) -> list[Effect]:
         """Mark an owner as lost and stop dispatching to it. Later ticks take its flows back."""
         if peer.lost or not peer.count:
             return []
         peer.lost = True
         self.counters["handoff_owners_lost"] += 1
-        return [Open(peer.node, 0.0)]
+        return [AllowDispatch(peer.node, 0.0)]
 
-    def _take_back_surplus(self, peer: Peer, quota: int | None, now: float) -> list[Effect]:
+    def _take_back_surplus(self, peer: OwnerPeer, quota: int | None, now: float) -> list[Effect]:
         """Take back a batch of the flows that a peer has beyond its quota, or all if it is
         lost.
         """
@@ -289,13 +289,13 @@ class Director:
         peer.lost = peer.lost and peer.count > 0
         return effects
 
-    def _start_cooldown(self, peer: Peer, number: int, now: float) -> None:
+    def _start_cooldown(self, peer: OwnerPeer, number: int, now: float) -> None:
         """Queue a flow's release by the peer, and keep the flow local until its cooldown ends."""
         self.flows[number].owner = 0
         peer.releases.append(number)
         self._cooling_down.append((now + REST_S, number))
 
-    def _next_order(self, peer: Peer, quota: int, moves: int, now: float) -> int:
+    def _next_order(self, peer: OwnerPeer, quota: int, moves: int, now: float) -> int:
         """Build the peer's next order if one is needed, and return the number of flows offered.
 
         Releases are placed first, because an offer must not overtake a release.
@@ -303,7 +303,7 @@ class Director:
         releases = peer.releases[: self.offers_max * RELEASES_PER_OFFER]
         del peer.releases[: len(releases)]
         room = min(moves, self.offers_max + -len(releases) // RELEASES_PER_OFFER)
-        offers: list[Offer] = []
+        offers: list[FlowOffer] = []
         if not peer.lost and not peer.why_not(now) and peer.node in self.weights:
             for pinned, lacking in ((peer.node, room), (0, quota - len(peer.flows))):
                 here = self._here[pinned]
@@ -314,6 +314,6 @@ class Director:
         if releases or offers or self._is_due(peer, now):
             self._number += 1
             run = 0 if peer.answer is None else peer.answer.run
-            peer.order = Order(peer.node, self._group, self._number, run, releases, offers)
+            peer.order = HandoffOrder(peer.node, self._group, self._number, run, releases, offers)
             peer.first_sent_at = now
         return len(offers)

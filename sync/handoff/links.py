@@ -28,7 +28,7 @@ from hafw.kernel.device_list import index_of, mtu_of
 from hafw.kernel.netlink import dump
 from hafw.kernel.rtnetlink import DUMP_REQUESTS, parse_root_qdisc
 from sync.handoff.programs import LANES, PROBE, PROBE_BACK, dispatch_address
-from sync.handoff.site import Site
+from sync.handoff.settings import HandoffSettings
 from sync.handoff.tables import mac_bytes
 from sync.peers.transport import PRIORITY
 
@@ -43,7 +43,7 @@ _TIMESPEC = struct.Struct("@ll")
 _SO_TIMESTAMPNS = 35
 
 
-class Way(msgspec.Struct):
+class ProbedLink(msgspec.Struct):
     """The probe state of one link to one owner."""
 
     link: str
@@ -63,13 +63,13 @@ class Way(msgspec.Struct):
         return self.answered >= ANSWERED_MIN
 
 
-class Links:
+class LinkProber:
     """The director's prober, which finds the working and the congested links to each owner.
 
     The constructor raises OSError without permission to open a packet socket.
     """
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: HandoffSettings) -> None:
         self._site = site
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(PROBE_BACK))
         self._socket.setblocking(False)
@@ -77,7 +77,9 @@ class Links:
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
         self._drops: dict[int, int] = {}
         self.ways = {
-            peer: [Way(n, secrets.token_bytes(_TOKEN_BYTES)) for n in names if n in site.links]
+            peer: [
+                ProbedLink(n, secrets.token_bytes(_TOKEN_BYTES)) for n in names if n in site.links
+            ]
             for peer, names in site.peers.items()
         }
         self._by_token = {way.token: way for ways in self.ways.values() for way in ways}
@@ -150,7 +152,7 @@ class Links:
                     found.add(ifindex)
         return found
 
-    def _send(self, way: Way, mac: bytes | None) -> bool:
+    def _send(self, way: ProbedLink, mac: bytes | None) -> bool:
         """Send one probe to `mac`. Return False if the address is unknown or the link is
         unusable.
         """

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from hafw.kernel.device_list import index_of
-from sync.handoff.site import Neighbour
+from sync.handoff.settings import Neighbour
 
 INTERVAL_S = 0.1
 MISSED_MAX = 5
@@ -21,7 +21,7 @@ _SOLICITATION, _ADVERTISEMENT, _ICMP6_FILTER = 135, 136, 1
 _RECEIVED_MAX = 256
 
 
-class Neighbours:
+class NeighbourProber:
     """Sends IPv6 neighbour solicitations to the owners, and counts the unanswered ones.
 
     The constructor raises OSError without permission to open a raw socket.

@@ -10,7 +10,7 @@ from itertools import islice
 
 import msgspec
 
-from sync.wire.control import Answer, End, Offer, Order
+from sync.wire.control import FlowEnd, FlowOffer, HandoffAnswer, HandoffOrder
 
 CLOSING_S = 0.3
 """The delay between the first FIN or RST and its report. Most connections have closed by then."""
@@ -23,19 +23,19 @@ class Admit(msgspec.Struct, frozen=True):
     until: float
 
 
-class Release(msgspec.Struct, frozen=True):
+class ReleaseFlow(msgspec.Struct, frozen=True):
     """Effect: give up a flow, because its packets no longer come to this node."""
 
     flow: int
 
 
-class Prepare(msgspec.Struct, frozen=True):
+class PrepareFlows(msgspec.Struct, frozen=True):
     """Effect: prepare the conntrack entries of the offered flows, then call `Owner.answer`."""
 
-    offers: list[Offer]
+    offers: list[FlowOffer]
 
 
-Effect = Admit | Release | Prepare | Answer
+Effect = Admit | ReleaseFlow | PrepareFlows | HandoffAnswer
 
 
 class Owner:
@@ -48,12 +48,14 @@ class Owner:
         self.director = 0
         self._session = 0
         self._until = 0.0
-        self._last: Answer | None = None
+        self._last: HandoffAnswer | None = None
         self.flows: set[int] = set()
-        self._ends: dict[int, tuple[float, End]] = {}
+        self._ends: dict[int, tuple[float, FlowEnd]] = {}
         """Ended flows, each with the time from which it is reported. The oldest is first."""
 
-    def on_order(self, director: int, session: int, order: Order, *, now: float) -> list[Effect]:
+    def on_order(
+        self, director: int, session: int, order: HandoffOrder, *, now: float
+    ) -> list[Effect]:
         """Process an order from the group's holder. A duplicate gets the previous answer again."""
         effects = self.tick(now=now)
         if (director, session) != (self.director, self._session):
@@ -63,15 +65,15 @@ class Owner:
             return [self._last] if order.number == self._last.number else []
         self._until = now + 3 * self._patience_s
         if order.run != self._run:
-            return [*effects, Prepare([])]
+            return [*effects, PrepareFlows([])]
         effects.append(Admit(director, self._until))
-        effects += [Release(flow) for flow in order.releases if flow in self.flows]
+        effects += [ReleaseFlow(flow) for flow in order.releases if flow in self.flows]
         self.flows.difference_update(order.releases)
-        return [*effects, Prepare(order.offers)]
+        return [*effects, PrepareFlows(order.offers)]
 
     def answer(
         self,
-        order: Order,
+        order: HandoffOrder,
         ready: set[int],
         *,
         why_not: str,
@@ -79,7 +81,7 @@ class Owner:
         macs: list[bytes],
         ends_max: int,
         now: float,
-    ) -> Answer:
+    ) -> HandoffAnswer:
         """Accept the flows in `ready`, refuse the other offers, and build the answer to an
         order.
         """
@@ -88,13 +90,13 @@ class Owner:
         ends = [end for at, end in islice(self._ends.values(), ends_max) if at <= now]
         for end in ends:
             del self._ends[end.flow]
-        self._last = Answer(
+        self._last = HandoffAnswer(
             self.director, order.group, order.number, self._run, why_not, load, macs, refused,
             ends, compares_paths=True,
         )  # fmt: skip
         return self._last
 
-    def on_end(self, end: End, *, now: float) -> None:
+    def on_end(self, end: FlowEnd, *, now: float) -> None:
         """Queue the end of a flow, to be reported to the director in a later answer."""
         at = now + CLOSING_S if end.tcp_state else now
         self._ends[end.flow] = self._ends.get(end.flow, (at,))[0], end
@@ -108,4 +110,4 @@ class Owner:
         flows, self.flows = self.flows, set()
         self._run += 1
         self.director, self._last, self._ends = 0, None, {}
-        return [Release(flow) for flow in sorted(flows)]
+        return [ReleaseFlow(flow) for flow in sorted(flows)]

@@ -20,7 +20,7 @@ from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.netlink import attribute, u32
 from sync.handoff.ipsec import IpsecPolicies, read_selectors
-from sync.handoff.site import Site
+from sync.handoff.settings import HandoffSettings
 
 IPSEC = "flows that an IPsec policy covers stay on the director"
 NO_SEGMENT = "flows that are not routed to a segment of the group stay on the director"
@@ -31,7 +31,7 @@ LOOKUPS_PER_TICK = 160
 RECHECK_PAUSE_S = 0.1
 """The pause between two passes over all flows, however often routes change."""
 UPLINK_IDS, UPLINK_SHIFT = 0x7F, 8
-"""The place of an uplink's id in the ct mark, as in `hafw.policy.file.marks`."""
+"""The place of an uplink's id in the ct mark, as in `hafw.policy.schema.marks`."""
 OF_UPLINKS = 141
 """The protocol of the uplinks' rules, as in `hafw.kernel.rules`."""
 
@@ -71,7 +71,7 @@ class Routing:
     The constructor raises OSError or KernelError.
     """
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: HandoffSettings) -> None:
         self._site = site
         self._requests = netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=0)
         self._route_events = netlink.open_socket(uapi.NETLINK_ROUTE, _GROUPS, timeout_s=0)

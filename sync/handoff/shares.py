@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-LOAD_EASY = 0.6
+LOAD_THRESHOLD = 0.6
 """The CPU load up to which a node keeps its full weight."""
 WEIGHT_LEFT_MIN = 0.5
 """The fraction of its weight that a node keeps at full load. Load never empties a node."""
@@ -26,7 +26,7 @@ def shares(weights: Mapping[int, int], loads: Mapping[int, float]) -> dict[int, 
     """
     eased = {}
     for node, load in loads.items():
-        strain = max(0.0, load - LOAD_EASY) / (1 - LOAD_EASY)
+        strain = max(0.0, load - LOAD_THRESHOLD) / (1 - LOAD_THRESHOLD)
         eased[node] = weights.get(node, 0) * (1 - strain * (1 - WEIGHT_LEFT_MIN))
     total = sum(eased.values())
     return {node: weight / total for node, weight in eased.items() if weight}
@@ -41,7 +41,7 @@ def quotas(parts: Mapping[int, float], flows: int) -> dict[int, int]:
     return whole
 
 
-class LinkRoom:
+class CongestionBackoff:
     """A back-off that reduces an owner's share of flows while its links are congested."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class LinkRoom:
             self._calm, self._halvings = 0, max(self._halvings - 1, 0)
 
 
-class Load:
+class CpuInterruptLoad:
     """The smoothed fraction of one CPU's time spent in interrupts, where packets are forwarded."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class BusiestCpu:
 
     def __init__(self) -> None:
         self.value = 0.0
-        self._loads: defaultdict[str, Load] = defaultdict(Load)
+        self._loads: defaultdict[str, CpuInterruptLoad] = defaultdict(CpuInterruptLoad)
 
     def sample(self, lines: Iterable[str]) -> None:
         """Update the load from the lines of /proc/stat. An offline CPU has no line and is

@@ -19,7 +19,7 @@ from hafw.kernel.bpf_loader import load_compiled, preload
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
-from sync.handoff.site import Site
+from sync.handoff.settings import HandoffSettings
 
 YOUNG_MAX = 1 << 17
 """The most unknown tuples that are counted at a time. The least recently used are evicted."""
@@ -65,7 +65,7 @@ class _Page:
 class DispatchTable:
     """The director's BPF maps and dispatch programs: which flows are sent to which owner."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: HandoffSettings) -> None:
         self._site = site
         preload("dispatch")
         self._page = _Page("hafw_dispatch", p.DIRECTOR_PAGE_BYTES)
@@ -189,7 +189,7 @@ class AdmitTable:
     dispatches.
     """
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: HandoffSettings) -> None:
         self._site = site
         self._page = _Page("hafw_admit", p.OWNER_PAGE_BYTES)
         self._name = f"{bpf.ADMIT_NAME}{site.group:x}"

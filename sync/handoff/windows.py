@@ -23,30 +23,30 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Loosen, MakeStrict, Pristine
 from sync.conntrack.requests import tcp_is_learnt
 from sync.flows.registry import Flag, FlowRegistry
-from sync.groups.own_pass import is_liberal
+from sync.groups.table_pass import is_liberal
 from sync.handoff.programs import FLOWS_MAX
 
-LOOK_S, LOOK_S_MAX = 0.5, 32.0
+WINDOW_CHECK_S, WINDOW_CHECK_S_MAX = 0.5, 32.0
 """The interval between two checks of a flow. It doubles while the kernel learns nothing."""
-LOOKS_PER_TICK = 40
-IN_VAIN_MAX = 2
+WINDOW_CHECKS_PER_TICK = 40
+FAILED_CHECKS_MAX = 2
 """An entry is recreated after this many consecutive checks that saw packets but no windows."""
 _ROUNDING_S = 1.5
 """The kernel reports timeouts in whole seconds."""
 
 
-class Watch(msgspec.Struct):
+class WindowCheck(msgspec.Struct):
     """The progress of verifying one flow's TCP windows."""
 
     key: FlowKey
-    wait_s: float = LOOK_S
+    wait_s: float = WINDOW_CHECK_S
     learnt_once: bool = False
     expires_at: float | None = None
     """When the conntrack entry expires. A change shows that packets have passed."""
     in_vain: int = 0
 
 
-class Windows:
+class WindowVerifier:
     """Polls one group's liberal TCP entries, and makes each strict once its windows are
     verified.
     """
@@ -58,8 +58,8 @@ class Windows:
         self._registry = registry
         self._applier = applier
         self._too_many = too_many
-        self._watches: dict[FlowKey, Watch] = {}
-        self._due: list[tuple[float, int, Watch]] = []
+        self._watches: dict[FlowKey, WindowCheck] = {}
+        self._due: list[tuple[float, int, WindowCheck]] = []
         self._turns = count()
         self.counters: Counter[str] = Counter()
 
@@ -71,7 +71,7 @@ class Windows:
         if len(self._watches) >= FLOWS_MAX:
             self._too_many(key)
         elif self._registry.set(key, Flag.UNPROVED):
-            self._watches[key] = Watch(key)
+            self._watches[key] = WindowCheck(key)
             self._schedule(self._watches[key], now)
 
     def forget(self, key: FlowKey) -> None:
@@ -95,7 +95,7 @@ class Windows:
 
     def tick(self, *, now: float) -> bool:
         """Check a batch of the flows that are due. Return True if more may be due."""
-        for _ in range(LOOKS_PER_TICK):
+        for _ in range(WINDOW_CHECKS_PER_TICK):
             if not self._due or self._due[0][0] > now:
                 return False
             watch = heapq.heappop(self._due)[2]
@@ -103,7 +103,7 @@ class Windows:
                 self._check(watch, now)
         return True
 
-    def _check(self, watch: Watch, now: float) -> None:
+    def _check(self, watch: WindowCheck, now: float) -> None:
         """Check one entry's window flags, then clear them, make it strict, recreate it or wait."""
         key, entry = watch.key, self._applier.look_up(watch.key)
         if not (entry and entry.tcp and is_liberal(entry)) or entry.tcp.state in TCP_OVER:
@@ -113,11 +113,11 @@ class Windows:
         if not tcp_is_learnt(entry):
             passed = before is not None and abs(watch.expires_at - before) > _ROUNDING_S
             watch.in_vain = watch.in_vain + 1 if passed else 0
-            watch.wait_s = min(2 * watch.wait_s, LOOK_S_MAX)
-            if watch.in_vain >= IN_VAIN_MAX:
+            watch.wait_s = min(2 * watch.wait_s, WINDOW_CHECK_S_MAX)
+            if watch.in_vain >= FAILED_CHECKS_MAX:
                 self.counters["handoff_windows_wrong"] += 1
                 self.recreate(entry)
-                watch = self._watches[key] = Watch(key)
+                watch = self._watches[key] = WindowCheck(key)
         elif watch.learnt_once:
             self._applier.apply([MakeStrict(key)])
             self.forget(key)
@@ -127,6 +127,6 @@ class Windows:
             watch.learnt_once, watch.in_vain = True, 0
         self._schedule(watch, now)
 
-    def _schedule(self, watch: Watch, now: float) -> None:
+    def _schedule(self, watch: WindowCheck, now: float) -> None:
         """Schedule the next check of a flow."""
         heapq.heappush(self._due, (now + watch.wait_s, next(self._turns), watch))

@@ -31,7 +31,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from sync.peers.link_state import JUDGE_S, PROBE_S
+from sync.peers.link_state import OBSERVE_S, PROBE_S
 
 CUT_S = 0.2
 """The silence on all links that counts as a cut, unless `CUT_BEACONS` beacons take longer."""
@@ -40,8 +40,8 @@ DOUBTED_PROBES = 8
 """The extra probes per silence, one with each beacon, so that one passes even a lossy segment."""
 BACK_S = 1.0
 HEARD_S = 3.5 * PROBE_S
-TOLD_S = JUDGE_S + 3 * PROBE_S
-"""A peer keeps reporting a path as working for `JUDGE_S` after the path has failed."""
+TOLD_S = OBSERVE_S + 3 * PROBE_S
+"""A peer keeps reporting a path as working for `OBSERVE_S` after the path has failed."""
 
 
 _SEGMENT = "segment "

@@ -26,21 +26,21 @@ from sync.peers.incoming_stream import (
     StreamEffect,
     StreamReceiver,
 )
-from sync.peers.link_state import Way
+from sync.peers.link_state import ArrivalPath
 from sync.peers.outbox import STAMP, Outbox
 from sync.peers.peer_keys import PeerKeys
-from sync.peers.reach import Reach
+from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.wire.control import (
     CHALLENGE_BYTES,
     Ack,
-    Answer,
     Beacon,
     Challenge,
     ChallengeReply,
-    Nack,
-    Order,
-    Probe,
+    HandoffAnswer,
+    HandoffOrder,
+    PathProbe,
+    StreamNack,
     decode_control,
     nack_ranges,
 )
@@ -50,8 +50,8 @@ from sync.wire.datagram import (
     Header,
     MessageType,
     Opener,
+    SyncDatagramError,
     UnknownKeyError,
-    WireError,
     parse_header,
 )
 from sync.wire.delta import DeltaError
@@ -65,7 +65,7 @@ copy from another link or a replay, and its answer was already sent over all lin
 """
 
 
-class Arrived(msgspec.Struct, frozen=True):
+class ReceivedDeltas(msgspec.Struct, frozen=True):
     """The decoded deltas of one received datagram, in order.
 
     `delay_from_ns` is the sender's timestamp if both nodes share a clock, else 0.
@@ -78,7 +78,7 @@ class Arrived(msgspec.Struct, frozen=True):
     delay_from_ns: int
 
 
-Incoming = Arrived | SessionAccepted | StreamBroken
+Incoming = ReceivedDeltas | SessionAccepted | StreamBroken
 
 
 class Inbox:
@@ -95,7 +95,7 @@ class Inbox:
         transport: Transport,
         *,
         boot: int,
-        reach: Reach,
+        reach: PeerReachability,
         read: Read = BY_REFERENCE,
     ) -> None:
         self._node_id = node_id
@@ -117,7 +117,7 @@ class Inbox:
         self._challenges_left: dict[int, int] = {}
         self._answered: dict[int, OrderedDict[bytes, None]] = {}
         self.counters: Counter[str] = Counter()
-        self.handoffs: list[tuple[int, int, Order | Answer]] = []
+        self.handoffs: list[tuple[int, int, HandoffOrder | HandoffAnswer]] = []
         """Received hand-off messages with their sender and session. The main loop takes them after
         the preceding deltas are applied.
         """
@@ -137,7 +137,7 @@ class Inbox:
         self._confirmed: dict[int, tuple[int, int, float]] = {}
 
     def on_datagram(
-        self, datagram: bytes, *, now: float, way: Way | None = None
+        self, datagram: bytes, *, now: float, way: ArrivalPath | None = None
     ) -> list[Incoming]:
         """Process one datagram, and return the deltas and stream events that become deliverable.
 
@@ -153,7 +153,7 @@ class Inbox:
                 self.counters["datagrams_copies"] += 1
                 return []  # Each link delivers a copy, which can be dropped unverified.
             payload = self.opener.open_payload(header, datagram)
-        except WireError as error:
+        except SyncDatagramError as error:
             self.counters[f"refused_{error.reason}"] += 1
             if isinstance(error, UnknownKeyError):
                 self.peer_keys.on_unknown(error.sender_id, error.key_id, now)
@@ -170,7 +170,7 @@ class Inbox:
             return self._carry_out(effects, now)
         try:
             return self._on_control(datagram, header, payload, now, way)
-        except WireError as error:
+        except SyncDatagramError as error:
             self.counters[f"refused_{error.reason}"] += 1
             return []
 
@@ -219,7 +219,7 @@ class Inbox:
     # -- control
 
     def _on_control(
-        self, datagram: bytes, header: Header, payload: bytes, now: float, way: Way | None
+        self, datagram: bytes, header: Header, payload: bytes, now: float, way: ArrivalPath | None
     ) -> list[Incoming]:
         """Handle an authenticated beacon, probe, challenge, reply, NACK or hand-off message."""
         control = decode_control(header.type, payload)
@@ -230,7 +230,7 @@ class Inbox:
                 self._answer_challenge(sender_id, nonce, now)
             case ChallengeReply(nonce, stated, seq):
                 if stated != session:
-                    raise WireError("bad_payload", "CHALLENGE_REPLY of another session")
+                    raise SyncDatagramError("bad_payload", "CHALLENGE_REPLY of another session")
                 effects = self.stream.on_challenge_reply(sender_id, session, nonce, seq, now=now)
                 return self._carry_out(effects, now)
             case Beacon():
@@ -252,17 +252,17 @@ class Inbox:
                     sender_id, session, control.high_water, control.low_water, now=now
                 )
                 return self._carry_out(effects, now)
-            case Probe():
+            case PathProbe():
                 # A probe for another node, or one that was seen before, is a replay.
                 meant = accepted and control.to == self._node_id
                 if meant and way is not None and self._fresh(header):
                     size = HEADER_BYTES + header.payload_bytes + TAG_BYTES
                     self._reach.on_probe(sender_id, way, size, control.heard, now=now)
                 return self._carry_out(self.stream.on_sign(sender_id, session, now=now), now)
-            case Order() | Answer():
+            case HandoffOrder() | HandoffAnswer():
                 if accepted and control.to == self._node_id and self._fresh(header):
                     self.handoffs.append((sender_id, session, control))
-            case Nack(stated, ranges):
+            case StreamNack(stated, ranges):
                 if not accepted:
                     self.counters["nacks_unaccepted_session"] += 1
                 elif stated != self._outbox.session:
@@ -367,7 +367,7 @@ class Inbox:
                     self._transport.unicast_everywhere(sender_id, datagram)
                 case SendNack(sender_id, session, ranges, attempt):
                     fitting = ranges[: nack_ranges(self._reach.paths.datagram_bytes)]
-                    datagram = self._outbox.seal(Nack(session, list(fitting)))
+                    datagram = self._outbox.seal(StreamNack(session, list(fitting)))
                     self._transport.unicast(sender_id, datagram, attempt=attempt)
                 case SessionAccepted(sender_id):
                     self.beacon_at[sender_id] = now
@@ -381,7 +381,7 @@ class Inbox:
                     assert_never(effect)
         return incoming
 
-    def _decode(self, effect: Deliver) -> Arrived | StreamBroken:
+    def _decode(self, effect: Deliver) -> ReceivedDeltas | StreamBroken:
         """Decode a delivered datagram's deltas. Report a broken stream if they are invalid."""
         body = effect.body
         try:
@@ -397,4 +397,4 @@ class Inbox:
                 effect.sender_id, effect.session, seq, seq, f"undecodable: {reason}"
             )
         stamp_ns = self.comparable(effect.sender_id, sent_ns)
-        return Arrived(effect.sender_id, effect.seq, deltas, epoch, stamp_ns)
+        return ReceivedDeltas(effect.sender_id, effect.seq, deltas, epoch, stamp_ns)

@@ -10,7 +10,7 @@ A node that learns that a link delivers its unicast but not its multicast also s
 that peer. A node that learns that only smaller datagrams arrive reduces its datagram size on all
 links, because each datagram goes over all of them.
 
-A path is reported only after it has been observed for `JUDGE_S`. The last report stays in force
+A path is reported only after it has been observed for `OBSERVE_S`. The last report stays in force
 until the peer has listed other paths, but not this one, for `FORGET_S`. The path then counts as
 dead, and no longer limits the others.
 
@@ -32,7 +32,7 @@ SIZES = (DATAGRAM_BYTES_MAX, 1280, 1024, 768, 548)
 HEADERS_BYTES = 28
 """The size of the IPv4 and UDP headers, which count towards the MTU."""
 PROBE_S = 0.5
-JUDGE_S = 4.0
+OBSERVE_S = 4.0
 """A size or multicast counts as failed if it is missing this long (eight probes) while others
 arrive.
 """
@@ -43,9 +43,9 @@ restart.
 ALARM_S = 30.0
 """An older report raises no alarm. The peer is then gone, which hafw-leased reports."""
 
-Way = tuple[str, bool]
+ArrivalPath = tuple[str, bool]
 """The path on which a datagram arrived: the link or segment, and whether by multicast."""
-Heard = tuple[int, bool]
+PathReport = tuple[int, bool]
 """What arrives from a peer on one link: its largest probe, and whether its multicast does."""
 
 
@@ -66,7 +66,7 @@ class _PathState(msgspec.Struct):
     sizes: dict[int, float] = msgspec.field(default_factory=dict)
     """When a probe of each size last arrived."""
     multicast_at: float | None = None
-    told: Heard | None = None
+    told: PathReport | None = None
     """What the peer reports receiving from this node."""
     reported_at: float = 0.0
     unreported_s: float = 0.0
@@ -78,7 +78,7 @@ class _PathState(msgspec.Struct):
         return self.told is not None and self.told[0] >= SIZES[0]
 
 
-class Paths:
+class PeerPaths:
     """Tracks, for each link and segment to each peer, the usable datagram size and multicast."""
 
     def __init__(
@@ -114,7 +114,7 @@ class Paths:
             way.multicast_at = now
 
     def on_probe(
-        self, peer_id: int, link: str, size: int, heard: Mapping[str, Heard], *, now: float
+        self, peer_id: int, link: str, size: int, heard: Mapping[str, PathReport], *, now: float
     ) -> None:
         """Record an authentic probe of this size, and the peer's report `heard` of what it
         receives.
@@ -123,7 +123,7 @@ class Paths:
         way = self._ways.get((peer_id, link))
         if way is not None:
             size = min((whole for whole in SIZES if whole >= size), default=SIZES[0])
-            if way.first_at is None or now - way.heard_at > JUDGE_S:
+            if way.first_at is None or now - way.heard_at > OBSERVE_S:
                 way.first_at = now
                 way.sizes.clear()
             way.heard_at = now
@@ -149,12 +149,12 @@ class Paths:
 
     # -- output
 
-    def hears(self, peer_id: int, *, now: float) -> dict[str, Heard]:
+    def hears(self, peer_id: int, *, now: float) -> dict[str, PathReport]:
         """Return what this node receives from a peer on each path, to be reported in a probe."""
         return {
             link: (
-                max(size for size, at in way.sizes.items() if now - at <= JUDGE_S),
-                way.multicast_at is not None and now - way.multicast_at <= JUDGE_S,
+                max(size for size, at in way.sizes.items() if now - at <= OBSERVE_S),
+                way.multicast_at is not None and now - way.multicast_at <= OBSERVE_S,
             )
             for (peer, link), way in self._ways.items()
             if peer == peer_id and self._is_reportable(way, now)
@@ -165,8 +165,8 @@ class Paths:
         """Return True if the path currently delivers probes, and has for long enough to report."""
         return (
             way.first_at is not None
-            and now - way.first_at >= JUDGE_S
-            and now - way.heard_at <= JUDGE_S
+            and now - way.first_at >= OBSERVE_S
+            and now - way.heard_at <= OBSERVE_S
         )
 
     def due(self, *, now: float) -> list[ProbeOver]:

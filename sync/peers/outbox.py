@@ -17,16 +17,16 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 from sync.native._codec import Sealer, Sender
-from sync.peers.ledger import Ledger
-from sync.peers.ring import KeptDatagrams, Repairer, SendRing
+from sync.peers.acks import AckTracker
+from sync.peers.ring import DatagramRing, Retransmitter, SendRing
 from sync.wire.control import Ack, Beacon, Control, control_type, encode_control
 from sync.wire.datagram import (
     DATAGRAM_BYTES_MAX,
     HEADER_BYTES,
     PAYLOAD_BYTES_MAX,
     TAG_BYTES,
+    DatagramSealer,
     MessageType,
-    Seals,
 )
 from sync.wire.delta import Delta
 from sync.wire.delta_codec import encode_delta
@@ -47,7 +47,7 @@ class Outbox:
 
     def __init__(
         self,
-        new_sealer: Callable[[], Seals],
+        new_sealer: Callable[[], DatagramSealer],
         to_all: Callable[[bytes], None],
         *,
         ring_datagrams: int,
@@ -76,15 +76,15 @@ class Outbox:
         self.sealer = self._new_sealer()
         self._published = self._count_published()
         self.ring, self.ledger = self._begin_stream(self._published)
-        self.repairer = Repairer(self.ring, peers=self._peers, counters=self.counters)
+        self.repairer = Retransmitter(self.ring, peers=self._peers, counters=self.counters)
         self._repairs_from = 1
         self._control_seq: Counter[MessageType] = Counter()
         self.counters["sessions_begun"] += 1
 
-    def _begin_stream(self, published: int) -> tuple[KeptDatagrams, Ledger]:
+    def _begin_stream(self, published: int) -> tuple[DatagramRing, AckTracker]:
         """Create the retransmission ring and the acknowledgement tracker of a new session."""
         self._sent = SendRing(self._ring_datagrams)
-        return self._sent, Ledger(self._ring_datagrams, published)
+        return self._sent, AckTracker(self._ring_datagrams, published)
 
     @property
     def session(self) -> int:
@@ -180,7 +180,7 @@ class NativeOutbox(Outbox):
 
     def __init__(
         self,
-        new_sealer: Callable[[], Seals],
+        new_sealer: Callable[[], DatagramSealer],
         to_all: Callable[[bytes], None],
         *,
         failed: Callable[[Sequence[tuple[int, int, int]]], None],
@@ -201,11 +201,11 @@ class NativeOutbox(Outbox):
             first_said=first_said,
         )
 
-    def _begin_stream(self, published: int) -> tuple[KeptDatagrams, Ledger]:
+    def _begin_stream(self, published: int) -> tuple[DatagramRing, AckTracker]:
         """Restart the native sender for a new session, and return it with a new ack tracker."""
         assert isinstance(self.sealer, Sealer)
         self.sender.begin(self.sealer, published)
-        return self.sender, Ledger(self._ring_datagrams, published, self.sender)
+        return self.sender, AckTracker(self._ring_datagrams, published, self.sender)
 
     def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
         """Queue `count` encoded deltas of one epoch in the native sender."""

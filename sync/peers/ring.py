@@ -36,7 +36,7 @@ RATE_STEP_S = 0.02
 """The shortest interval between rate changes, which is longer than a round trip."""
 
 
-class KeptDatagrams(Protocol):
+class DatagramRing(Protocol):
     """The interface of a ring that keeps a session's last datagrams for retransmission."""
 
     @property
@@ -86,7 +86,7 @@ class SendRing:
         return self._slots[(seq - 1) % self._size]
 
 
-class Repair(msgspec.Struct, frozen=True):
+class Retransmission(msgspec.Struct, frozen=True):
     """The datagrams to retransmit: to all peers if `to_all`, else to the requester over one
     link.
     """
@@ -95,13 +95,13 @@ class Repair(msgspec.Struct, frozen=True):
     to_all: bool
 
 
-class Repairer:
+class Retransmitter:
     """Chooses the datagrams to retransmit for each NACK, with duplicate suppression and a rate
     limit.
     """
 
     def __init__(
-        self, ring: KeptDatagrams, *, peers: int, counters: Counter[str] | None = None
+        self, ring: DatagramRing, *, peers: int, counters: Counter[str] | None = None
     ) -> None:
         self._ring = ring
         self._peers = peers
@@ -113,7 +113,9 @@ class Repairer:
         self._filled_at = 0.0
         self.counters: Counter[str] = Counter() if counters is None else counters
 
-    def answer(self, peer_id: int, ranges: Iterable[tuple[int, int]], *, now: float) -> Repair:
+    def answer(
+        self, peer_id: int, ranges: Iterable[tuple[int, int]], *, now: float
+    ) -> Retransmission:
         """Return the datagrams to retransmit for a peer's NACK.
 
         Datagrams that have left the ring are only counted. The beacon's low-water mark tells the
@@ -148,7 +150,7 @@ class Repairer:
         self._adapt(again, len(wanted), now)
         self._tokens -= len(wanted)
         self.counters["repairs_sent"] += len(wanted)
-        return Repair(wanted, to_all)
+        return Retransmission(wanted, to_all)
 
     def _is_suppressed(self, seq: int, peer_id: int, now: float) -> bool:
         """Return True if this datagram was just retransmitted to this peer, so it is

@@ -29,10 +29,10 @@ import msgspec
 
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
-from hafw.config.segments import segment_ways
+from hafw.config.segments import segment_paths
 from hafw.socket_filter import attach_filter
 from sync.peers.detour import segment_name
-from sync.peers.link_state import Way
+from sync.peers.link_state import ArrivalPath
 from sync.peers.peer_filter import peer_filter
 
 DATAGRAM_BYTES_MAX = 2048
@@ -92,7 +92,7 @@ class Transport:
             )
             for name, link in sorted(node.links.items())
         ]  # fmt: skip
-        for way in segment_ways(config, node_name):
+        for way in segment_paths(config, node_name):
             name = segment_name(way.segment)
             of = {peer: str(at) for peer, at in way.peers.items() if peer in self._peers}
             for peer, address in of.items():
@@ -103,7 +103,7 @@ class Transport:
         self._away: dict[int, str] = {}
         self.unicast_only = config.sync.transport == "unicast"
         self._by_unicast: frozenset[tuple[int, str]] = frozenset()
-        self._ways: dict[socket.socket, Way] = {}
+        self._ways: dict[socket.socket, ArrivalPath] = {}
         self._next_reopen = 0.0
         self.counters: Counter[str] = Counter()
         self.generation = 0
@@ -158,7 +158,7 @@ class Transport:
         """Return the network device of a link or segment."""
         return next(link.device for link in self._links if link.name == link_name)
 
-    def way(self, sock: socket.socket) -> Way | None:
+    def way(self, sock: socket.socket) -> ArrivalPath | None:
         """Return the link that a socket receives on, and whether it receives multicast."""
         return self._ways.get(sock)
 

@@ -16,7 +16,7 @@ from sync.wire.delta import ExpectUpsert, Upsert
 from sync.wire.flow_hash import bucket_of
 
 
-class Asked(Protocol):
+class SnapshotScope(Protocol):
     """The scope of a snapshot request: a group, and some of its buckets (empty for all)."""
 
     @property
@@ -25,7 +25,7 @@ class Asked(Protocol):
     def buckets(self) -> frozenset[int]: ...
 
 
-def join_entry(registry: FlowRegistry, asked: Asked, entry: FlowEntry) -> Upsert | None:
+def join_entry(registry: FlowRegistry, asked: SnapshotScope, entry: FlowEntry) -> Upsert | None:
     """Combine a dumped entry with its registry record into a snapshot delta.
 
     Return None if the flow was not requested, is unknown, or is known as another incarnation.
@@ -41,7 +41,7 @@ def join_entry(registry: FlowRegistry, asked: Asked, entry: FlowEntry) -> Upsert
 
 
 def join_expectation(
-    registry: FlowRegistry, asked: Asked, expectation: Expectation
+    registry: FlowRegistry, asked: SnapshotScope, expectation: Expectation
 ) -> ExpectUpsert | None:
     """Combine a dumped expectation with its master's record into a snapshot delta.
 
@@ -57,7 +57,7 @@ def join_expectation(
     return ExpectUpsert(expectation, record.incarnation, record.version, True)
 
 
-def _is_asked_for(registry: FlowRegistry, asked: Asked, key: FlowKey) -> bool:
+def _is_asked_for(registry: FlowRegistry, asked: SnapshotScope, key: FlowKey) -> bool:
     """Return True if the flow is in one of the requested buckets, or all were requested."""
     return not asked.buckets or bucket_of(registry.hashes.flow(key)) in asked.buckets
 

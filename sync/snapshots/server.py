@@ -65,10 +65,10 @@ from sync.snapshots.table_server import TableServer
 from sync.wire.datagram import DATAGRAM_BYTES_MAX
 from sync.wire.delta import Delta, Upsert
 from sync.wire.delta_codec import encode_delta
-from sync.wire.socket_options import literal, segment_bytes, segmented
+from sync.wire.socket_options import listen_with_mss, literal, segment_bytes
 
 
-class Serving(msgspec.Struct, frozen=True):
+class SnapshotServices(msgspec.Struct, frozen=True):
     """The callbacks that hafw-syncd provides to the snapshot server.
 
     `start` flushes the stream and returns (session, seq, epoch), or why the group cannot be
@@ -86,7 +86,7 @@ class Serving(msgspec.Struct, frozen=True):
     """
 
 
-class Job(msgspec.Struct):
+class SnapshotJob(msgspec.Struct):
     """The server's state of one snapshot that it is sending to one node."""
 
     identity: bytes
@@ -140,14 +140,14 @@ class SnapshotServer:
         addresses: list[str],
         port: int,
         registry: FlowRegistry,
-        serving: Serving,
+        serving: SnapshotServices,
         tables: TableServer | None = None,
     ) -> None:
         self._tables = tables
         self._node_id = node_id
         self._registry = registry
         self._serving = serving
-        self._jobs: dict[int, Job] = {}
+        self._jobs: dict[int, SnapshotJob] = {}
         """The open request of each node, which has at most one."""
         self._port = port
         self._stand_ins: set[str] = set()
@@ -219,7 +219,7 @@ class SnapshotServer:
         if self._segment is None:
             self._router.bind(endpoint)
             return
-        listening = segmented(endpoint, self._segment)
+        listening = listen_with_mss(endpoint, self._segment)
         try:
             self._router.setsockopt(zmq.USE_FD, listening.fileno())
             self._router.bind(endpoint)
@@ -303,7 +303,7 @@ class SnapshotServer:
                     self._drop(node_id)
                 return
 
-    def _acknowledge(self, job: Job, applied: int, now: float) -> None:
+    def _acknowledge(self, job: SnapshotJob, applied: int, now: float) -> None:
         """Discard a job's chunks below `applied`, and note that its client is alive."""
         job.heard_at = now
         while job.applied < applied and job.unacknowledged:
@@ -322,11 +322,11 @@ class SnapshotServer:
             elif self._has_room(job):
                 self._step(node_id, job)
 
-    def _has_room(self, job: Job) -> bool:
+    def _has_room(self, job: SnapshotJob) -> bool:
         """Return True if the job's connection and flow-control window allow another chunk."""
         return not (job.broken or job.ended) and len(job.unacknowledged) < CHUNKS_IN_FLIGHT
 
-    def _sendable(self, job: Job) -> bool:
+    def _sendable(self, job: SnapshotJob) -> bool:
         """Return True if the job has data ready and may send it."""
         return (job.dumper.ready or bool(job.late)) and self._has_room(job)
 
@@ -346,7 +346,7 @@ class SnapshotServer:
             self._send_to_job(job, job.ended)
         return None
 
-    def _send_to_job(self, job: Job, message: SnapshotReply) -> None:
+    def _send_to_job(self, job: SnapshotJob, message: SnapshotReply) -> None:
         """Send a message to a job's client. A failure marks the connection as broken."""
         if not job.broken:
             job.broken = not self._send(job.identity, message)
@@ -372,7 +372,7 @@ class SnapshotServer:
         if self._send(identity, head):
             dumper = self._serving.dump(message.group)
             buckets = frozenset(message.buckets)
-            self._jobs[message.node_id] = Job(
+            self._jobs[message.node_id] = SnapshotJob(
                 identity, message.request, message.group, epoch, dumper, buckets, now
             )
         if message.buckets:
@@ -393,7 +393,7 @@ class SnapshotServer:
         self._drop(quietest)
         return True
 
-    def _step(self, node_id: int, job: Job) -> None:
+    def _step(self, node_id: int, job: SnapshotJob) -> None:
         """Send a job's next chunk: from the dump, then children and expectations, then the end."""
         chunk = job.dumper.take_any()
         if chunk is not None:
@@ -416,7 +416,7 @@ class SnapshotServer:
                 job.ended = SnapshotEnd(job.request, job.sent, job.flows, position)
                 self._send_to_job(job, job.ended)
 
-    def _send_joined(self, job: Job, chunk: list[FlowEntry] | bytes) -> None:
+    def _send_joined(self, job: SnapshotJob, chunk: list[FlowEntry] | bytes) -> None:
         """Encode one chunk of the dump, natively where possible, and send it."""
         plain, flows = b"", 0
         if isinstance(chunk, bytes):
@@ -426,7 +426,7 @@ class SnapshotServer:
         job.flows += flows
         self._send_chunk(job, self._joined(job, chunk), plain)
 
-    def _send_chunk(self, job: Job, deltas: list[Delta], plain: bytes = b"") -> None:
+    def _send_chunk(self, job: SnapshotJob, deltas: list[Delta], plain: bytes = b"") -> None:
         """Send deltas, after the already encoded ones in `plain`, as the job's next chunk."""
         job.flows += sum(isinstance(delta, Upsert) for delta in deltas)
         encoded = [encode_delta(delta, header_epoch=job.epoch) for delta in deltas]
@@ -437,7 +437,7 @@ class SnapshotServer:
         self.counters["snapshot_chunks_sent"] += 1
         self._send_to_job(job, chunk)
 
-    def _joined(self, job: Job, entries: list[FlowEntry]) -> list[Delta]:
+    def _joined(self, job: SnapshotJob, entries: list[FlowEntry]) -> list[Delta]:
         """Convert dumped entries to deltas. Children are set aside to be sent after their
         masters.
         """

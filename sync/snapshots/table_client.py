@@ -8,7 +8,7 @@ import msgspec
 import zmq
 
 from hafw.config.model import ClusterConfig
-from hafw.config.segments import segment_ways
+from hafw.config.segments import segment_paths
 from hafw.errors import PeerError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.keyring import Keyring
@@ -32,7 +32,8 @@ ANSWER_MS = 30_000
 
 
 class PeerTable:
-    """Another gateway's conntrack table, with the methods of `sync.conntrack.table.Table`.
+    """Another gateway's conntrack table, with the methods of
+    `sync.conntrack.table.LocalConntrackTable`.
 
     Errors are raised as PeerError. Create it in the network namespace of `node`.
     """
@@ -106,6 +107,6 @@ def _ways(config: ClusterConfig, node: str, peer: str) -> Iterator[tuple[str, st
     for name, link in config.nodes[node].links.items():
         if name in other.links:
             yield str(link.address.ip), str(other.links[name].address.ip)
-    for way in segment_ways(config, node):
+    for way in segment_paths(config, node):
         if other.id in way.peers:
             yield str(way.own), str(way.peers[other.id])

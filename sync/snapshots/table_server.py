@@ -14,7 +14,7 @@ import msgspec
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, FlowKey
 from sync.conntrack.dumper import Dumper
-from sync.conntrack.table import Table
+from sync.conntrack.table import LocalConntrackTable
 from sync.snapshots.messages import TableAnswer, TableAsk, TableDump, TableKeys
 
 DUMPS_MAX = 4
@@ -34,7 +34,9 @@ class _Dump(msgspec.Struct):
 class TableServer:
     """Answers hafwctl's dump, lookup and delete requests, with one dump per client connection."""
 
-    def __init__(self, table: Table, in_thread: Callable[[Iterator[bytes]], Dumper]) -> None:
+    def __init__(
+        self, table: LocalConntrackTable, in_thread: Callable[[Iterator[bytes]], Dumper]
+    ) -> None:
         self._table = table
         self._in_thread = in_thread
         self._dumps: dict[bytes, _Dump] = {}

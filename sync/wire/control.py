@@ -6,7 +6,7 @@ from typing import Annotated, assert_never
 
 import msgspec
 
-from sync.wire.datagram import HEADER_BYTES, TAG_BYTES, MessageType, WireError
+from sync.wire.datagram import HEADER_BYTES, TAG_BYTES, MessageType, SyncDatagramError
 
 CHALLENGE_BYTES = 16
 NACK_RANGES_MAX = 64
@@ -61,7 +61,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
     deaf: Annotated[list[NodeId], msgspec.Meta(max_length=NODES_MAX)] = []
 
 
-class Nack(msgspec.Struct, frozen=True, array_like=True):
+class StreamNack(msgspec.Struct, frozen=True, array_like=True):
     """A unicast request to retransmit datagrams of `session`. The ranges are inclusive."""
 
     session: Seq
@@ -87,7 +87,7 @@ class ChallengeReply(msgspec.Struct, frozen=True, array_like=True):
     seq: Seq
 
 
-class Probe(msgspec.Struct, frozen=True, array_like=True):
+class PathProbe(msgspec.Struct, frozen=True, array_like=True):
     """A padded unicast datagram that tests which sizes a link or segment carries, twice a second.
 
     `heard` reports what the sender receives from the node `to` on each path: the largest probe,
@@ -99,7 +99,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True):
     padding: Annotated[bytes, msgspec.Meta(max_length=PADDING_BYTES_MAX)] = b""
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True):
+class FlowOffer(msgspec.Struct, frozen=True, array_like=True):
     """A flow that a director offers to an owner.
 
     `flow` is the director's number for it, `orig` its packed original tuple, and `life` its
@@ -113,7 +113,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     path: Seq = 0
 
 
-class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class HandoffOrder(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A director's unicast message to an owner, with flows to release and flows to take over."""
 
     to: NodeId
@@ -121,10 +121,10 @@ class Order(msgspec.Struct, frozen=True, array_like=True, tag=1):
     number: Seq
     run: Seq
     releases: list[Seq]
-    offers: list[Offer]
+    offers: list[FlowOffer]
 
 
-class End(msgspec.Struct, frozen=True, array_like=True):
+class FlowEnd(msgspec.Struct, frozen=True, array_like=True):
     """An owner's request that the director take a flow back.
 
     The flow is closing and is in `tcp_state`, or its entry is gone if that is 0. `doubtful` means
@@ -138,7 +138,7 @@ class End(msgspec.Struct, frozen=True, array_like=True):
     other_path: bool = False
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """An owner's reply to an order, with the refused offers and the flows that have ended.
 
     The order was carried out if it named this `run`. `why_not` is why the owner cannot take flows.
@@ -154,19 +154,21 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     load: Annotated[float, msgspec.Meta(ge=0, le=1)]
     macs: list[Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]]
     refused: list[Seq]
-    ends: list[End]
+    ends: list[FlowEnd]
     compares_paths: bool = False
 
 
-Control = Beacon | Nack | Challenge | ChallengeReply | Probe | Order | Answer
+Control = (
+    Beacon | StreamNack | Challenge | ChallengeReply | PathProbe | HandoffOrder | HandoffAnswer
+)
 
 _decoders: dict[MessageType, msgspec.msgpack.Decoder[Control]] = {
     MessageType.BEACON: msgspec.msgpack.Decoder(Beacon),
-    MessageType.NACK: msgspec.msgpack.Decoder(Nack),
+    MessageType.NACK: msgspec.msgpack.Decoder(StreamNack),
     MessageType.CHALLENGE: msgspec.msgpack.Decoder(Challenge),
     MessageType.CHALLENGE_REPLY: msgspec.msgpack.Decoder(ChallengeReply),
-    MessageType.PROBE: msgspec.msgpack.Decoder(Probe),
-    MessageType.HANDOFF: msgspec.msgpack.Decoder(Order | Answer),
+    MessageType.PROBE: msgspec.msgpack.Decoder(PathProbe),
+    MessageType.HANDOFF: msgspec.msgpack.Decoder(HandoffOrder | HandoffAnswer),
 }
 _encoder = msgspec.msgpack.Encoder()
 
@@ -176,15 +178,15 @@ def control_type(control: Control) -> MessageType:
     match control:
         case Beacon():
             return MessageType.BEACON
-        case Nack():
+        case StreamNack():
             return MessageType.NACK
         case Challenge():
             return MessageType.CHALLENGE
         case ChallengeReply():
             return MessageType.CHALLENGE_REPLY
-        case Probe():
+        case PathProbe():
             return MessageType.PROBE
-        case Order() | Answer():
+        case HandoffOrder() | HandoffAnswer():
             return MessageType.HANDOFF
         case _:
             assert_never(control)
@@ -218,7 +220,7 @@ def ends_room(datagram_bytes: int) -> int:
     return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 13
 
 
-def padded(probe: Probe, payload_bytes: int) -> Probe:
+def padded(probe: PathProbe, payload_bytes: int) -> PathProbe:
     """Return the probe padded to `payload_bytes`, or unchanged if it is already longer.
 
     The result may be one byte short, because MessagePack needs two length bytes above 255.
@@ -234,7 +236,7 @@ def decode_control(type: MessageType, payload: bytes) -> Control:  # noqa: A002
     try:
         control: Control = _decoders[type].decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise WireError("bad_payload", f"{type.name}: {error}") from None
-    if isinstance(control, Nack) and any(first > last for first, last in control.ranges):
-        raise WireError("bad_payload", "NACK: a range ends before it begins")
+        raise SyncDatagramError("bad_payload", f"{type.name}: {error}") from None
+    if isinstance(control, StreamNack) and any(first > last for first, last in control.ranges):
+        raise SyncDatagramError("bad_payload", "NACK: a range ends before it begins")
     return control

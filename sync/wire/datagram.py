@@ -83,7 +83,7 @@ class MessageType(IntEnum):
     HANDOFF = 7
 
 
-class WireError(PeerError):
+class SyncDatagramError(PeerError):
     """An error for a datagram that must be dropped. `reason` names the counter to increment:
 
     ``truncated`` ``bad_magic`` ``wrong_version`` ``unknown_type`` ``wrong_cluster``
@@ -95,7 +95,7 @@ class WireError(PeerError):
         super().__init__(f"datagram refused ({reason}): {detail}")
 
 
-class UnknownKeyError(WireError):
+class UnknownKeyError(SyncDatagramError):
     """An error for a datagram whose header names a key that this node does not have."""
 
     def __init__(self, sender_id: int, key_id: int) -> None:
@@ -125,24 +125,28 @@ def parse_header(
     """
     size = len(datagram)
     if size < HEADER_BYTES + TAG_BYTES:
-        raise WireError("truncated", f"{size} bytes; at least {HEADER_BYTES + TAG_BYTES}")
+        raise SyncDatagramError("truncated", f"{size} bytes; at least {HEADER_BYTES + TAG_BYTES}")
     magic, version, kind, length, cluster, sender, key_id, session, epoch, seq = (
         _HEADER.unpack_from(datagram)
     )
     if magic != MAGIC:
-        raise WireError("bad_magic", magic.hex())
+        raise SyncDatagramError("bad_magic", magic.hex())
     if version != VERSION:
-        raise WireError("wrong_version", f"version {version}; this node speaks {VERSION}")
+        raise SyncDatagramError("wrong_version", f"version {version}; this node speaks {VERSION}")
     if cluster != cluster_id:
-        raise WireError("wrong_cluster", f"cluster {cluster:#010x}; ours is {cluster_id:#010x}")
+        raise SyncDatagramError(
+            "wrong_cluster", f"cluster {cluster:#010x}; ours is {cluster_id:#010x}"
+        )
     if senders is not None and sender not in senders:
-        raise WireError("foreign_sender", f"node {sender} is not a peer of this node")
+        raise SyncDatagramError("foreign_sender", f"node {sender} is not a peer of this node")
     if HEADER_BYTES + length + TAG_BYTES != size:
-        raise WireError("lying_length", f"states {length} bytes of payload in {size} bytes")
+        raise SyncDatagramError(
+            "lying_length", f"states {length} bytes of payload in {size} bytes"
+        )
     try:
         kind = _TYPES[kind]
     except KeyError:
-        raise WireError("unknown_type", f"type {kind}") from None
+        raise SyncDatagramError("unknown_type", f"type {kind}") from None
     return Header(kind, length, cluster, sender, key_id, session, epoch, seq)
 
 
@@ -173,7 +177,7 @@ def nonce_of(datagram: bytes) -> bytes:
     )
 
 
-class Seals(Protocol):
+class DatagramSealer(Protocol):
     """The interface for encrypting one session's datagrams: `Sealer` or its native equivalent."""
 
     @property
@@ -303,7 +307,7 @@ class Opener:
                 nonce_of(datagram), datagram[HEADER_BYTES:], datagram[:HEADER_BYTES]
             )
         except InvalidTag:
-            raise WireError("bad_tag", f"from node {header.sender_id}") from None
+            raise SyncDatagramError("bad_tag", f"from node {header.sender_id}") from None
         if known:
             self._keys.move_to_end(who)
         else:

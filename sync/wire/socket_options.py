@@ -29,7 +29,7 @@ def literal(address: str) -> str:
     return f"[{address}]" if is_ipv6(address) else address
 
 
-def segmented(endpoint: str, segment: int) -> socket.socket:
+def listen_with_mss(endpoint: str, segment: int) -> socket.socket:
     """Open a listening TCP socket for a ZeroMQ endpoint, with the segment size limited.
 
     A path with a smaller MTU than its endpoints may silently drop full segments

@@ -11,14 +11,14 @@ import msgspec
 from hafw.flow import AF_INET6, FlowEntry, FlowKey, SeqAdj, SynProxy, Tuple, inverse
 from sync.snapshots.messages import SnapshotChunk, SnapshotHead, SnapshotRefused, encode_snapshot
 from sync.wire.control import (
-    Answer,
     Challenge,
     ChallengeReply,
     Control,
-    End,
-    Nack,
-    Offer,
-    Order,
+    FlowEnd,
+    FlowOffer,
+    HandoffAnswer,
+    HandoffOrder,
+    StreamNack,
     encode_control,
 )
 from sync.wire.control import control_type as type_of
@@ -26,8 +26,8 @@ from sync.wire.datagram import MessageType, Sealer
 from sync.wire.delta import ExpectUpsert, GroupDigest
 from sync.wire.delta_codec import encode_delta
 from tests.fuzz.targets import CLUSTER_ID, MASTER
-from tests.unit.sync.deltas import DESTROY, KEY, UPSERT
-from tests.unit.sync.recorded import GOLDEN, MADE_V4, MADE_V6, V4
+from tests.support.deltas import DESTROY, KEY, UPSERT
+from tests.support.recorded_conntrack import GOLDEN, MADE_V4, MADE_V6, V4
 
 RICH = replace(
     UPSERT.entry, helper="ftp", labels=bytes(16), seqadj=(SeqAdj(9, -1, 2),) * 2, master=KEY.orig
@@ -52,13 +52,15 @@ DELTAS = [
 REFUSAL = struct.pack("=IHHIIi", 36, 2, 0, 1, 77, -17) + struct.pack("=IHHII", 200, 0x100, 0, 1, 0)
 MESSAGES = [bytes.fromhex(golden) for golden in (*GOLDEN, MADE_V4, MADE_V6)] + [REFUSAL]
 SAID: list[Control] = [
-    Order(2, 1, 7, 99, [3], [Offer(4, bytes(16), 1 << 63)]),
-    Nack(7, [(1, 5), (9, 9)]),
+    HandoffOrder(2, 1, 7, 99, [3], [FlowOffer(4, bytes(16), 1 << 63)]),
+    StreamNack(7, [(1, 5), (9, 9)]),
     Challenge(bytes(16)),
     ChallengeReply(bytes(16), 7, 9),
 ]
 CONTROLS = [encode_control(one) for one in SAID]
-CONTROLS.append(encode_control(Answer(1, 1, 7, 99, "no", 0.5, [bytes(6)], [4], [End(3, 7)])))
+CONTROLS.append(
+    encode_control(HandoffAnswer(1, 1, 7, 99, "no", 0.5, [bytes(6)], [4], [FlowEnd(3, 7)]))
+)
 SNAPSHOTS = [
     encode_snapshot(one)
     for one in (SnapshotHead(1, 2, 3, 4, 5), SnapshotRefused(1, "no"), SnapshotChunk(1, 0, b"\0"))

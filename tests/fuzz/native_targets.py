@@ -63,7 +63,7 @@ class Applying:
         self.walk(data, number, snapshot=self.groups[number].snapshot)
 
     def walk(self, data, number, *, snapshot):
-        """As `Intake` does, but for what the reference would do."""
+        """As `DeltaProcessor` does, but for what the reference would do."""
         receiver, at = self.receiver, 0
         while at < len(data):
             if snapshot:
@@ -208,7 +208,7 @@ class Arriving:
         self.hear([sealed, sealed], self.seq - 1)
 
     def hear(self, datagrams, delivered):
-        """As `Reception` does, but for what the reference would do."""
+        """As `DatagramReader` does, but for what the reference would do."""
         arrivals, batch = self.arrivals, self.applying.receiver.batch
         arrivals.stand(1, self.SESSION, delivered, True)
         self.bring(datagrams)

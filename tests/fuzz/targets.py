@@ -11,7 +11,7 @@ from sync.conntrack.replies import MalformedMessageError, parse_dump, parse_erro
 from sync.conntrack.requests import build_create
 from sync.snapshots.messages import decode_reply
 from sync.wire.control import decode_control
-from sync.wire.datagram import MessageType, Opener, WireError
+from sync.wire.datagram import MessageType, Opener, SyncDatagramError
 from sync.wire.delta import DeltaError, ExpectUpsert, Upsert
 from sync.wire.delta_codec import decode_deltas, encode_deltas
 from tests.fuzz.mutation import Target
@@ -25,7 +25,7 @@ def datagram(data):
     opener = Opener({0: MASTER}, cluster_id=CLUSTER_ID, senders={1, 2})
     try:
         opener.open(data)
-    except WireError:
+    except SyncDatagramError:
         return
 
 
@@ -33,7 +33,7 @@ def control(data):
     for kind in CONTROLS:
         try:
             decode_control(kind, data)
-        except WireError:
+        except SyncDatagramError:
             continue
 
 

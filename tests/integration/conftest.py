@@ -14,11 +14,11 @@ from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 from sync.conntrack.sockets import EventSocket, RequestSocket
-from tests.integration.ct_gateways import gateways_of
-from tests.integration.ct_spaces import inside, spaces, strict
-from tests.integration.policy_spaces import policy_site
-from tests.integration.running import Running, wait_for
-from tests.integration.syncd_world import syncd_world
+from tests.support.ct_gateways import gateways_of
+from tests.support.ct_namespaces import inside, spaces, strict
+from tests.support.policy_namespaces import policy_site
+from tests.support.running import Running, wait_for
+from tests.support.syncd_fixture import syncd_world
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from itertools import pairwise
 import pytest
 
 from cluster.gate.program import RELEASED_TAGS
-from tests.integration.waiting import wait_for
 from tests.packaging.building import ROOT, run
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.online
 SCRIPTS = ("hafwctl", "hafwd", "hafw-leased", "hafw-syncd", "hafw-raftd")

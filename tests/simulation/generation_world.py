@@ -11,9 +11,9 @@ import types
 from collections import Counter
 
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.node.generations.changes import Change
-from hafw.node.generations.gateway import Gateway
-from hafw.policy.stored.terms import Answer, Facts, Generation, Ledger
+from hafw.node.policy.changes import GenerationChange
+from hafw.node.policy.gateway import GenerationFollower
+from hafw.policy.store.generations import CompileSummary, Generation, PolicyAnswer, PolicyLedger
 
 FIRST, TRIAL_S = "first", 20.0
 FAULTS = ("kill", "power", "all power", "cut", "raft", "disk", "worker", "witness")
@@ -29,7 +29,7 @@ class Node:
 
     def __init__(self, world, name):
         self.world, self.name = world, name
-        self.ledger, self.disk, self.memory = Ledger(), {FIRST}, set()
+        self.ledger, self.disk, self.memory = PolicyLedger(), {FIRST}, set()
         self.kernel, self.loaded_at = None, 0.0
         self.life, self.up, self.cut, self.full, self.worker_dies = 0, False, False, False, False
         self.raft_seen = 0
@@ -41,7 +41,7 @@ class Node:
         booted, self.up, self.started_at = self.kernel is None, True, self.world.now
         if booted:
             self.booted_at = self.world.now
-        self.gateway = Gateway(self, self.ledger, booted=booted)
+        self.gateway = GenerationFollower(self, self.ledger, booted=booted)
         if booted:
             self.ledger = self.ledger if self.full else self.gateway.ledger
             self.put(self.gateway.head.pack if self.gateway.head.pack in self.disk else FIRST)
@@ -92,7 +92,7 @@ class Node:
             try:
                 answer = await node.gateway.answer(request)
             except HafwError as error:
-                answer = Answer(str(error))
+                answer = PolicyAnswer(str(error))
             if node in self.reached():
                 answers[node.name] = answer
 
@@ -136,7 +136,7 @@ class Node:
         if pack.endswith(f"refused by {self.name}"):
             self.world.never.add(pack)
             raise RefusedError("the kernel refuses it")
-        return Facts()
+        return CompileSummary()
 
     async def load(self, pack):
         await self.moment()
@@ -204,7 +204,7 @@ class World:
 
     def change(self, node):
         id_ = f"{self.rng.getrandbits(32):08x}"
-        return Change(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
+        return GenerationChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
 
     async def operate(self, node, pack, trial, confirms):
         node.memory.add(pack)
@@ -258,7 +258,7 @@ class World:
         if len(new) == 1 and self.done and "disk" not in self.faults:
             assert kernels == self.done, "told: what was said to be done is lost"
         self.seen["old" if old in kernels else "new"] += 1
-        for node in nodes:  # As `Store.tidy` does once there is room.
+        for node in nodes:  # As `PolicyStore.tidy` does once there is room.
             node.ledger, node.disk = node.gateway.ledger, node.disk | node.memory
 
 

@@ -10,9 +10,9 @@ import random
 from collections import Counter
 from itertools import count
 
-from sync.handoff.director import Director, Dispatch, Open, Send, TakeBack
-from sync.handoff.owner import Admit, Owner, Prepare, Release
-from sync.wire.control import Answer, End, Offer, Order
+from sync.handoff.director import AllowDispatch, Director, Dispatch, SendOrder, TakeBack
+from sync.handoff.owner import Admit, Owner, PrepareFlows, ReleaseFlow
+from sync.wire.control import FlowEnd, FlowOffer, HandoffAnswer, HandoffOrder
 
 STEP_S, PATIENCE_S = 0.1, 1.0
 FAULTY_STEPS, CALM_STEPS = 150, 150
@@ -78,7 +78,7 @@ class World:
 
     def find(self, flow):
         self.numbers[flow] = next(self.counting)
-        self.director.add(Offer(self.numbers[flow], b"", flow), 2 if flow % 8 == 7 else 0)
+        self.director.add(FlowOffer(self.numbers[flow], b"", flow), 2 if flow % 8 == 7 else 0)
 
     def again(self, flow):
         self.direct(self.director.remove(self.numbers[flow]))
@@ -93,15 +93,15 @@ class World:
     def direct(self, effects):
         for effect in effects:
             match effect:
-                case Send(order):
+                case SendOrder(order):
                     self.send(order.to, order)
-                case Open(owner, until):
+                case AllowDispatch(owner, until):
                     self.deadlines[owner] = until
                 case Dispatch(number, owner):
                     self.owner_of[number] = owner
                 case TakeBack(number):
                     del self.owner_of[number]
-                case End(number) if number in self.director.flows:
+                case FlowEnd(number) if number in self.director.flows:
                     self.again(self.director.flows[number].offer.life)
 
     def own(self, name, effects, order=None):
@@ -110,11 +110,11 @@ class World:
             match effect:
                 case Admit(_, until):
                     node.admits_until = until
-                case Release(number):
+                case ReleaseFlow(number):
                     node.windows.pop(node.names.pop(number), None)
-                case Answer():
+                case HandoffAnswer():
                     self.send(name, effect)
-                case Prepare(offers):
+                case PrepareFlows(offers):
                     ready = {o.flow: o.life for o in offers if o.life in node.replicas}
                     node.names |= ready
                     node.windows |= dict.fromkeys(ready.values())
@@ -141,7 +141,7 @@ class World:
             self.again(rng.choice(list(self.packets)))
         elif kind == "close":
             for number in list(node.names)[:2]:
-                node.core.on_end(End(number, 7), now=self.now)
+                node.core.on_end(FlowEnd(number, 7), now=self.now)
         elif kind == "director":
             self.start_director()
         else:
@@ -174,7 +174,7 @@ class World:
         self.between(fault_rate)
         while self.wire and self.wire[0][0] <= self.now:
             _, turn, name, session, word = heapq.heappop(self.wire)
-            node, is_order = self.nodes[name], isinstance(word, Order)
+            node, is_order = self.nodes[name], isinstance(word, HandoffOrder)
             if (wakes := node.frozen_until if is_order else self.stalled_until) > self.now:
                 heapq.heappush(self.wire, (wakes, turn, name, session, word))
             elif not is_order:

@@ -6,7 +6,7 @@ releases on the wire. They know nothing of how the core decides.
 
 from cluster.lease.events import OwnFaults, VoterRecord
 from cluster.lease.move_requests import FORCE_MS
-from cluster.lease.wire import Release
+from cluster.lease.wire import LeaseRelease
 from hafw.config.model import VoterSet
 from hafw.human import epoch_era, format_epoch
 from tests.simulation.lease_node import (
@@ -150,7 +150,7 @@ class Judged:
         """`node` sends it. Whether a release to somebody is in it."""
         found = False
         for message in envelope.messages:
-            if type(message) is Release and message.to:
+            if type(message) is LeaseRelease and message.to:
                 found = True
                 if self.announces(node, message.group):
                     raise ViolationError(f"node {node.id} released with announce open")
@@ -173,7 +173,7 @@ class Judged:
             return
         for message in envelope.messages:
             if (
-                type(message) is Release
+                type(message) is LeaseRelease
                 and message.to == peer.id
                 and message.position is not None
                 and not peer.inbox  # Else it might be read after what opens the gate.

@@ -1,7 +1,7 @@
 """Courses of events that lead to one planted mistake each, where faults that are drawn one by one
 would need hundreds of schedules. The right code stands them all."""
 
-from cluster.lease.proposer import Phase
+from cluster.lease.proposer import ClaimPhase
 from hafw.config.model import VoterSet
 from tests.simulation.lease_node import (
     CALM_NS,
@@ -143,7 +143,7 @@ class Courses(VoterFaults):
         def stall(one):
             self._unheard(one, LEASE_NS)
             self._when(
-                lambda: self._claiming(Phase.PROPOSE) is one, lambda _: deafen(one), LEASE_NS
+                lambda: self._claiming(ClaimPhase.PROPOSE) is one, lambda _: deafen(one), LEASE_NS
             )
 
         def deafen(one):
@@ -154,7 +154,7 @@ class Courses(VoterFaults):
             world.stop(holder)
             world.at(world.now + 4 * MS, lambda: self._part(world.nodes))
 
-        self._when(lambda: self._claiming(Phase.PREPARE), stall, 2 * RESTART_WAIT_NS)
+        self._when(lambda: self._claiming(ClaimPhase.PREPARE), stall, 2 * RESTART_WAIT_NS)
 
     def _era_forgotten(self):
         """One node has started more often than the others, which take long to store its era. As

@@ -11,20 +11,20 @@ from heapq import heappop, heappush
 
 from cluster.lease.events import (
     Announce,
-    Arrived,
-    AskPosition,
+    EnvelopeReceived,
     EraFailed,
     EraPersisted,
-    Note,
+    LogEvent,
+    NotifySyncd,
     PersistEra,
     PersistVoters,
     ReplyMove,
     ReplyVoters,
-    Send,
+    RequestPosition,
+    SendEnvelope,
     SetGate,
-    StopAsked,
-    SyncdSaid,
-    TellSyncd,
+    StopRequested,
+    SyncdMessageReceived,
     VotersFailed,
     VotersPersisted,
 )
@@ -33,7 +33,7 @@ from hafw.messages import MoveReply, Position, PositionReply
 from tests.simulation.lease_checks import Judged
 from tests.simulation.lease_node import MS, NOT_WON, PPM, ViolationError
 
-Sent = tuple[Arrived, bool, bytes]
+Sent = tuple[EnvelopeReceived, bool, bytes]
 """What its receivers read, whether a release to somebody is in it, and the datagram, if any is
 made."""
 Won = dict[int, tuple[int, bool]]
@@ -45,7 +45,7 @@ def _won(effects):
     """By group, epoch and contiguity of the lease that these effects open."""
     won = NOT_WON
     for effect in effects:
-        if type(effect) is Note and effect.event == "lease_won":
+        if type(effect) is LogEvent and effect.event == "lease_won":
             facts = dict(effect.facts)
             won = {**won, int(facts["group"]): (int(facts["epoch"]), bool(facts["contiguous"]))}
     return won
@@ -125,7 +125,7 @@ class Engine(Judged):
             if inbox:
                 event = inbox.popleft()
                 effects = core.handle(event, now_ns=local_ns)
-                if type(event) is StopAsked:
+                if type(event) is StopRequested:
                     self._finish(node, effects)
                     return
             else:
@@ -184,15 +184,15 @@ class Engine(Judged):
     def _do(self, node, effect, decided_ns, won):
         process = node.process
         match effect:
-            case Send():
+            case SendEnvelope():
                 to, envelope = effect.to, effect.envelope
                 releases = self.note_release(node, envelope)
                 datagram = node.codec.seal(envelope) if node.codec is not None else b""
-                sent = Arrived(node.id, envelope), releases, datagram
+                sent = EnvelopeReceived(node.id, envelope), releases, datagram
                 for peer in self.nodes.values():
                     if peer is not node and (to == 0 or to == peer.id):
                         self._transmit(node, peer, sent)
-            case TellSyncd() | Announce():
+            case NotifySyncd() | Announce():
                 pass
             case SetGate(group, announce_ns, accept_ns):
                 if self.relative_deadlines:
@@ -214,7 +214,7 @@ class Engine(Judged):
                     self.now + self._voters_take_ns(node),
                     lambda: self._voters_written(node, process, record),
                 )
-            case AskPosition(group, asked):
+            case RequestPosition(group, asked):
                 if node.syncd_up:
                     node.published += 1
                     here = Position(
@@ -223,13 +223,14 @@ class Engine(Judged):
                     reply = PositionReply(group=group, epoch=asked, position=here)
                     delay_ns = self.rng.randrange(1, 10 * MS)
                     self.at(
-                        self.now + delay_ns, lambda: self._event(node, process, SyncdSaid(reply))
+                        self.now + delay_ns,
+                        lambda: self._event(node, process, SyncdMessageReceived(reply)),
                     )
                     self._replicate(node)
             case ReplyMove(_, reply_move):
                 self.replies.append(reply_move)
                 self.say(f"move answered by node {node.id}: {reply_move}")
-            case Note(event, facts):
+            case LogEvent(event, facts):
                 self.say(f"node {node.id} {event} {dict(facts)}")
             case ReplyVoters(_, reason):
                 self.say(f"node {node.id} answers: {reason or 'stored'}")
@@ -296,7 +297,7 @@ class Engine(Judged):
         if releases:
             self.note_owed(arrived.sender, peer, arrived.envelope)
         if peer.codec is not None:
-            heard = Arrived(*peer.codec.open(datagram))
+            heard = EnvelopeReceived(*peer.codec.open(datagram))
             if heard != arrived:
                 raise ViolationError(f"said was {arrived}, heard was {heard}")
             arrived = heard

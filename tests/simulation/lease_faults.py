@@ -6,8 +6,8 @@ from functools import partial
 from random import Random
 
 from cluster.lease.fitness import FAMILIES
-from cluster.lease.proposer import Phase
-from hafw.messages import Standing
+from cluster.lease.proposer import ClaimPhase
+from hafw.messages import Placement
 from tests.simulation.lease_node import (
     GROUP,
     LEASE_NS,
@@ -85,7 +85,7 @@ class Faults:
                 return
             for group in node.core.groups.values() if node.core is not None else ():
                 claim = group.proposer.claim
-                if claim is not None and claim.phase is Phase.PROPOSE:
+                if claim is not None and claim.phase is ClaimPhase.PROPOSE:
                     world.stop(node)
                     return
             if world.now < until:
@@ -267,7 +267,7 @@ class Faults:
                 last = [n for n in gateways if self.rng.random() < 0.3]
                 out = [n for n in gateways if self.rng.random() < 0.2]
                 orders = dict.fromkeys(self.world.lanes, order)
-                self.world.stand(node, Standing(orders, last, out))
+                self.world.stand(node, Placement(orders, last, out))
 
     def _new_epoch(self):
         group = self._group()

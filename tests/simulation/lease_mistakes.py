@@ -10,13 +10,13 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import Candidacy
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import LeaseParams, SetGate
-from cluster.lease.fitness import Fitness
+from cluster.lease.fitness import FitnessTracker
 from cluster.lease.group import GroupCore
-from cluster.lease.handover import HandOver, Heir
-from cluster.lease.proposer import Phase, Proposer
+from cluster.lease.handover import HandOver, HandOverTarget
+from cluster.lease.proposer import ClaimPhase, Proposer
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
-from cluster.lease.wire import Accepted, Beat, Codec, Message, Promise, Release
+from cluster.lease.wire import Beat, Codec, LeaseAccepted, LeaseRelease, Message, Promise
 from hafw.human import epoch_node, make_epoch
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.runs import patched
@@ -190,7 +190,7 @@ def _accept_blindly(self, sender, ask, *, era, now_ns):
     self.accepted_epoch, self.holder, self.opened = ask.epoch, sender, ask.opened
     self.released = False
     self.until_ns = now_ns + self._params.longer(ask.lease_ns)
-    return Accepted(group=ask.group, epoch=ask.epoch, request=ask.request)
+    return LeaseAccepted(group=ask.group, epoch=ask.epoch, request=ask.request)
 
 
 def _at_once(self, now_ns, free_since_ns, retry_ns):
@@ -210,7 +210,7 @@ def _release_after_restart(self, *, retry_ns):
     assert claim is not None
     self.claim = None
     self.retry_ns = max(self.retry_ns, retry_ns)
-    if claim.phase is Phase.PREPARE or self.held is not None:
+    if claim.phase is ClaimPhase.PREPARE or self.held is not None:
         return []
     return self.give_up(claim.epoch)
 
@@ -252,7 +252,7 @@ _OPEN = Codec.open
 
 
 def _release_all(self, sender, message, seq, now_ns):
-    if isinstance(message, Release):
+    if isinstance(message, LeaseRelease):
         for group in self.groups.values():
             if group.acceptor.holder == sender:
                 group.acceptor.released, group.acceptor.released_to = True, message.to
@@ -261,13 +261,13 @@ def _release_all(self, sender, message, seq, now_ns):
 
 def _count_for_all(self, sender, message, seq, now_ns):
     effects = []
-    if isinstance(message, Promise | Accepted):
+    if isinstance(message, Promise | LeaseAccepted):
         for index, group in self.groups.items():
             claim = group.proposer.claim or group.proposer.held
             if index == message.group or claim is None:
                 continue
             changes: dict[str, int] = {"group": index, "epoch": claim.epoch}
-            if isinstance(message, Accepted):
+            if isinstance(message, LeaseAccepted):
                 changes["request"] = next(reversed(claim.requests), 0)
             other: Message = msgspec.structs.replace(message, **changes)
             effects += _ON_MESSAGE(self, sender, other, seq, now_ns)
@@ -279,7 +279,7 @@ def _without_position(self, datagram):
     messages: list[Message] = []
     for message in envelope.messages:
         match message:
-            case Release():
+            case LeaseRelease():
                 messages.append(msgspec.structs.replace(message, position=None))
             case Promise():
                 messages.append(msgspec.structs.replace(message, given=None))
@@ -397,10 +397,10 @@ def planted(mistake, world=None):
         "votes_of_any_group": (LeaseCore, "_on_message", _count_for_all),
         "position_lost_on_the_wire": (Codec, "open", _without_position),
         "given_to_anybody": (NodeView, "sound", lambda *_: True),
-        "upstream_ignored": (Fitness, "upstream", lambda *_: ""),
+        "upstream_ignored": (FitnessTracker, "upstream", lambda *_: ""),
         "open_without_a_policy": (GroupCore, "store_gate", _store_always),
-        "unfit_ignored": (Fitness, "why_not", lambda *_: ""),
-        "opening_unproven": (Heir, "_is_latest", _heard_active),
+        "unfit_ignored": (FitnessTracker, "why_not", lambda *_: ""),
+        "opening_unproven": (HandOverTarget, "_is_latest", _heard_active),
         "release_untold": (GroupCore, "_learn", lambda _self, _promise: None),
     }
     with ExitStack() as stack:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from random import Random
 
 from cluster.lease.events import DampingParams
-from hafw.messages import Standing
+from hafw.messages import Placement
 from tests.simulation.lease_courses import Courses
 from tests.simulation.lease_mistakes import (
     COURSES,
@@ -214,7 +214,7 @@ class Schedule(Courses):
             if node.unfiltered:  # What else is missing may stay so: somebody carries on.
                 world.lack(node, unfit=node.unfit, routeless=node.routeless)
             node.paused_until = node.busy_until = world.now
-            world.stand(node, Standing({}, [], []))
+            world.stand(node, Placement({}, [], []))
             if node.unanswered and rng.random() < 0.5:
                 world.upstream(node, frozenset())
             node.disk_ns = MS

@@ -12,15 +12,15 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
     DampingParams,
     GroupParams,
-    HeavyUntil,
+    HeavyWorkUntil,
     LeaseParams,
-    MoveAsked,
+    MoveRequested,
     OwnFaults,
-    StandingSaid,
-    StopAsked,
-    SyncdSaid,
+    PlacementChanged,
+    StopRequested,
+    SyncdMessageReceived,
+    VoterChangeRequested,
     VoterRecord,
-    VotersAsked,
 )
 from cluster.lease.fitness import FAMILIES
 from hafw.messages import MoveRequest, NewEpochRequest, Position, SyncBeacon
@@ -121,7 +121,7 @@ class World(Engine):
         if node.core is not None:
             self.disturb(node.id)
             self.say(f"node {node.id} stops")
-            node.inbox.append(StopAsked())
+            node.inbox.append(StopRequested())
             self.pump(node)
 
     def move(self, node, target, wait_s, group=GROUP):
@@ -129,7 +129,7 @@ class World(Engine):
             self.lanes[group].moved_at = self.now
             self.say(f"move of {group} to {target} asked of node {node.id}")
             request = MoveRequest(group=group, target_id=target, wait_s=wait_s)
-            self._event(node, node.process, MoveAsked("token", request))
+            self._event(node, node.process, MoveRequested("token", request))
 
     def force(self, node, group=GROUP):
         """An operator wants the group on this node, synced or not."""
@@ -138,20 +138,20 @@ class World(Engine):
             lane.moved_at = lane.forced_at = self.now
             self.say(f"move of {group} forced to node {node.id}")
             request = MoveRequest(group=group, target_id=node.id, wait_s=0, force=True)
-            self._event(node, node.process, MoveAsked("token", request))
+            self._event(node, node.process, MoveRequested("token", request))
 
     def stand(self, node, standing):
         """What Raft agreed on, as far as this node has heard of it."""
         self.disturb(node.id)
         self.stood = True
         self.say(f"node {node.id} hears {standing}")
-        self._event(node, node.process, StandingSaid(standing))
+        self._event(node, node.process, PlacementChanged(standing))
 
     def heavy(self, node, for_ns):
         """Somebody on this node says that it will be busy for so long; 0: no more."""
         self.say(f"node {node.id} is told of {for_ns / MS:.1f} ms of heavy work")
         until_ns = node.local(self.now) + for_ns if for_ns else 0
-        self._event(node, node.process, HeavyUntil(until_ns))
+        self._event(node, node.process, HeavyWorkUntil(until_ns))
 
     def _beacon(self, node, process):
         """The node's syncd, as far as leased hears it."""
@@ -168,7 +168,7 @@ class World(Engine):
                 applied=applied,
                 stale_entries=0,
             )
-            node.inbox.append(SyncdSaid(beacon))
+            node.inbox.append(SyncdMessageReceived(beacon))
             self.pump(node)
         self.at(self.now + BEACON_NS, lambda: self._beacon(node, process))
 
@@ -199,7 +199,7 @@ class World(Engine):
     def ask_voters(self, node, voters):
         """Somebody wants this set to follow the one in force."""
         self.say(f"node {node.id} is asked for voters {voters.id}: {voters.members}")
-        self._event(node, node.process, VotersAsked("token", voters))
+        self._event(node, node.process, VoterChangeRequested("token", voters))
 
     def ask_epoch(self, node, index=GROUP):
         """A restarted syncd on the holder wants a higher epoch."""
@@ -209,4 +209,4 @@ class World(Engine):
                 group=index, held_epoch=group.proposer.held.epoch, reason="no registry"
             )
             self.say(f"node {node.id} is asked for a new epoch of {index}")
-            self._event(node, node.process, SyncdSaid(request))
+            self._event(node, node.process, SyncdMessageReceived(request))

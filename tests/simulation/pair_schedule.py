@@ -14,9 +14,9 @@ from contextlib import ExitStack, contextmanager
 from random import Random
 
 from cluster.lease import two_node as pair
-from cluster.lease.fitness import Fitness
-from cluster.lease.session import Verdict
-from cluster.lease.two_node import PairWatch
+from cluster.lease.fitness import FitnessTracker
+from cluster.lease.session import SessionVerdict
+from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import NodeView
 from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS, ViolationError
 from tests.simulation.lease_schedule import HEAL_BOUND_NS, HELD_LEASES, Schedule
@@ -191,13 +191,13 @@ def _never_late(self, now_ns, *, votes):
     return False
 
 
-_TURN = PairWatch.turn
-_INIT = PairWatch.__init__
+_TURN = PeerSilenceTimer.turn
+_INIT = PeerSilenceTimer.__init__
 
 
 def _if_it_hears_us(self, verdict, envelope, now_ns):
     """Takes a peer that has not echoed the last three heartbeats for dead."""
-    if self.pair is None or verdict is not Verdict.ACT:
+    if self.pair is None or verdict is not SessionVerdict.ACT:
         return
     for message in envelope.messages:
         for node, _, held_ns in getattr(message, "echoes", ()):
@@ -206,7 +206,7 @@ def _if_it_hears_us(self, verdict, envelope, now_ns):
 
 
 def _proven_only(self, verdict, envelope, now_ns):
-    if self.pair is not None and verdict is Verdict.ACT:
+    if self.pair is not None and verdict is SessionVerdict.ACT:
         self.pair.on_envelope(envelope, now_ns)
 
 
@@ -239,14 +239,18 @@ def planted(mistake, world):
     """The code with one mistake in it."""
     world.no_restart_wait = mistake == "no_restart_wait"
     patches: dict[str, tuple[object, str, object]] = {
-        "lateness_ignored": (PairWatch, "turn", _never_late),
-        "slow_work_ignored": (PairWatch, "_iteration_overran", lambda _self, _now_ns: False),
-        "held_after_a_beat": (PairWatch, "__init__", _holds_after_a_beat),
-        "carrier_ignored": (Fitness, "carrier", lambda _self, _group: ""),
+        "lateness_ignored": (PeerSilenceTimer, "turn", _never_late),
+        "slow_work_ignored": (
+            PeerSilenceTimer,
+            "_iteration_overran",
+            lambda _self, _now_ns: False,
+        ),
+        "held_after_a_beat": (PeerSilenceTimer, "__init__", _holds_after_a_beat),
+        "carrier_ignored": (FitnessTracker, "carrier", lambda _self, _group: ""),
         "nobody_yields": (NodeView, "outranked", lambda *_: False),
         "one_way_is_death": (NodeView, "on_peer_envelope", _if_it_hears_us),
         "hello_ignored": (NodeView, "on_peer_envelope", _proven_only),
-        "voting_not_awaited": (PairWatch, "__init__", _votes_and_claims),
+        "voting_not_awaited": (PeerSilenceTimer, "__init__", _votes_and_claims),
         "bystander_waited_for": (pair, "_is_bystander", lambda _envelope: False),
     }
     with ExitStack() as stack:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from hafw.replay_window import ReplayWindow
+from sync.peers.acks import AckTracker
 from sync.peers.incoming_stream import (
     Deliver,
     SendChallenge,
@@ -18,7 +19,6 @@ from sync.peers.incoming_stream import (
     SessionAccepted,
     StreamBroken,
 )
-from sync.peers.ledger import Ledger
 
 if TYPE_CHECKING:
     pass
@@ -94,7 +94,7 @@ class Node:
         self.born_at = world.now
         self.ring = world.cores.ring(world.faults.ring)
         self.repairer = world.cores.repairer(self.ring, peers=len(world.numbers) - 1)
-        self.ledger = Ledger(world.faults.ring, 0)
+        self.ledger = AckTracker(world.faults.ring, 0)
         self.stream = world.cores.stream(draw_nonce=lambda: rng.randbytes(16), spread=rng.random)
         self.said: Counter[str] = Counter()
         self.windows: dict[tuple[int, int, str], ReplayWindow] = {}

@@ -17,7 +17,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from sync.peers.incoming_stream import StreamReceiver
-from sync.peers.ring import Repairer, SendRing
+from sync.peers.ring import Retransmitter, SendRing
 from tests.simulation.stream_checks import StreamChecks
 from tests.simulation.stream_node import Datagram, Node
 
@@ -31,7 +31,7 @@ class Cores:
 
     stream: type[StreamReceiver] = StreamReceiver
     ring: type[SendRing] = SendRing
-    repairer: type[Repairer] = Repairer
+    repairer: type[Retransmitter] = Retransmitter
     acknowledges_holes: bool = False
 
 

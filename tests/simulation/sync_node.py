@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from hafw.flow import FlowKey
 from sync.conntrack.operations import KernelOp, Remove
-from sync.flows.digests import DigestWatch, say_digest
+from sync.flows.digests import DigestState, digest_deltas
 from sync.flows.registry import Flag
-from sync.groups.own_pass import OwnPass
 from sync.groups.publisher import LookUp, publishable
 from sync.groups.replica import Compared, Hole, ReplicaGroup, Superseded
 from sync.groups.roles import BecomeStale, Follow, StartHolding, StopHolding
+from sync.groups.table_pass import TablePass
 from sync.peers.incoming_stream import (
     Deliver,
     SendChallenge,
@@ -24,7 +24,7 @@ from sync.peers.incoming_stream import (
     SessionAccepted,
     StreamBroken,
 )
-from sync.peers.ring import Repairer, SendRing
+from sync.peers.ring import Retransmitter, SendRing
 from sync.wire.delta import Destroy, Upsert
 from sync.wire.delta_codec import decode_deltas, encode_deltas
 from sync.wire.flow_hash import FlowHash, bucket_of
@@ -65,9 +65,9 @@ class Node(FakeKernel):
         rng = self.world.rng
         self.session = rng.getrandbits(63)
         self.ring = SendRing(self.world.faults.ring)
-        self.repairer = Repairer(self.ring, peers=self.world.count - 1)
+        self.repairer = Retransmitter(self.ring, peers=self.world.count - 1)
         self.registry = self.world.cores.registry(HASHES)
-        self.watch = DigestWatch()
+        self.watch = DigestState()
         self.group = ReplicaGroup()
         self.roles = self.world.cores.roles(self.number, [GROUP])
         self.table = self.world.cores.table(self.registry, {GROUP: self.group})
@@ -115,9 +115,9 @@ class Node(FakeKernel):
                     self.end_snapshot()
 
     def take(self, epoch):
-        """The dump is taken at once here; that it lags is tested on `OwnPass` itself."""
+        """The dump is taken at once here; that it lags is tested on `TablePass` itself."""
         self.read_events()
-        own = OwnPass(
+        own = TablePass(
             GROUP, epoch, node_id=self.number, registry=self.registry, group=self.group,
             publisher=self.publisher, timeouts_s={}, liberal=self.liberal.add, refresh=False,
         )  # fmt: skip
@@ -161,7 +161,7 @@ class Node(FakeKernel):
     def say_digest(self):
         state = self.roles.states[GROUP]
         if state.active and self.ready and self.world.cores.digests:
-            self.publish([*say_digest(self.registry, GROUP, state.epoch)])
+            self.publish([*digest_deltas(self.registry, GROUP, state.epoch)])
 
     def publish(self, effects):
         deltas = [effect for effect in effects if not isinstance(effect, LookUp)]

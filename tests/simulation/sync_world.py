@@ -27,7 +27,7 @@ from sync.conntrack.replies import EventKind
 from sync.flows.registry import Registry
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaTable
-from sync.groups.roles import Roles
+from sync.groups.roles import GroupRoleTracker
 from sync.peers.incoming_stream import StreamReceiver
 from tests.simulation.sync_checks import DIGEST_S, SyncChecks
 from tests.simulation.sync_node import GROUP, Node
@@ -48,7 +48,7 @@ class Cores:
     table: type[ReplicaTable] = ReplicaTable
     publisher: type[Publisher] = Publisher
     registry: type[Registry] = Registry
-    roles: type[Roles] = Roles
+    roles: type[GroupRoleTracker] = GroupRoleTracker
     digests: bool = True
 
 

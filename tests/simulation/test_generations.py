@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
-from hafw.node.generations import changes
-from hafw.node.generations.changes import Change
-from hafw.node.generations.gateway import Gateway
-from hafw.policy.stored.terms import Decision, Offer, Tell
+from hafw.node.policy import changes
+from hafw.node.policy.changes import GenerationChange
+from hafw.node.policy.gateway import GenerationFollower
+from hafw.policy.store.generations import AnnounceDecision, Decision, OfferDecision
 from tests.simulation.generation_world import simulate
 
 
@@ -21,51 +21,63 @@ async def nothing(*_):
     pass
 
 
-async def offers_count_at_once(self, request, answer=Gateway.answer):
-    if isinstance(request, Offer):
+async def offers_count_at_once(self, request, answer=GenerationFollower.answer):
+    if isinstance(request, OfferDecision):
         await self.learn(request.decision)
     return await answer(self, request)
 
 
 async def hears_nothing(self, names, **_):
-    return await self.machine.ask(names, Tell(Decision()))
+    return await self.machine.ask(names, AnnounceDecision(Decision()))
 
 
-async def goes_back_with_a_leader_alone(self, end=Gateway.end_trial_if_due):
+async def goes_back_with_a_leader_alone(self, end=GenerationFollower.end_trial_if_due):
     if await self.machine.agreed():
         await end(self)
 
 
-async def keeps_no_packs(self, request, answer=Gateway.answer):
+async def keeps_no_packs(self, request, answer=GenerationFollower.answer):
     before = set(self.machine.disk)
     found = await answer(self, request)
-    if isinstance(request, Offer):
+    if isinstance(request, OfferDecision):
         self.machine.disk = before
     return found
 
 
-def takes_a_boot_for_a_restart(self, machine, ledger, *, booted, start=Gateway.__init__):
+def takes_a_boot_for_a_restart(
+    self, machine, ledger, *, booted, start=GenerationFollower.__init__
+):
     start(self, machine, ledger, booted=False)
 
 
 async def does_not_wait(self, decision, *, may_undo):
-    return await self._ask_all(Offer(decision))
+    return await self._ask_all(OfferDecision(decision))
 
 
 MISTAKES = {
     "a refusal is overlooked": (changes, "_errors", lambda _: "", "refused"),
-    "an offer counts at once": (Gateway, "answer", offers_count_at_once, "refused"),
-    "who was away is not told": (Gateway, "exchange", hears_nothing, "alike"),
-    "packs are not on the disk": (Gateway, "answer", keeps_no_packs, "alike|told|trial"),
-    "a trial never ends": (Gateway, "end_trial_if_due", nothing, "trial"),
+    "an offer counts at once": (GenerationFollower, "answer", offers_count_at_once, "refused"),
+    "who was away is not told": (GenerationFollower, "exchange", hears_nothing, "alike"),
+    "packs are not on the disk": (
+        GenerationFollower,
+        "answer",
+        keeps_no_packs,
+        "alike|told|trial",
+    ),
+    "a trial never ends": (GenerationFollower, "end_trial_if_due", nothing, "trial"),
     "the way back needs Raft": (
-        Gateway,
+        GenerationFollower,
         "end_trial_if_due",
         goes_back_with_a_leader_alone,
         "trial",
     ),
-    "a boot keeps the deadline": (Gateway, "__init__", takes_a_boot_for_a_restart, "trial"),
-    "success is told early": (Change, "_wait_until_loaded", does_not_wait, "told"),
+    "a boot keeps the deadline": (
+        GenerationFollower,
+        "__init__",
+        takes_a_boot_for_a_restart,
+        "trial",
+    ),
+    "success is told early": (GenerationChange, "_wait_until_loaded", does_not_wait, "told"),
 }
 
 

@@ -1,7 +1,7 @@
 """Leases and wishes together: whatever nodes are like and whatever is wanted, groups come to rest.
 
-Real lease cores, and the real `Mover` of each gateway. leased moves a group for its own reasons,
-hafwd for an operator's: both together come to an end, on the best node.
+Real lease cores, and the real `MovePlanner` of each gateway. leased moves a group for its own
+reasons, hafwd for an operator's: both together come to an end, on the best node.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import pytest
 
 from cluster.lease.events import DampingParams
 from cluster.leased.meters import LinkMeter
-from cluster.leased.standing_file import standing_of
+from cluster.leased.placement_file import placement_of
 from cluster.leased.status import leased_status
-from cluster.raft.state import Group, Member, MemberState, State
+from cluster.raft.state import ClusterMember, GroupSettings, MemberState, State
 from hafw.messages import LoopDelay
-from hafw.node.keepers.mover import Mover
+from hafw.node.membership.mover import MovePlanner
 from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS
 from tests.simulation.lease_world import World
-from tests.unit.hafw.node_facts import CONFIG
+from tests.support.node_facts import CONFIG
 
 WITNESS = 9
 WAN = frozenset({(GROUP, "wan")})
@@ -68,7 +68,7 @@ class Moves:
         for node in self.world.nodes.values():
             self.world.start(node)
         self.world.run(4 * RESTART_WAIT_NS)
-        self.movers = {node: Mover(CONFIG, f"gw{node}") for node in gateways}
+        self.movers = {node: MovePlanner(CONFIG, f"gw{node}") for node in gateways}
         self.look = 0
 
     def holders(self):
@@ -93,13 +93,13 @@ class Moves:
             world.upstream(world.nodes[node], frozenset() if at.upstream else WAN)
             if at.dead:
                 world.power_cut(world.nodes[node])
-        members = [Member(f"gw{n}", n, "gateway", {}, at.state) for n, at in health.items()]
-        members.append(Member("wit", WITNESS, "witness", {}))
+        members = [ClusterMember(f"gw{n}", n, "gateway", {}, at.state) for n, at in health.items()]
+        members.append(ClusterMember("wit", WITNESS, "witness", {}))
         order = tuple(f"gw{node}" for node in health)
-        group = Group("main", GROUP, order, preempt, PREEMPT_AFTER_S)
+        group = GroupSettings("main", GROUP, order, preempt, PREEMPT_AFTER_S)
         self.state = State(members=tuple(members), groups=(group,))
         for one in world.nodes.values():
-            world.stand(one, standing_of(self.state))
+            world.stand(one, placement_of(self.state))
 
     def run(self, looks):
         """Takeovers in this time."""

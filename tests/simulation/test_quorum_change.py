@@ -15,12 +15,12 @@ from cluster.leased.status import leased_status
 from cluster.leased.voters_file import write_voters
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
-from hafw.node.status.survival import survival_rows
 from hafw.paths import NodePaths
+from hafw.status.survival import survival_rows
 from tests.simulation.lease_node import LEASE_NS, RESTART_WAIT_NS
 from tests.simulation.lease_world import World
 from tests.simulation.pair_world import PairWorld
-from tests.unit.hafw.node_facts import CONFIG
+from tests.support.node_facts import CONFIG
 
 NAMES = {1: "gw1", 2: "gw2", 9: "wit"}
 SETTLED_NS = 6 * RESTART_WAIT_NS

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from sync.peers.incoming_stream import StreamBroken, StreamReceiver
-from sync.peers.ring import Repairer, SendRing
+from sync.peers.ring import Retransmitter, SendRing
 from tests.simulation.stream_mistakes import NoDedupe, caught
 from tests.simulation.stream_world import Cores, Faults, StreamWorld
 
@@ -160,7 +160,7 @@ class SlotOff(SendRing):
         return self._slots[(seq - (self.high_water <= self._size)) % len(self._slots)]
 
 
-class NeverHeld(Repairer):
+class NeverHeld(Retransmitter):
     """Everybody who asks is answered, each for himself and all."""
 
     def answer(self, peer_id, ranges, *, now):
@@ -168,7 +168,7 @@ class NeverHeld(Repairer):
         return super().answer(peer_id, ranges, now=now)
 
 
-class OthersForgotten(Repairer):
+class OthersForgotten(Retransmitter):
     """What one node alone was sent counts as sent to all, for ever."""
 
     def _held(self, seq, peer_id, now):

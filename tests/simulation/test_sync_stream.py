@@ -8,7 +8,7 @@ from sync.conntrack.operations import Remove
 from sync.flows.registry import Registry
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaTable
-from sync.groups.roles import Roles
+from sync.groups.roles import GroupRoleTracker
 from sync.peers.incoming_stream import Deliver, StreamReceiver
 from sync.wire.delta import Destroy
 from tests.simulation.stream_mistakes import NoDedupe, caught
@@ -122,7 +122,7 @@ class FormerOwnerEnds(ReplicaTable):
         return super()._on_destroy(delta, sender_id)
 
 
-class AwayForgotten(Roles):
+class AwayForgotten(GroupRoleTracker):
     """Who holds again does not ask whether others held meanwhile."""
 
     def on_role_change(self, message, *, now):

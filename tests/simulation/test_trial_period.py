@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.policy.stored.terms import Generation
+from hafw.policy.store.generations import Generation
 from tests.simulation.generation_world import FIRST, TRIAL_S, World, pause
 
 SLOW_LOAD_S = 2 * TRIAL_S

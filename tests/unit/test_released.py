@@ -14,8 +14,8 @@ import click
 import pytest
 
 from hafw.cli.main import cli
-from hafw.node.status.document import COLUMNS
 from hafw.old_names import TABLE
+from hafw.status.document import COLUMNS
 from tests.support.aliases import generate, released_modules
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -1,4 +1,4 @@
-"""The rules of the layout that no linter knows: who may import whom, and how much stands where."""
+"""Rules of the layout that no linter checks, such as which package may import which."""
 
 import ast
 import re
@@ -9,34 +9,31 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FLOORS = """
+LAYERS = """
 hafw._compat hafw.api
-hafw.cli.doctor hafw.cli.live hafw.cli.policy hafw.cli.setup
-hafw.cli.traffic
+hafw.cli.live hafw.cli.policy
+hafw.cli.doctor hafw.cli.traffic
 hafw.cli
-hafw.cli.bench
-hafw.lab.balance
-hafw.lab.bench
-hafw.lab.drills hafw.report.scheduled
-hafw.cli.show hafw.lab.judges hafw.node
-hafw.doctor hafw.metrics
-hafw.lab hafw.node.status
-hafw.node.generations
-hafw.node.keepers hafw.node.roles hafw.policy.importing hafw.trace
-hafw.node.machine hafw.policy sync
-hafw.policy.door hafw.report sync.handoff
-cluster.leased hafw.node.local hafw.policy.checks hafw.policy.rules hafw.policy.stored sync.groups
-cluster.machine cluster.raft hafw.keepalived hafw.policy.tables sync.snapshots
-hafw.accounting hafw.node.runtime
-cluster.gate hafw.classifier
-cluster.lease hafw.lab.probes hafw.policy.file sync.conntrack sync.flows sync.peers
-hafw.kernel
-hafw.attraction
+hafw.cli.bench hafw.report.scheduled
+hafw.lab.balance hafw.lab.bench hafw.node
+hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics
+hafw.setup hafw.status
+hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
+hafw.lab hafw.migrate.firewall hafw.policy.loader sync
+hafw.node.membership hafw.node.network hafw.policy
+hafw.policy.lint hafw.policy.nft_files hafw.roles sync.handoff
+cluster.leased hafw.policy.compiler sync.groups
+cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
+cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.node.local sync.conntrack
+cluster.raft hafw.kernel
+cluster.lease hafw.attraction hafw.lab.probes hafw.node.runtime hafw.policy.schema
+sync.flows sync.peers
 hafw.config sync.wire
-cluster hafw sync.native
-hafw.conditions hafw.migrate
+hafw
+cluster hafw.conditions hafw.migrate sync.native
 """
-"""A package imports from those on lower lines."""
+"""A package imports only from packages on lower lines. A module named here is a layer itself."""
+HAFWD_PACKAGES = ("hafw.cli", "hafw.node", "hafw.policy", "hafw.roles", "hafw.status")
 FUNCTION_LINES_MAX = 70
 
 
@@ -61,26 +58,27 @@ def name_of(path):
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-def test_packages_import_from_lower_floors_alone():
+def test_packages_import_from_lower_layers_only():
     paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}
-    floors = {
-        package: floor
-        for floor, line in enumerate(reversed(FLOORS.split("\n")))
+    layers = {
+        package: layer
+        for layer, line in enumerate(reversed(LAYERS.split("\n")))
         for package in line.split()
     }
 
     def package(name):
-        is_own_layer = paths[name].name == "__init__.py" or name in floors
+        is_own_layer = paths[name].name == "__init__.py" or name in layers
         return name if is_own_layer else name.rpartition(".")[0]
 
-    assert {package(name) for name in paths} == set(floors)
+    assert {package(name) for name in paths} == set(layers)
     for name, path in paths.items():
         if path.name == "__init__.py":
             continue
-        for imported in imports_of(path) & set(paths):
-            if not any(other.startswith(f"{imported}.") for other in imports_of(path)):
+        imports = imports_of(path) & set(paths)
+        for imported in imports:
+            if not any(other.startswith(f"{imported}.") for other in imports):
                 here, there = package(name), package(imported)
-                assert here == there or floors[there] < floors[here], f"{name} imports {imported}"
+                assert here == there or layers[there] < layers[here], f"{name} imports {imported}"
 
 
 def test_no_module_is_part_of_an_import_cycle():
@@ -99,16 +97,16 @@ def test_the_cores_stand_apart(top):
         for name in (
             "bpf",
             "device_list",
-            "nat_anchor",
+            "nft.nat_anchor",
             "netlink",
-            "nft_tables",
+            "nft.tables",
             "rtnetlink",
             "uapi",
         )
     }
     for path in modules(top):
-        for name in imports_of(path):
-            assert not name.startswith((f"{other}.", "hafw.policy", "hafw.node", "hafw.cli")), path
+        for name in imports_of(path) - {"hafw.kernel.nft"}:
+            assert not name.startswith((f"{other}.", *HAFWD_PACKAGES)), path
             if name.startswith("hafw.kernel."):
                 assert name.startswith(tuple(kernel)), f"{path} imports {name}"
 
@@ -125,7 +123,7 @@ def test_functions_stay_short():
 @pytest.mark.parametrize(
     ("words", "home"),
     [
-        ('"libnftables.so', "hafw/kernel/nftables.py"),
+        ('"libnftables.so', "hafw/kernel/nft/libnftables.py"),
         ("_libc.setns(", "hafw/kernel/netns.py"),
         ('b"mode=0700"', "cluster/gate/deadlines.py"),
         ("% 0xFFFF", "cluster/checksum.py"),

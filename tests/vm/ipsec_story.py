@@ -13,7 +13,7 @@ from pathlib import Path
 import hafw.lab
 from hafw.lab.lab import Lab
 from hafw.node.local.client import LocalClient
-from tests.integration.waiting import wait_for
+from tests.support.waiting import wait_for
 
 MORE = """
     balance: syn-owner

@@ -9,7 +9,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
-from tests.integration.waiting import wait_for
+from tests.support.waiting import wait_for
 
 BUILD = Path(__file__).resolve().parents[2] / "build"
 DISK = BUILD / "box/disk.qcow2"

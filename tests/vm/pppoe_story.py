@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.integration.booted_lab import booted_lab, from_the_page
+from tests.support.booted_lab import booted_lab, from_the_page
 
 SLOW = {
     "lease": {"heartbeat_ms": 250, "lease_ms": 1000},

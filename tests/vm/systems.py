@@ -6,7 +6,7 @@ from ipaddress import ip_interface
 
 from ruamel.yaml import YAML
 
-from tests.integration.waiting import wait_for
+from tests.support.waiting import wait_for
 from tests.vm.machines import BOOT_S, BUILD
 
 ROOT = BUILD.parent

@@ -23,7 +23,7 @@ from hafw.config.load import load_cluster
 from hafw.lab.probes import plan
 from hafw.lab.probes.record import lost_reason, progressed
 from hafw.lab.probes.tcp import SEND_BUFFER_BYTES
-from tests.integration.waiting import wait_for
+from tests.support.waiting import wait_for
 from tests.vm.machines import BOOT_S, BUILD, SECOND_S, Machine, make_key, make_network
 from tests.vm.systems import (
     FORWARD_AT_BOOT,

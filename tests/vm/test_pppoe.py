@@ -10,7 +10,7 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/ppp", "docs/reference/roles.md", "tests/booted"),
-    *(f"tests/integration/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
+    *(f"tests/support/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
     "tests/vm/pppoe_story.py",
 ]
 INSIDE = """

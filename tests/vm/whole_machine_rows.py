@@ -11,8 +11,16 @@ from pathlib import Path
 import pytest
 
 from hafw.kernel.netlink import message
-from tests.integration import test_iptables_page as page
-from tests.integration.test_iptables_page import LOG, PORT_81, ROWS, met, of_family, probe, put
+from tests.integration.hafw.migrate import test_iptables_page as page
+from tests.integration.hafw.migrate.test_iptables_page import (
+    LOG,
+    PORT_81,
+    ROWS,
+    met,
+    of_family,
+    probe,
+    put,
+)
 
 router = page.router
 UDP = ("-p udp ", "meta l4proto udp ")

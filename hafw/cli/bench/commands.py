@@ -100,7 +100,7 @@ def bench_failover(
     from hafw.lab.bench.harness import parse_names
     from hafw.lab.bench.systems import SYSTEMS
 
-    plan = failover.Plan(
+    plan = failover.FailoverPlan(
         parse_names(systems or ",".join(failover.DEFAULT_SYSTEMS), tuple(SYSTEMS), "system"),
         parse_names(loads, failover.LOADS, "load"),
         faults=faults, minutes=minutes, quiet_s=quiet_s, seed=seed,
@@ -282,7 +282,7 @@ def bench_sync(
     """
     from hafw.lab.bench import sync as bench
 
-    sizes = bench.QUICK if quick else bench.Sizes()
+    sizes = bench.QUICK if quick else bench.SyncBenchSizes()
     sizes = replace(
         sizes,
         cpu_flows=flows or sizes.cpu_flows,

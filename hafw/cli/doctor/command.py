@@ -11,23 +11,30 @@ import click
 
 from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.causes import causes
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.conditions.model import FAILURE
-from hafw.doctor.findings import SUBJECTS, Diagnosis, Examined, Finding, FindingRow, chosen
-from hafw.doctor.told import told
-from hafw.doctor.visit import Visit, visit
+from hafw.doctor.findings import (
+    SUBJECTS,
+    CheckedNode,
+    Diagnosis,
+    Finding,
+    FindingRow,
+    select_checks,
+)
+from hafw.doctor.runner import NodeCheckResult, run_checks
+from hafw.doctor.status_findings import findings_from_status
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
-from hafw.node.machine.interfaces import interface_conditions
-from hafw.node.status.condition_rows import problem_row
-from hafw.node.status.gather import inside
-from hafw.node.status.model import ProblemRow
-from hafw.node.status.verdict import newest_reports
+from hafw.node.network.interfaces import interface_conditions
 from hafw.paths import NodePaths
+from hafw.status.condition_rows import problem_row
+from hafw.status.gather import node_namespace
+from hafw.status.model import ProblemRow
+from hafw.status.verdict import newest_reports
 
 _NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "metavar": "NAME"}
 
@@ -56,7 +63,7 @@ def doctor(
     Run it on each node; hafwd may be down. Without --fix no setting is changed. Exit code 0 if
     nothing is found or left, 1 if something is, 3 if some checks could not run.
     """
-    if not (checks := chosen(only, skip)):
+    if not (checks := select_checks(only, skip)):
         raise click.UsageError("--skip leaves nothing to check")
     try:
         require_root()
@@ -87,16 +94,16 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     unwatched = {row["node"] for row in status["nodes"] if row["assembled_by"] != "hafwd"}
     interfaces: list[ProblemRow] = []
 
-    def one(name: str) -> Visit:
+    def one(name: str) -> NodeCheckResult:
         """Run the checks on one node, inside its network namespace."""
-        examined = Examined(config, scope.config_file, name, peaks.get(name, 0))
+        examined = CheckedNode(config, scope.config_file, name, peaks.get(name, 0))
         with ExitStack() as stack:
-            with suppress(KernelError):  # A witness may lack the privilege; `visit` checks.
-                stack.enter_context(inside(name, NodePaths(name)))
+            with suppress(KernelError):  # A witness may lack the privilege; `run_checks` checks.
+                stack.enter_context(node_namespace(name, NodePaths(name)))
             if name in unwatched:  # Do the check that its hafwd would do.
                 found = interface_conditions(examined.node, read_devices())
                 interfaces.extend(problem_row(name, condition) for condition in found)
-            return visit(examined, checks, fix=fix)
+            return run_checks(examined, checks, fix=fix)
 
     diagnosis: Diagnosis = {
         "cluster": config.name, "healthy": False, "subjects": [], "findings": [], "host": [],
@@ -108,7 +115,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     if diagnosis["fixes"]:
         status = collect(scope)
     problems = causes(status["problems"] + interfaces)
-    reported = told({**status, "problems": [*problems]}, scope.nodes)
+    reported = findings_from_status({**status, "problems": [*problems]}, scope.nodes)
     diagnosis["findings"] += [
         _row(name, found) for name, found in reported if found.check in checks
     ]
@@ -124,7 +131,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     return diagnosis
 
 
-def _add(diagnosis: Diagnosis, node: str, result: Visit) -> None:
+def _add(diagnosis: Diagnosis, node: str, result: NodeCheckResult) -> None:
     """Add the observations, fixes and findings of one node to the diagnosis."""
     diagnosis["subjects"] += [
         {"node": node, "subject": name, "seen": seen, "unknown": result.unknown.get(name, "")}

@@ -15,8 +15,8 @@ from textual.geometry import Region
 from textual.strip import Strip
 from textual.widget import Widget
 
-from hafw.cli.live.looking import Looking
-from hafw.cli.live.screen import SORTS, Line, View, screen
+from hafw.cli.live.poller import TopPoller
+from hafw.cli.live.screen import SORTS, Line, TopSettings, screen
 
 _SCROLL = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -9999, "end": 9999}
 
@@ -47,9 +47,9 @@ class Top(App[None], inherit_bindings=False):
 
     ENABLE_COMMAND_PALETTE = False
 
-    def __init__(self, looking: Looking) -> None:
+    def __init__(self, looking: TopPoller) -> None:
         super().__init__(ansi_color=True)  # Keep the terminal's own colours, light or dark.
-        self._poller, self._view, self._lines = looking, View(), Lines()
+        self._poller, self._view, self._lines = looking, TopSettings(), Lines()
         self._shown = copy(looking.seen)
         self._outdated = threading.Event()
         """Set when a new filter or a move has made the displayed flows obsolete."""

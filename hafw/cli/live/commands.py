@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hafw.cli.live.events import Watcher, WatchEvent, printable
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option
 from hafw.cli.status import collect
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError, StateError
-from hafw.node.status.model import MoveRow
 from hafw.paths import NodePaths
+from hafw.status.model import MoveRow
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -65,12 +65,12 @@ def top(interval_s: float, words: str, node: str | None, config_file: Path | Non
 
     The last line lists the keys; q quits. Without a terminal, one screen is printed.
     """
-    from hafw.cli.live.looking import Looking
-    from hafw.cli.live.screen import View, screen
+    from hafw.cli.live.poller import TopPoller
+    from hafw.cli.live.screen import TopSettings, screen
 
     require_root()
     scope = find_scope(node, config_file)
-    poller = Looking(scope, interval_s)
+    poller = TopPoller(scope, interval_s)
     try:
         poller.set_filter(words)
     except ValueError as error:
@@ -86,7 +86,7 @@ def top(interval_s: float, words: str, node: str | None, config_file: Path | Non
         poller.poll_status()
         poller.poll_flows()
         time.sleep(pause_s)
-    lines = screen(poller.seen, View(), shutil.get_terminal_size().columns, 40)[:-1]
+    lines = screen(poller.seen, TopSettings(), shutil.get_terminal_size().columns, 40)[:-1]
     click.echo("\n".join(text.rstrip() for text, _ in lines).rstrip())
 
 
@@ -119,7 +119,7 @@ def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
     from cluster.raft.state import decode_state
     from hafw.messages import RaftStatus
     from hafw.node.local.raft import RaftClient
-    from hafw.node.status.raft_rows import history_rows
+    from hafw.status.raft_rows import history_rows
 
     for node in scope.nodes:
         answer = RaftClient(NodePaths(node)).status()

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from hafw.cli.show.causes import causes
-from hafw.cli.show.glance import summary
-from hafw.node.status.condition_rows import condition_columns, condition_of
-from hafw.node.status.model import Document, GroupRow, MoveRow, ProblemRow
-from hafw.node.status.verdict import newest_reports
+from hafw.cli.show.overview import summary
+from hafw.status.condition_rows import condition_columns, condition_of
+from hafw.status.model import GroupRow, MoveRow, ProblemRow, StatusDocument
+from hafw.status.verdict import newest_reports
 
 WatchEvent = dict[str, Any]
 """An event of `hafwctl watch`. Its keys depend on its kind."""
@@ -24,7 +24,7 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
-def holders(document: Document) -> dict[str, GroupRow]:
+def holders(document: StatusDocument) -> dict[str, GroupRow]:
     """Return, for each group, the row of the node with the most current view of its holder."""
 
     def rank(row: GroupRow) -> tuple[bool, int, bool]:
@@ -39,7 +39,7 @@ def _event(kind: str, scope: str, text: str, **facts: object) -> WatchEvent:
     return {"event": kind, "scope": scope, "text": text, **facts}
 
 
-def _states(document: Document) -> Iterator[tuple[str, bool, WatchEvent]]:
+def _states(document: StatusDocument) -> Iterator[tuple[str, bool, WatchEvent]]:
     """Yield the current state of everything whose change is an event.
 
     Each item has a key that is unique within its kind and scope, whether to report the state when
@@ -75,7 +75,7 @@ def _states(document: Document) -> Iterator[tuple[str, bool, WatchEvent]]:
             )
 
 
-def member_states(document: Document) -> dict[str, str]:
+def member_states(document: StatusDocument) -> dict[str, str]:
     """Return the membership state of each node for which it is known."""
     states = {row["peer"]: row["state"] for row in document["peers"] if row["state"]}
     return states | {row["node"]: row["state"] for row in document["nodes"] if row["state"]}
@@ -91,7 +91,7 @@ class Watcher:
         self._healthy: bool | None = None
         self._last_error = ""
 
-    def update(self, document: Document, history: list[MoveRow] | None) -> list[WatchEvent]:
+    def update(self, document: StatusDocument, history: list[MoveRow] | None) -> list[WatchEvent]:
         """Return the events since the previous status document.
 
         `history` has all recorded moves, or is None if they are unavailable.
@@ -119,7 +119,7 @@ class Watcher:
         before, self._last_error, self._healthy = self._last_error, why, None
         return [] if before == why else [_event("unknown", "hafwctl", why)]
 
-    def _changed_problems(self, document: Document) -> Iterator[WatchEvent]:
+    def _changed_problems(self, document: StatusDocument) -> Iterator[WatchEvent]:
         """Yield an event for each problem that has ended, and for each new root cause."""
         roots = {_key(row): row for row in causes(document["problems"])}
         lasting = {*roots, *map(_key, document["problems"])}  # Consequences too.
@@ -149,10 +149,10 @@ def _move(row: MoveRow) -> WatchEvent:
     if row["to"] == "-":
         return _event("damped", row["group"], f"{row['from']} is {row['why']}", node=row["from"])
     facts = {key: value for key, value in row.items() if key != "group"}
-    return _event("move", row["group"], move_in_words(row), **facts)
+    return _event("move", row["group"], describe_move(row), **facts)
 
 
-def move_in_words(row: MoveRow) -> str:
+def describe_move(row: MoveRow) -> str:
     """Describe a move as ``FROM to TO: WHY``."""
     way = f"to {row['to']}" if row["from"] == "-" else f"{row['from']} to {row['to']}"
     return f"{way}: {row['why']}"

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 
 from rich.cells import cell_len, set_cell_size
 
-from hafw.cli.live.census import Counted, Talker
-from hafw.cli.live.events import holders, member_states, move_in_words, printable
-from hafw.cli.show.glance import first_line, root_causes
-from hafw.node.status.model import Document, TrafficColumns
-from hafw.node.status.verdict import newest_reports
+from hafw.cli.live.events import describe_move, holders, member_states, printable
+from hafw.cli.live.flow_stats import FlowStats, Talker
+from hafw.cli.show.overview import first_line, root_causes
+from hafw.status.model import StatusDocument, TrafficColumns
+from hafw.status.verdict import newest_reports
 
 Line = tuple[str, str]
 """A line's text and its style."""
@@ -23,7 +23,7 @@ KEYS = "q quit  a all  c cluster  h hosts  f flows  s sort  / filter  p pause"
 
 
 @dataclass(slots=True)
-class Seen:
+class TopData:
     """The data that `hafwctl top` shows: the latest status, traffic rates and flow statistics.
 
     `nodes` has each node's role, and `rates` its packets and bits per second. `words` is the
@@ -31,12 +31,12 @@ class Seen:
     """
 
     nodes: dict[str, str]
-    document: Document
+    document: StatusDocument
     error: str = ""
     clock: str = ""
     traffic: dict[str, TrafficColumns] = field(default_factory=dict)
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
-    counted: Counted | None = None
+    counted: FlowStats | None = None
     words: str = ""
     hint: str = ""
     walked: int = 0
@@ -47,7 +47,7 @@ class Seen:
         """The holder of each group."""
         return {name: row["holder"] for name, row in holders(self.document).items()}
 
-    def update(self, document: Document) -> None:
+    def update(self, document: StatusDocument) -> None:
         """Store a new status document, and update each node's traffic rates from it."""
         for row in newest_reports(document):
             node, now = row["of"], row.get("traffic")
@@ -65,7 +65,7 @@ class Seen:
 
 
 @dataclass(slots=True)
-class View:
+class TopSettings:
     """The display settings of `hafwctl top` that the user has chosen with keys.
 
     `typed` is the filter that is being edited, and `refusal` says why it is invalid.
@@ -87,7 +87,7 @@ def short(number: float | None) -> str:
     return f"{number / 1000**power:.3g}{' kMGTPE'[power]}" if power else f"{number:.0f}"
 
 
-def screen(seen: Seen, view: View, width: int, height: int) -> list[Line]:
+def screen(seen: TopData, view: TopSettings, width: int, height: int) -> list[Line]:
     """Return the screen of `hafwctl top` as exactly `height` lines of `width` cells.
 
     `view.scrolled` is clamped to the content.
@@ -137,7 +137,7 @@ def _some(lines: list[Line], most: int) -> list[Line]:
     return [*lines[: most - 1], (f"and {len(lines) - most + 1} more: key c", "")]
 
 
-def _nodes(seen: Seen) -> list[Line]:
+def _nodes(seen: TopData) -> list[Line]:
     """Return the lines of the node table: state, rates, entries, lag and groups carried."""
     document = seen.document
     reports = {row["of"]: row for row in newest_reports(document)}
@@ -171,7 +171,7 @@ def _nodes(seen: Seen) -> list[Line]:
     return lines
 
 
-def _groups(document: Document) -> list[Line]:
+def _groups(document: StatusDocument) -> list[Line]:
     """Return the lines of the group table: holder, lease and last move."""
     held = holders(document)
     moves = {row["group"]: row for row in sorted(document["moves"], key=lambda row: row["when"])}
@@ -180,12 +180,12 @@ def _groups(document: Document) -> list[Line]:
     for name, row in sorted(held.items()):
         holder = {None: "not known", "-": "NOBODY"}.get(row["holder"], row["holder"])
         lease = f"{row['lease_left_ms']:.0f} ms" if row["lease_left_ms"] else "-"
-        move = move_in_words(moves[name]) if name in moves else ""
+        move = describe_move(moves[name]) if name in moves else ""
         lines.append((form.format(name, holder, lease, move), "red" * (holder != row["holder"])))
     return lines
 
 
-def _problems(document: Document, width: int | None) -> list[Line]:
+def _problems(document: StatusDocument, width: int | None) -> list[Line]:
     """Return a line for each root cause. With a `width`, wrap it and add the remedy."""
     lines = []
     for failures in (True, False):
@@ -199,7 +199,7 @@ def _problems(document: Document, width: int | None) -> list[Line]:
     return lines
 
 
-def _states(seen: Seen, width: int) -> list[Line]:
+def _states(seen: TopData, width: int) -> list[Line]:
     """Return the lines that count the flows by state, or show the progress of the first dump."""
     hint = [(seen.hint, "yellow")] if seen.hint else []
     if seen.counted is None:
@@ -223,7 +223,7 @@ def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[s
     ]
 
 
-def _hosts(counted: Counted, sort: str) -> list[Line]:
+def _hosts(counted: FlowStats, sort: str) -> list[Line]:
     """Return the lines of the table of the busiest hosts."""
     head, rows = _ranked(counted.hosts, sort, "flows")
     return [
@@ -232,7 +232,7 @@ def _hosts(counted: Counted, sort: str) -> list[Line]:
     ]
 
 
-def _flows(counted: Counted, sort: str, width: int) -> list[Line]:
+def _flows(counted: FlowStats, sort: str, width: int) -> list[Line]:
     """Return the lines of the table of the busiest flows."""
     head, rows = _ranked(counted.flows, sort, "bytes")
     titles = {"owner": "BY", "state": "STATE", "protocol": "FLOW", "name": ""}

@@ -1,7 +1,7 @@
 """The commands `hafwctl policy` and `hafwctl set`."""
 
 from hafw.cli.policy.commands import apply, policy, show
-from hafw.cli.policy.importing import import_
+from hafw.cli.policy.import_firewall import import_
 
 __all__ = ["apply", "policy", "show"]
 

@@ -14,17 +14,17 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from hafw.cli.policy.asking import Duration, a_gateway, ask, gateways_of, warn
+from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
+from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import Scope, find_scope, require_root, scope_options
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.human import first_few
 from hafw.kernel.logins import SSH_PORT
 from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
-from hafw.policy.stored.store import Store
-from hafw.policy.stored.terms import Decision, Generation, name_of
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import Decision, Generation, content_hash
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -182,7 +182,7 @@ def rollback(
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the recent policy generations: who applied each, when, and its state."""
-    head = Store(a_gateway(find_scope(node, config_file))).ledger().head
+    head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
     rows = [
         {
             "generation": one.number,
@@ -215,7 +215,7 @@ def diff(
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
     scope = find_scope(node, config_file)
-    paths = a_gateway(scope)
+    paths = local_gateway(scope)
     both = (None, *(sides or [str(_policy_path(scope, None))]))[-2:]
     old, new = (_policy_texts(paths, side) for side in both)
     old = dict(zip([next(iter(new)), *list(old)[1:]], old.values(), strict=True))
@@ -255,7 +255,9 @@ def show(
     require_root()
     scope = find_scope(node, config_file)
     if text or directory or generation is not None:
-        texts = _policy_texts(a_gateway(scope), None if generation is None else str(generation))
+        texts = _policy_texts(
+            local_gateway(scope), None if generation is None else str(generation)
+        )
         if directory:
             _write(scope, directory, texts, in_force=generation is None)
         else:
@@ -290,7 +292,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     """Send a cluster-wide policy change to a local gateway's hafwd, and return the result."""
     given = {key: value for key, value in what.items() if value is not None}
     request = api.PolicyChange(user=environ.get("SUDO_USER", "root"), **given)
-    return ask(a_gateway(scope), request, "hafwctl policy history")
+    return ask_gateway(local_gateway(scope), request, "hafwctl policy history")
 
 
 def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
@@ -343,9 +345,9 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
         _warn_of_lockout(scope)
     replaced = head.last.pack if head.last.undone else loaded.back
     if flush and replaced:
-        from hafw.cli.traffic.changed import flush_changed
+        from hafw.cli.traffic.policy_flush import flush_changed
 
-        store = Store(a_gateway(scope))
+        store = PolicyStore(local_gateway(scope))
         flush_changed(scope, store.path(replaced), store.path(loaded.pack))
 
 
@@ -353,7 +355,7 @@ def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
     """Warn if `file`, or else the policy in force, would refuse a new login of an ssh client."""
     from hafw.cli.traffic.lockout import locked_out
 
-    paths = a_gateway(scope)
+    paths = local_gateway(scope)
     try:
         logins = locked_out(scope, paths, file or paths.loaded_pack)
     except HafwError as error:
@@ -387,10 +389,10 @@ def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
             raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
         return unpack(paths.loaded_pack.read_bytes())
     if not which.isdecimal():
-        from hafw.policy.load import pack
+        from hafw.policy.reader import pack
 
         return unpack(pack(Path(which)))
-    store = Store(paths)
+    store = PolicyStore(paths)
     content = store.pack(store.ledger().head.numbered(int(which)).pack)
     if content is None:
         raise StateError(
@@ -401,12 +403,15 @@ def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
 
 def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force: bool) -> None:
     """Write a generation's files, or none of them if one would replace something else."""
-    from hafw.node.generations.policy_files import MAIN, PolicyFiles, by_name, write_file
+    from hafw.node.policy.policy_files import MAIN, PolicyFiles, by_name, write_file
     from hafw.policy.sources import is_pattern
 
-    paths, texts = a_gateway(scope), by_name(unpacked)
+    paths, texts = local_gateway(scope), by_name(unpacked)
     configured = scope.config_file.parent / scope.config().policy
-    files, head = PolicyFiles(paths, scope.config_file, configured), Store(paths).ledger().head
+    files, head = (
+        PolicyFiles(paths, scope.config_file, configured),
+        PolicyStore(paths).ledger().head,
+    )
     main = directory / configured.name
     targets: dict[Path, str] = {}
     for name in (name for name in texts if not is_pattern(name)):
@@ -428,6 +433,6 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
             warn(f"{directory / name} is not part of the generation, but {pattern} includes it")
     # Fetching an older generation by its number counts as a deliberate edit of the current one.
-    pack = name_of(paths.loaded_pack.read_bytes()) if in_force else head.pack
+    pack = content_hash(paths.loaded_pack.read_bytes()) if in_force else head.pack
     if head.step and main in targets and (base := head.generation_of(pack)):
         files.record_written(main, base)

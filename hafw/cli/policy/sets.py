@@ -13,37 +13,37 @@ from typing import Any
 import click
 import msgspec
 
-from hafw.cli.policy.asking import Duration, a_gateway, ask, gateways_of, warn
+from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
+from hafw.cli.scope import Scope, find_scope, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.where import Scope, find_scope, scope_options
 from hafw.config.text_file import read_text, text_of
 from hafw.errors import KernelError, RefusedError
 from hafw.human import first_few
-from hafw.kernel.logins import SSH_PORT, clients, read_logins
-from hafw.kernel.routes import Route, read_local_routes
+from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
+from hafw.kernel.routes import KernelRoute, read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.node.local import api
-from hafw.node.status.gather import inside
 from hafw.paths import NodePaths
-from hafw.policy.checks.own_networks import OwnNetwork, cut_off, own_host, own_networks
-from hafw.policy.file.addresses import AddressList, list_of, union_of
-from hafw.policy.file.list_files import read_entries, read_list
-from hafw.policy.stored.elements import BLOCKED, now_ms, read_lists, spared
-from hafw.policy.stored.spans import (
+from hafw.policy.lint.own_networks import OwnNetwork, cut_off, own_host, own_networks
+from hafw.policy.schema.addresses import AddressList, list_of, union_of
+from hafw.policy.schema.list_files import read_entries, read_list
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.kernel_sets import BLOCKED, never_blocked, now_ms, read_lists
+from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
     Lists,
     Span,
-    listed,
+    active_spans,
     range_of,
     replacement,
     spans_of,
     within,
 )
-from hafw.policy.stored.store import Store
+from hafw.status.gather import node_namespace
 
 FILE_BYTES_MAX = 64 << 20
-WIDE = {4: 1 << 30, 6: 1 << 125}
+WIDE_RANGE_SIZE = {4: 1 << 30, 6: 1 << 125}
 """The size from which an entry counts as a large part of the Internet: a /2, or 2000::/3."""
 Sets = dict[int, str]
 """The names of a list's nftables sets, by IP version."""
@@ -134,9 +134,9 @@ def list_(
     name: str | None, entries: Sequence[str], node: str | None, config_file: Path | None, fmt: str
 ) -> None:
     """Show the live lists, or the entries added to NAME, optionally only those within ENTRY."""
-    paths = a_gateway(find_scope(node, config_file))
-    now, stored = now_ms(), read_lists(Store(paths))
-    lists = {set_name: listed(spans, now) for set_name, spans in stored.items()}
+    paths = local_gateway(find_scope(node, config_file))
+    now, stored = now_ms(), read_lists(PolicyStore(paths))
+    lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
     in_use = _live_set_names(paths)
     known = _sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
     rows: list[dict[str, Any]] = []
@@ -171,7 +171,7 @@ def _change(
     """
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
-    paths, given = a_gateway(scope), _read(entries, file)
+    paths, given = local_gateway(scope), _read(entries, file)
     if not given.count and replaces and not yes:
         raise RefusedError(
             f"there are no entries, so {name} would be emptied: did a download fail? If that is "
@@ -179,7 +179,7 @@ def _change(
         )
     if not given.count and not replaces:
         warn(f"{file or 'the command line'} has no entries: did a download fail?")
-    before = read_lists(Store(paths)) if until == DELETED else {}
+    before = read_lists(PolicyStore(paths)) if until == DELETED else {}
     sets, now = _sets_of(name, _sets_by_list([*_live_set_names(paths), *before])), now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
@@ -190,18 +190,21 @@ def _change(
     wanted: Lists = {}
     for family in (family for family in sets if given.of(family) or replaces):
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
-        if until != DELETED and (own := within(spared(scope.config(), sets[family]), spans)):
+        if until != DELETED and (
+            own := within(never_blocked(scope.config(), sets[family]), spans)
+        ):
             warn(
                 f"the nodes' own addresses are not blocked: {first_few(_span_texts(own, family))}"
             )
     count = given.count
     if until == DELETED and not any(
-        within(listed(before.get(set_name, []), now), spans) for set_name, spans in wanted.items()
+        within(active_spans(before.get(set_name, []), now), spans)
+        for set_name, spans in wanted.items()
     ):
         count = 0
         warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
     if replaces:
-        wanted = _replacement_changes(read_lists(Store(paths)), wanted, until, now)
+        wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now)
     gateways = _send(paths, name, wanted)
     verb = "in all" if replaces else "added" if until else "removed"
     click.echo(
@@ -229,15 +232,17 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
 
     `adds_to` is the gateway whose current entries stay and are counted with the new ones.
     """
-    stored, now = read_lists(Store(adds_to)) if adds_to else {}, now_ms()
-    ipv4, ipv6 = (tuple(map(range_of, listed(stored.get(BLOCKED[f], []), now))) for f in (4, 6))
+    stored, now = read_lists(PolicyStore(adds_to)) if adds_to else {}, now_ms()
+    ipv4, ipv6 = (
+        tuple(map(range_of, active_spans(stored.get(BLOCKED[f], []), now))) for f in (4, 6)
+    )
     if lost := cut_off(must_stay_reachable(scope), given, AddressList(ipv4, ipv6)):
         raise RefusedError(
             f"that would block {first_few(lost)}. To load the entries without the cluster's own "
             "networks, add --except-local; if that is intended, add --yes (nothing was changed)"
         )
     for family in (4, 6):
-        if any(last - first >= WIDE[family] - 1 for first, last in given.of(family)):
+        if any(last - first >= WIDE_RANGE_SIZE[family] - 1 for first, last in given.of(family)):
             raise RefusedError(
                 f"that blocks a large part of all IPv{family} addresses, perhaps yours; if that "
                 "is intended, add --yes (nothing was changed)"
@@ -249,7 +254,7 @@ def _replacement_changes(stored: Lists, wanted: Lists, until: int, now: int) -> 
     timeouts.
     """
     longer = sum(
-        len(within(listed(stored.get(set_name, []), until), spans))
+        len(within(active_spans(stored.get(set_name, []), until), spans))
         for set_name, spans in wanted.items()
     )
     if longer:
@@ -262,7 +267,7 @@ def _send(paths: NodePaths, name: str, wanted: Lists) -> str:
     with NamedTemporaryFile(dir=paths.run) as changes:
         changes.write(msgspec.msgpack.encode(wanted))
         changes.flush()
-        result = ask(paths, api.SetChange(changes.name), f"hafwctl set list {name}")
+        result = ask_gateway(paths, api.SetChange(changes.name), f"hafwctl set list {name}")
     for away in result["away"]:
         warn(f"{away} does not answer: it catches up when it is back")
     if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
@@ -292,7 +297,7 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
 
 def _live_set_names(paths: NodePaths) -> list[str]:
     """Ask hafwd for the names of the live nftables sets in the loaded policy."""
-    return list(ask(paths, api.LiveSets(), "hafwctl status")["sets"])
+    return list(ask_gateway(paths, api.LiveSets(), "hafwctl status")["sets"])
 
 
 def _sets_by_list(set_names: Sequence[str]) -> dict[str, Sets]:
@@ -327,18 +332,18 @@ def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:
     found = own_networks(scope.config())
     connection = ssh_connection()
     for name in gateways_of(scope):
-        with inside(name, NodePaths(name)):
+        with node_namespace(name, NodePaths(name)):
             logins = read_logins(*{SSH_PORT, *sshd_ports(connection)})
             try:
                 found += routed_networks(read_local_routes())
             except KernelError as error:
                 warn(f"the next hops of {name} are not known: {error}")
-        found += [own_host(client, "ssh client") for client in clients(connection, logins)]
+        found += [own_host(client, "ssh client") for client in ssh_clients(connection, logins)]
     # `blocked` never drops packets from a link-local IPv6 address.
     return [one for one in found if not (one.network.version == 6 and one.network.is_link_local)]
 
 
-def routed_networks(routes: Iterable[Route]) -> Iterator[OwnNetwork]:
+def routed_networks(routes: Iterable[KernelRoute]) -> Iterator[OwnNetwork]:
     """Yield the next hops, and the private networks that lie behind a router or a tunnel."""
     for route in (route for route in routes if not route.kind):
         if not route.on_link:

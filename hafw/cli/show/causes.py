@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hafw.conditions import comparison, keys, status
-from hafw.node.status.condition_rows import condition_of, problem_row
-from hafw.node.status.model import ProblemRow
+from hafw.status.condition_rows import condition_of, problem_row
+from hafw.status.model import ProblemRow
 
 _WORST = (comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
 

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.node.status.differs import differences_of
-from hafw.node.status.verdict import newest_reports
+from hafw.status.differences import differences_of
+from hafw.status.verdict import newest_reports
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from hafw.node.status.model import Document
+    from hafw.status.model import StatusDocument
 
 
-def say_differences(document: Document, holder: str, targets: Iterable[str]) -> None:
+def print_differences(document: StatusDocument, holder: str, targets: Iterable[str]) -> None:
     """Print a line to stderr for each setting in which a target differs from the holder."""
     reports = newest_reports(document)
     for target in targets:

@@ -6,14 +6,14 @@ import math
 
 from hafw.cli.show.layout import columns, paragraph
 from hafw.human import first_few
-from hafw.node.status.model import BalanceRow, Document
+from hafw.status.model import BalanceRow, StatusDocument
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
 ROWS_MAX = 8
 """With more rows than this, the groups are summed up by owner."""
 
 
-def newest_shares(document: Document) -> list[BalanceRow]:
+def newest_shares(document: StatusDocument) -> list[BalanceRow]:
     """Return the freshest row of the table ``balance`` for each group and owner."""
     by_owner: dict[tuple[str, str], list[BalanceRow]] = {}
     for row in document["balance"]:
@@ -24,7 +24,7 @@ def newest_shares(document: Document) -> list[BalanceRow]:
     ]
 
 
-def flows_left(document: Document, node: str) -> str:
+def flows_left(document: StatusDocument, node: str) -> str:
     """Return which balanced flows a node may still carry, or "" if it can be switched off."""
     reasons = []
     for row in newest_shares(document):

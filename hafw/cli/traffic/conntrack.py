@@ -15,24 +15,31 @@ from typing import Any
 import click
 
 from hafw import flow
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.traffic.filters import filter_options, some_of
-from hafw.cli.traffic.gateways import Cluster, end_flows
-from hafw.cli.traffic.rows import COLUMNS, FlowRow, flow_row, flows_in_words, stream, tsv_line
-from hafw.cli.traffic.typed_flow import PROTOCOLS, End
-from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.cli.traffic.filters import comma_list, filter_options
+from hafw.cli.traffic.flow_query import PROTOCOLS, FlowEndpoint
+from hafw.cli.traffic.gateways import ClusterTables, end_flows
+from hafw.cli.traffic.rows import (
+    COLUMNS,
+    FlowRow,
+    flow_row,
+    format_flow_count,
+    stream_rows,
+    tsv_line,
+)
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey, Tuple
-from hafw.node.status.gather import inside
 from hafw.paths import NodePaths
+from hafw.status.gather import node_namespace
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.selection import ICMP, Filter, state_of
 from sync.conntrack.sockets import EventSocket, Overrun
 
 SHOWN_BEFORE_ASKING = 5
-ANEW_S = 0.02
-HOLDERS_S = 2.0
+RECREATE_WINDOW_S = 0.02
+HOLDERS_CACHE_S = 2.0
 """How long `events` caches which node is ACTIVE."""
 MORE_COLUMNS = ("timeout_s", "mark", "assured", "helper")
 _LETTERS = {
@@ -75,15 +82,15 @@ def _build_filter(**given: Any) -> Filter:
     return wanted
 
 
-def _prepare(**given: Any) -> tuple[Cluster, Filter]:
+def _prepare(**given: Any) -> tuple[ClusterTables, Filter]:
     """Require root, and return the cluster's tables and the complete filter for a subcommand."""
     wanted = _build_filter(**given)
     require_root()
-    cluster = Cluster(find_scope(given["node"], given["config_file"]))
+    cluster = ClusterTables(find_scope(given["node"], given["config_file"]))
     return cluster, replace(wanted, group=cluster.group_index(given["group"]))
 
 
-def _find_all(cluster: Cluster, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
+def _find_all(cluster: ClusterTables, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
     """Yield each matching flow of all reachable gateways once, with the gateway that has it."""
     return ((node, entry) for node in cluster.reached for entry in cluster.find(node, wanted))
 
@@ -147,20 +154,20 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
     _confirm_and_end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
 
 
-def _confirm_and_end(cluster: Cluster, wanted: Filter, yes: bool, fmt: str) -> int:
+def _confirm_and_end(cluster: ClusterTables, wanted: Filter, yes: bool, fmt: str) -> int:
     """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
     ended = 0
     if yes or _confirm(cluster, wanted):
         # A group may have moved while the prompt was waiting.
-        cluster = cluster if yes else Cluster(cluster.scope)
+        cluster = cluster if yes else ClusterTables(cluster.scope)
         ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
-    summary = f"{flows_in_words(ended)} ended\n"
+    summary = f"{format_flow_count(ended)} ended\n"
     click.echo(summary if fmt == "pretty" else render([{"ended": ended}], fmt), nl=False)
     return ended
 
 
-def _confirm(cluster: Cluster, wanted: Filter) -> bool:
+def _confirm(cluster: ClusterTables, wanted: Filter) -> bool:
     """Show the first matching flows and ask whether to end them. Return False if none matches."""
     found = _find_all(cluster, wanted)
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
@@ -168,7 +175,7 @@ def _confirm(cluster: Cluster, wanted: Filter) -> bool:
     more = sum(1 for _ in found)
     lines = [_format_entry(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
     click.echo("\n".join(lines), err=True)
-    question = f"End {flows_in_words(len(first) + more)} on all gateways?"
+    question = f"End {format_flow_count(len(first) + more)} on all gateways?"
     return click.confirm(question, abort=True, err=True)
 
 
@@ -177,7 +184,7 @@ def _confirm(cluster: Cluster, wanted: Filter) -> bool:
     "-e",
     "--event-mask",
     "kinds",
-    type=some_of("NEW", "UPDATE", "UPDATES", "DESTROY", "ALL"),
+    type=comma_list("NEW", "UPDATE", "UPDATES", "DESTROY", "ALL"),
     default="ALL",
     metavar="KINDS",
     help="The events to show, separated by commas: NEW, UPDATES, DESTROY.",
@@ -192,7 +199,7 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
     node, shown = cluster.local[0], {kind.removesuffix("S") for kind in kinds}
     for group in cluster.config.groups:
         cluster.source(group)  # This warns if the node is not synced.
-    with inside(node, NodePaths(node)):
+    with node_namespace(node, NodePaths(node)):
         listener = EventSocket()
     if fmt == "tsv":
         click.echo("\t".join(("time", "event", *COLUMNS, *MORE_COLUMNS)))
@@ -203,8 +210,8 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
             kind = _kind(event)
             if shown.isdisjoint((kind, "ALL")) or not wanted.matches(event.entry):
                 continue
-            if time.monotonic() - refreshed_at > HOLDERS_S:
-                cluster, refreshed_at = Cluster(cluster.scope), time.monotonic()
+            if time.monotonic() - refreshed_at > HOLDERS_CACHE_S:
+                cluster, refreshed_at = ClusterTables(cluster.scope), time.monotonic()
             if fmt == "pretty":
                 sys.stdout.write(f"{f'[{kind}]':>9} {_format_entry(cluster, node, event.entry)}\n")
                 continue
@@ -219,7 +226,7 @@ def _read_events(listener: EventSocket) -> Iterator[CtEvent]:
     deleted: dict[FlowKey, tuple[CtEvent, float]] = {}
     while True:
         sys.stdout.flush()
-        select.select([listener], [], [], ANEW_S if deleted else None)
+        select.select([listener], [], [], RECREATE_WINDOW_S if deleted else None)
         now = time.monotonic()
         try:
             found = listener.drain(1000)
@@ -233,7 +240,7 @@ def _read_events(listener: EventSocket) -> Iterator[CtEvent]:
                     continue
                 yield end
             if event.kind is EventKind.DESTROY and event.pid:
-                deleted[event.entry.key] = event, now + ANEW_S
+                deleted[event.entry.key] = event, now + RECREATE_WINDOW_S
             else:
                 yield event
         for key in [key for key, (_, due) in deleted.items() if due <= now]:
@@ -244,26 +251,26 @@ def _kind(event: CtEvent) -> str:
     """Return the event name to print: NEW, UPDATE or DESTROY.
 
     The first event of a TCP flow is the update that completes its handshake
-    (`hafw.policy.tables.event_masks`), so that update counts as NEW.
+    (`hafw.policy.compiler.event_masks`), so that update counts as NEW.
     """
     by_packet = event.kind is EventKind.UPDATE and not event.pid and event.entry.tcp is not None
     return "NEW" if by_packet and state_of(event.entry) == "ESTABLISHED" else event.kind.name
 
 
-def _show(cluster: Cluster, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
+def _show(cluster: ClusterTables, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
     """Print flows as conntrack-style lines with a count, or as TSV or JSON."""
     if fmt != "pretty":
-        stream((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
+        stream_rows((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
         return
     shown = 0
     for each in found:
         sys.stdout.write(_format_entry(cluster, *each) + "\n")
         shown += 1
     sys.stdout.flush()
-    click.echo(flows_in_words(shown), err=True)
+    click.echo(format_flow_count(shown), err=True)
 
 
-def _group_and_owner(cluster: Cluster, node: str, mark: int) -> tuple[str | None, str]:
+def _group_and_owner(cluster: ClusterTables, node: str, mark: int) -> tuple[str | None, str]:
     """Return a flow's group and owner from its ct mark. A flow without a group belongs to
     `node`.
     """
@@ -271,14 +278,14 @@ def _group_and_owner(cluster: Cluster, node: str, mark: int) -> tuple[str | None
     return group, node if group is None else cluster.owner(group, mark)
 
 
-def _row(cluster: Cluster, node: str, entry: FlowEntry) -> FlowRow:
+def _row(cluster: ClusterTables, node: str, entry: FlowEntry) -> FlowRow:
     """Build a flow's TSV or JSON row, including its timeout, mark, assured flag and helper."""
     more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
     row = flow_row(*_group_and_owner(cluster, node, entry.mark), entry)
     return row | dict(zip(MORE_COLUMNS, more, strict=True))
 
 
-def _format_entry(cluster: Cluster, node: str, entry: FlowEntry) -> str:
+def _format_entry(cluster: ClusterTables, node: str, entry: FlowEntry) -> str:
     """Format a flow like `conntrack -L`, for existing scripts, followed by its group and owner."""
     proto = entry.key.orig.proto
     group, owner = _group_and_owner(cluster, node, entry.mark)
@@ -300,7 +307,7 @@ def _format_entry(cluster: Cluster, node: str, entry: FlowEntry) -> str:
 
 def _format_tuple(of: Tuple) -> str:
     """Format a tuple like conntrack(8): ``src=... dst=... sport=... dport=...``."""
-    ends = f"src={End(of.src).host} dst={End(of.dst).host}"
+    ends = f"src={FlowEndpoint(of.src).host} dst={FlowEndpoint(of.dst).host}"
     if of.proto in ICMP:
         return f"{ends} type={of.dport >> 8} code={of.dport & 0xFF} id={of.sport}"
     return f"{ends} sport={of.sport} dport={of.dport}" if of.proto in PROTOS_WITH_PORTS else ends

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from hafw import flow
-from hafw.cli.traffic.typed_flow import parse_port, parse_protocol
+from hafw.cli.traffic.flow_query import parse_port, parse_protocol
 from sync.conntrack.selection import STATUS, Network
 
 
@@ -41,7 +41,7 @@ def _parse_mark(text: str) -> tuple[int, int]:
     return value & mask, mask
 
 
-def some_of(*known: str) -> Callable[[str], tuple[str, ...]]:
+def comma_list(*known: str) -> Callable[[str], tuple[str, ...]]:
     """Return a click option type that parses a comma-separated list of the `known` words."""
 
     def parse(text: str) -> tuple[str, ...]:
@@ -97,7 +97,7 @@ _OPTIONS: tuple[tuple[str, Any, str, str], ...] = (
         "The ct mark. A value up to 65535 matches the lower 16 bits.",
     ),
     ("--state", _STATES, "STATE", "TCP or SCTP state, such as ESTABLISHED."),
-    ("-u --status", some_of(*STATUS), "FLAGS", f"{', '.join(STATUS)}."),
+    ("-u --status", comma_list(*STATUS), "FLAGS", f"{', '.join(STATUS)}."),
     ("-w --zone", click.IntRange(0, 65535), "N", "Conntrack zone."),
     ("--group", str, "GROUP", "Replicated flows of this group."),
     ("-n --src-nat", None, "", "The source is translated."),

@@ -15,17 +15,12 @@ from pathlib import Path
 import click
 
 from hafw import flow
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.filters import parse_network
-from hafw.cli.traffic.gateways import Cluster, mark_of, scan
-from hafw.cli.traffic.rows import FlowRow, between, flow_row, labelled, stream
-from hafw.cli.traffic.typed_flow import (
-    Wanted,
-    parse_flow,
-    parse_port,
-    parse_protocol,
-)
-from hafw.cli.where import find_scope, require_root, scope_options
+from hafw.cli.traffic.flow_query import FlowQuery, parse_flow, parse_port, parse_protocol
+from hafw.cli.traffic.gateways import ClusterTables, mark_of, scan
+from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines, stream_rows
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.human import format_ago_s
@@ -88,23 +83,25 @@ def flows(
     Run the command on any synced gateway. For the details of one flow, use `hafwctl explain`.
     """
     require_root()
-    cluster = Cluster(find_scope(node, config_file))
+    cluster = ClusterTables(find_scope(node, config_file))
     groups = list(cluster.config.groups)
     for what, name, known in (("group", group, groups), ("gateway", owner, cluster.gateways)):
         if name is not None and name not in known:
             raise RefusedError(f"no {what} is named {name}; there are {', '.join(known)}")
-    wanted = Wanted(protocol or (), networks, ports)
+    wanted = FlowQuery(protocol or (), networks, ports)
     found = _flows(cluster, [group] if group else groups, owner, wanted)
     rows = (flow_row(name, by, entry_of(message)) for name, by, message in found)
     if fmt != "pretty" and not summary:
-        stream(islice(rows, limit), fmt)
+        stream_rows(islice(rows, limit), fmt)
         return
     listed = [] if summary else list(islice(rows, limit or SHOWN))
     counts = Counter((row["group"], row["owner"]) for row in listed)
     counts.update((name, by) for name, by, _ in found)
     if listed:
-        listed.sort(key=lambda row: (row["group"], row["owner"], row["protocol"], between(row)))
-        shown = [{**row, "flow": between(row)} for row in listed]
+        listed.sort(
+            key=lambda row: (row["group"], row["owner"], row["protocol"], format_endpoints(row))
+        )
+        shown = [{**row, "flow": format_endpoints(row)} for row in listed]
         click.echo(render(shown, fmt, columns=("group", "owner", "protocol", "flow", "state")))
     if counts or fmt != "pretty":
         click.echo(render(_summary(cluster, counts), fmt, columns=SUMMARY), nl=False)
@@ -115,7 +112,7 @@ def flows(
 
 
 def _flows(
-    cluster: Cluster, groups: list[str], only: str | None, wanted: Wanted
+    cluster: ClusterTables, groups: list[str], only: str | None, wanted: FlowQuery
 ) -> Iterator[tuple[str, str, bytes]]:
     """Yield the group, owner and netlink message of each matching flow; `only` selects an
     owner.
@@ -130,7 +127,7 @@ def _flows(
                 yield group, owner, message
 
 
-def _summary(cluster: Cluster, counts: Counter[tuple[str, str]]) -> list[FlowRow]:
+def _summary(cluster: ClusterTables, counts: Counter[tuple[str, str]]) -> list[FlowRow]:
     """Return a row for each group and owner, with its number and share of the flows."""
     rows = []
     for (group, owner), count in sorted(counts.items()):
@@ -162,7 +159,7 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
         example = "hafwctl explain tcp 192.0.2.7:40112 198.51.100.9:443"
         raise click.UsageError(f"{error}; for example: {example}") from None
     require_root()
-    cluster = Cluster(find_scope(node, config_file))
+    cluster = ClusterTables(find_scope(node, config_file))
     found = _look_up(cluster, wanted.lookups()) or _search(cluster, wanted)
     rows = [_explain_row(cluster, entries) for entries in found[:EXPLAINED_MAX]]
     if not rows:
@@ -180,7 +177,7 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
         click.echo("more flows match: name the ports, or see hafwctl flows --address", err=True)
 
 
-def _look_up(cluster: Cluster, keys: list[FlowKey]) -> list[dict[str, FlowEntry]]:
+def _look_up(cluster: ClusterTables, keys: list[FlowKey]) -> list[dict[str, FlowEntry]]:
     """Look flows up by key on the local gateways, and return each flow's entries by gateway."""
     found: dict[FlowKey, dict[str, FlowEntry]] = {}
     for node in cluster.local:
@@ -189,13 +186,13 @@ def _look_up(cluster: Cluster, keys: list[FlowKey]) -> list[dict[str, FlowEntry]
     return list(found.values())
 
 
-def _search(cluster: Cluster, wanted: Wanted) -> list[dict[str, FlowEntry]]:
+def _search(cluster: ClusterTables, wanted: FlowQuery) -> list[dict[str, FlowEntry]]:
     """Scan the local gateways for the first few matching flows, and return entries by gateway."""
     some = [islice(scan(cluster.table(node), wanted), EXPLAINED_MAX + 1) for node in cluster.local]
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
-def _explain_row(cluster: Cluster, entries: dict[str, FlowEntry]) -> FlowRow:
+def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowRow:
     """Build the row of `hafwctl explain` for one flow: its owner, the reason, and its replicas."""
     node, entry = next(iter(entries.items()))
     groups = cluster.config.groups
@@ -261,7 +258,8 @@ def _format_explanation(row: FlowRow) -> str:
         *(f"{name} (it reports being synced)" for name in row["replicas_presumed"]),
     ]
     fields = {
-        "after NAT": between(row, "nat_") != between(row) and between(row, "nat_"),
+        "after NAT": format_endpoints(row, "nat_") != format_endpoints(row)
+        and format_endpoints(row, "nat_"),
         "group": row["group"] and f"{row['group']}, ACTIVE on {row['director'] or 'no node'}",
         "owner": row["owner"],
         "why": row["why"],
@@ -269,5 +267,5 @@ def _format_explanation(row: FlowRow) -> str:
         "replicas": ", ".join(replicas) or "none",
         "not seen on": ", ".join(row["replicas_missing"]),
     }
-    lines = [f"{row['protocol']} {between(row)}, {row['state']}"]
-    return "\n".join(lines + labelled(fields.items())) + "\n"
+    lines = [f"{row['protocol']} {format_endpoints(row)}, {row['state']}"]
+    return "\n".join(lines + labelled_lines(fields.items())) + "\n"

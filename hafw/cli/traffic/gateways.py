@@ -1,8 +1,8 @@
 """Find and end flows in the conntrack tables of all gateways, from any one of them.
 
 A flow is deleted by its tuple on the group's ACTIVE node. hafw-syncd treats that as deliberate
-(`sync.groups.deleted`), tells the peers, and takes the flow back from its owner. A deleted replica
-would only be restored.
+(`sync.groups.flush_guard`), tells the peers, and takes the flow back from its owner. A deleted
+replica would only be restored.
 """
 
 from __future__ import annotations
@@ -16,33 +16,33 @@ from itertools import islice, takewhile
 import click
 
 from hafw import flow
+from hafw.cli.scope import Scope
 from hafw.cli.status import collect
-from hafw.cli.traffic.typed_flow import Wanted
-from hafw.cli.where import Scope
+from hafw.cli.traffic.flow_query import FlowQuery
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.keyring import read_keyring
-from hafw.node.status.gather import inside
-from hafw.node.status.verdict import newest_reports
 from hafw.paths import NodePaths
+from hafw.status.gather import node_namespace
+from hafw.status.verdict import newest_reports
 from sync.codecs import gather
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import attributes
-from sync.conntrack.selection import Filter, entry_of, find, having
-from sync.conntrack.table import DumpFilter, Table
+from sync.conntrack.selection import Filter, entry_of, find, messages_matching
+from sync.conntrack.table import DumpFilter, LocalConntrackTable
 from sync.groups.publisher import publishable
 from sync.snapshots.table_client import KEYS_PER_ASK, PeerTable
 
-AnyTable = Table | PeerTable
-ENDED_AT_ONCE = 10_000
+AnyTable = LocalConntrackTable | PeerTable
+DELETE_BATCH_SIZE = 10_000
 """The batch size for deleting flows: hafw-syncd's socket can hold the events of this many."""
 REPLICAS_S_MAX = 15.0
 MOVES_MAX = 3
 
 
-class Cluster:
+class ClusterTables:
     """Access to all gateways' conntrack tables, with a snapshot of who holds each group.
 
     `local` lists the gateways on this machine, ACTIVE ones first.
@@ -113,9 +113,9 @@ class Cluster:
         if node not in self._tables:
             here = node if node in self.local else self.local[0]
             paths = NodePaths(here)
-            with inside(here, paths):
+            with node_namespace(here, paths):
                 self._tables[node] = (
-                    Table(gather())
+                    LocalConntrackTable(gather())
                     if node == here
                     else PeerTable(self.config, here, node, read_keyring(paths.sync_key))
                 )
@@ -175,8 +175,8 @@ class Cluster:
 
 
 def end_flows(
-    cluster: Cluster,
-    choose: Callable[[Cluster, str], Iterable[FlowEntry]],
+    cluster: ClusterTables,
+    choose: Callable[[ClusterTables, str], Iterable[FlowEntry]],
     only: int | None = None,
 ) -> int:
     """Delete the flows that `choose` selects on each gateway, and return how many.
@@ -190,11 +190,11 @@ def end_flows(
         late: list[str] = []
         for node in cluster.reached:
             chosen = iter(choose(cluster, node))
-            while some := list(islice(chosen, ENDED_AT_ONCE)):
+            while some := list(islice(chosen, DELETE_BATCH_SIZE)):
                 ended += cluster.table(node).delete([entry.key for entry in some])
                 copied = [e.key for e in some if flow.mark_group(e.mark) and publishable(e)]
                 late = late or _await_replicas(cluster, node, copied[-KEYS_PER_ASK:])
-        before, cluster = cluster, Cluster(cluster.scope)
+        before, cluster = cluster, ClusterTables(cluster.scope)
         if cluster.holders == before.holders:
             if late:
                 text = f"{ended} flows were ended, but replicas are left on {', '.join(late)}"
@@ -203,7 +203,7 @@ def end_flows(
     raise StateError(f"{ended} flows were ended, but groups keep moving: see hafwctl status")
 
 
-def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[str]:
+def _await_replicas(cluster: ClusterTables, holder: str, last: list[FlowKey]) -> list[str]:
     """Wait for the replicas of deleted flows to go, and return the nodes that still have some.
 
     Deletions are replicated in order, so checking the `last` ones is enough.
@@ -218,10 +218,12 @@ def _await_replicas(cluster: Cluster, holder: str, last: list[FlowKey]) -> list[
         time.sleep(0.02)
 
 
-def scan(table: AnyTable, wanted: Wanted, only: DumpFilter | None = None) -> Iterator[bytes]:
+def scan(table: AnyTable, wanted: FlowQuery, only: DumpFilter | None = None) -> Iterator[bytes]:
     """Yield the netlink message of each flow in a conntrack table that matches the search."""
-    found = having(table, only or DumpFilter(), [re.escape(part) for part in wanted.needles()])
-    return found if wanted == Wanted() else (m for m in found if wanted.matches(entry_of(m)))
+    found = messages_matching(
+        table, only or DumpFilter(), [re.escape(part) for part in wanted.needles()]
+    )
+    return found if wanted == FlowQuery() else (m for m in found if wanted.matches(entry_of(m)))
 
 
 def mark_of(message: bytes) -> int:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hafw.cli.where import Scope
+from hafw.cli.scope import Scope
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, inverse
 from hafw.kernel.logins import SSH_PORT, Login, read_logins
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.node.status.gather import inside
 from hafw.paths import NodePaths
+from hafw.status.gather import node_namespace
 
 
 def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
@@ -21,18 +21,18 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     HafwError.
     """
     connection = ssh_connection()
-    with inside(paths.node, paths):
+    with node_namespace(paths.node, paths):
         logins = read_logins(SSH_PORT, *sorted(set(sshd_ports(connection)) - {SSH_PORT}))
     if not logins:
         return []
     # These modules are slow to import.
-    from hafw.cli.traffic.gateways import Cluster
-    from hafw.trace.changed import refused_flows
-    from hafw.trace.twin import live_elements
+    from hafw.cli.traffic.gateways import ClusterTables
+    from hafw.policy.trace.changed import refused_flows
+    from hafw.policy.trace.sandbox import live_elements
 
-    with inside(paths.node, paths):
+    with node_namespace(paths.node, paths):
         lists = live_elements()
-    table = Cluster(scope).table(paths.node)
+    table = ClusterTables(scope).table(paths.node)
     # The conntrack entry has the address and port that a translated session was first sent to.
     flows = {
         login: next(iter(table.get([FlowKey(0, reply)])), None)

@@ -10,7 +10,7 @@ from typing import Any
 from hafw import flow
 from hafw.cli.show.layout import paragraph
 from hafw.cli.show.render import terminal_width
-from hafw.cli.traffic.typed_flow import PROTOCOLS, ends_of
+from hafw.cli.traffic.flow_query import PROTOCOLS, endpoints_of
 from hafw.flow import FlowEntry
 
 FlowRow = dict[str, Any]
@@ -28,12 +28,12 @@ def flow_row(group: str | None, owner: str, entry: FlowEntry) -> FlowRow:
     state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
     if entry.tcp is not None:
         state = flow.TCP_STATES[entry.tcp.state]
-    ends = [part for end in ends_of(entry) for part in (end.host, end.port)]
+    ends = [part for end in endpoints_of(entry) for part in (end.host, end.port)]
     values = (group, owner, PROTOCOLS.get(proto, str(proto)), state, *ends, entry.key.zone)
     return dict(zip(COLUMNS, values, strict=True))
 
 
-def between(row: FlowRow, prefix: str = "") -> str:
+def format_endpoints(row: FlowRow, prefix: str = "") -> str:
     """Format a flow row as "SRC:PORT to DST:PORT". The prefix ``nat_`` selects the NAT columns."""
     ends = (
         (row[f"{prefix}src"], row[f"{prefix}sport"]),
@@ -45,7 +45,7 @@ def between(row: FlowRow, prefix: str = "") -> str:
     )
 
 
-def labelled(said: Iterable[tuple[str, object]]) -> list[str]:
+def labelled_lines(said: Iterable[tuple[str, object]]) -> list[str]:
     """Format (label, value) pairs as aligned, wrapped lines, and skip empty values."""
     width = terminal_width()
     return [
@@ -56,7 +56,7 @@ def labelled(said: Iterable[tuple[str, object]]) -> list[str]:
     ]
 
 
-def flows_in_words(count: int) -> str:
+def format_flow_count(count: int) -> str:
     """Return "1 flow" or "N flows"."""
     return f"{count} flow{'s' * (count != 1)}"
 
@@ -67,7 +67,7 @@ def tsv_line(row: FlowRow) -> str:
     return "\t".join(["-" if cell is None else str(cell) for cell in cells]) + "\n"
 
 
-def stream(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
+def stream_rows(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLUMNS) -> None:
     """Write rows to stdout as TSV or JSON one at a time, without keeping them in memory."""
     write = sys.stdout.write
     if fmt == "tsv":

@@ -12,28 +12,28 @@ from typing import Any
 import click
 
 from hafw import flow
+from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.layout import paragraph
 from hafw.cli.show.render import format_option, render, terminal_width
-from hafw.cli.traffic.filters import some_of
-from hafw.cli.traffic.gateways import Cluster
-from hafw.cli.traffic.rows import FlowRow, between, flow_row, labelled
-from hafw.cli.traffic.typed_flow import parse_flow
-from hafw.cli.where import find_scope, require_root, scope_options
-from hafw.config.gated_devices import named
+from hafw.cli.traffic.filters import comma_list
+from hafw.cli.traffic.flow_query import parse_flow
+from hafw.cli.traffic.gateways import ClusterTables
+from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines
+from hafw.config.gated_devices import name_matches
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
 from hafw.human import first_few
-from hafw.kernel.nft_chains import foreign_base_chains
-from hafw.node.status.gather import inside
+from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.paths import NodePaths
-from hafw.policy.apply import read_ruleset
-from hafw.policy.tables.names import TABLES
-from hafw.trace.follow import Journey, follow
-from hafw.trace.packets import WITH_PORTS, build
-from hafw.trace.twin import SELF, SOME_MAC, Twin, live_elements, twin_of
+from hafw.policy.compiler.names import TABLES
+from hafw.policy.loader.client import read_ruleset
+from hafw.policy.trace.follow import PacketTrace, trace_packet
+from hafw.policy.trace.packets import WITH_PORTS, build
+from hafw.policy.trace.sandbox import SELF, SOME_MAC, Sandbox, gateway_sandbox, live_elements
+from hafw.status.gather import node_namespace
 from sync.conntrack.selection import ICMP
 
-SOME_PORT = 49152
+DEFAULT_SOURCE_PORT = 49152
 _FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
 _EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
 
@@ -64,7 +64,7 @@ def _parse_mac(text: str) -> bytes:
 )
 @click.option(
     "--flags",
-    type=some_of(*_FLAGS, "NONE"),
+    type=comma_list(*_FLAGS, "NONE"),
     default="SYN",
     metavar="FLAGS",
     help="The TCP flags, such as syn,ack.  [default: syn]",
@@ -111,16 +111,16 @@ def trace(
         raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
     packet = build(of, flags=sum(1 << at for at, f in enumerate(_FLAGS) if f in flags), **header)
     require_root()
-    cluster = Cluster(find_scope(node, config_file))
+    cluster = ClusterTables(find_scope(node, config_file))
     cluster.group_index(group)
     holder = cluster.holders.get(group or "")
     node = holder if holder in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(node))
-    with inside(node, NodePaths(node)):
+    with node_namespace(node, NodePaths(node)):
         lists, notes = live_elements(), _caveats(cluster, node, of)
-    with twin_of(cluster.config, node, cluster.table(node).network()) as twin:
+    with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as twin:
         way = _ingress_device(twin, of, way, group)
-        journey = follow(twin, policy, lists, way, packet, mac or SOME_MAC)
+        journey = trace_packet(twin, policy, lists, way, packet, mac or SOME_MAC)
     if twin.left_out:
         notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, of, way, journey) | {"notes": notes}
@@ -151,7 +151,7 @@ def _parse_packet(words: tuple[str, ...], icmp_type: int | None, icmp_code: int)
         return Tuple(family, proto, src, dst, 0, 0)
     if dport is None:
         raise ValueError("name the destination's port, as ADDRESS:PORT or [ADDRESS]:PORT")
-    return Tuple(family, proto, src, dst, SOME_PORT if sport is None else sport, dport)
+    return Tuple(family, proto, src, dst, DEFAULT_SOURCE_PORT if sport is None else sport, dport)
 
 
 def _loaded_policy(paths: NodePaths) -> Path:
@@ -161,7 +161,7 @@ def _loaded_policy(paths: NodePaths) -> Path:
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
-def _caveats(cluster: Cluster, node: str, of: Tuple) -> list[str]:
+def _caveats(cluster: ClusterTables, node: str, of: Tuple) -> list[str]:
     """Return notes on why a real packet might be treated differently from the traced one."""
     notes = []
     if others := sorted(set(cluster.holders.values()) - {node}):
@@ -174,7 +174,7 @@ def _caveats(cluster: Cluster, node: str, of: Tuple) -> list[str]:
     return notes
 
 
-def _ingress_device(twin: Twin, of: Tuple, name: str | None, group: str | None) -> str:
+def _ingress_device(twin: Sandbox, of: Tuple, name: str | None, group: str | None) -> str:
     """Return the device on which the traced packet arrives: by `name`, or by its source's
     route.
     """
@@ -189,7 +189,7 @@ def _ingress_device(twin: Twin, of: Tuple, name: str | None, group: str | None) 
     if name in config.devices:
         names = config.devices[name].on(twin.node)
         there = [twin.route_to(of.src), *twin.devices]
-        name = next((d for d in there if d and named(names, d)), names.replace("*", "0"))
+        name = next((d for d in there if d and name_matches(names, d)), names.replace("*", "0"))
         if name not in twin.devices:
             twin.add_device(name)
     if name in (SELF, "lo"):
@@ -199,7 +199,7 @@ def _ingress_device(twin: Twin, of: Tuple, name: str | None, group: str | None) 
     return name
 
 
-def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> FlowRow:
+def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: PacketTrace) -> FlowRow:
     """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
@@ -216,19 +216,19 @@ def _row(cluster: Cluster, node: str, of: Tuple, way: str, journey: Journey) -> 
     }  # fmt: skip
 
 
-def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> FlowRow:
+def _ownership(cluster: ClusterTables, node: str, entry: FlowEntry | None) -> FlowRow:
     """Derive a traced flow's group, owner, sync mode and hand-off from its ct mark."""
     mark = entry.mark if entry else 0
     at_once = cluster.groups.get(flow.mark_group(mark))
     group = at_once or cluster.groups.get(mark >> flow.CHOSEN_SHIFT)
     handoff = None
     if group is not None and (config := cluster.config.groups[group]).is_balanced:
-        hint = flow.mark_wish(mark) if at_once else flow.WISH_NONE
-        if pinned := flow.wished_owner(hint):
+        hint = flow.mark_hint(mark) if at_once else flow.HINT_NONE
+        if pinned := flow.hinted_owner(hint):
             handoff = f"to {cluster.config.node_name(pinned)} at once"
-        elif hint != flow.WISH_DIRECTOR:
+        elif hint != flow.HINT_DIRECTOR:
             handoff = (
-                f"by weight after {flow.wished_packets(hint, config.handoff_packets)} packets"
+                f"by weight after {flow.hinted_packets(hint, config.handoff_packets)} packets"
             )
     return {
         "group": group,
@@ -241,7 +241,7 @@ def _ownership(cluster: Cluster, node: str, entry: FlowEntry | None) -> FlowRow:
 def _format_trace(row: FlowRow, *, every: bool) -> str:
     """Format the result of a trace for a terminal; with `every`, include hafw's own rules."""
     came = f"sent by {row['node']}" if row["in"] == SELF else f"to {row['node']} by {row['in']}"
-    lines = [f"{row['protocol']} {between(row)}, {came}"]
+    lines = [f"{row['protocol']} {format_endpoints(row)}, {came}"]
     shown: list[tuple[str, str]] = []
     for step in row["steps"]:
         place = ":".join(str(part) for part in (step["file"], step["line"]) if part)
@@ -255,9 +255,13 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
     lines += [f"  {place:{width}}  {text}" for (place, text), _ in groupby(shown)]
     lines += paragraph(f"{row['verdict']}: {row['why']}", terminal_width(), first="", rest="  ")
     fields = [
-        ("after NAT", between(row, "nat_") != between(row) and between(row, "nat_")),
+        (
+            "after NAT",
+            format_endpoints(row, "nat_") != format_endpoints(row)
+            and format_endpoints(row, "nat_"),
+        ),
         ("way out", row["out"] != SELF and row["out"]),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
         *(("note", note) for note in row["notes"]),
     ]
-    return "\n".join(lines + labelled(fields))
+    return "\n".join(lines + labelled_lines(fields))

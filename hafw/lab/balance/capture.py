@@ -25,7 +25,7 @@ from hafw.lab.balance.load import MAGIC, PORT, SO_RCVBUFFORCE
 from hafw.lab.probes.loop import write_line
 from hafw.socket_filter import Line, assemble, attach_filter
 
-LOOK_S = 10.0
+SAMPLE_TIMEOUT_S = 10.0
 HOLES_MAX = 16
 """The most sequence gaps kept per sender. Data that fills an older gap counts as retransmitted."""
 _READ_S = 0.02
@@ -38,7 +38,7 @@ _SYN = 2
 _TCP = struct.Struct("!HHI4xBB")
 
 
-class Captured(msgspec.Struct, frozen=True):
+class CaptureReport(msgspec.Struct, frozen=True):
     """The reply of the capture process.
 
     `gateways` maps each load flow to its gateway, or to "" if the two directions used different
@@ -54,7 +54,7 @@ class Captured(msgspec.Struct, frozen=True):
     missed: int
 
 
-class Retransmissions:
+class RetransmissionDetector:
     """A detector of retransmitted TCP segments in captured frames."""
 
     def __init__(self) -> None:
@@ -144,7 +144,7 @@ class _SwitchCapture:
 
     def __init__(self, gateways: Sequence[str]) -> None:
         self._gateways = gateways
-        self._tcp = Retransmissions()
+        self._tcp = RetransmissionDetector()
         program = _by_family(_is_tcp(23), _is_tcp(20))
         self._ends = [_tap(port, program) for port in ("client-lan0", "server-wan0")]
 
@@ -173,7 +173,7 @@ class _SwitchCapture:
             ]
             taps = [(stack.enter_context(_tap(p, program)), name, seen) for p, name, seen in ports]
             bulk_taps = [(stack.enter_context(_tap(p, bulky)), name) for p, name, _ in ports]
-            end = time.monotonic() + LOOK_S
+            end = time.monotonic() + SAMPLE_TIMEOUT_S
             while min(len(lan), len(wan)) < flows and time.monotonic() < end:
                 time.sleep(_READ_S)
                 self.read_endpoints()
@@ -184,13 +184,13 @@ class _SwitchCapture:
                             seen[int.from_bytes(frame[at + 4 : at + 8])] = gateway
         return {flow: name if wan.get(flow) == name else "" for flow, name in lan.items()}, bulk
 
-    def take(self, flows: int) -> Captured:
+    def take(self, flows: int) -> CaptureReport:
         """Find the gateways of `flows` flows, return the report, and reset the counters."""
         gateways, bulk = self._sample_gateways(flows) if flows else ({}, set())
         self.read_endpoints()
         counts = [tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
         missed = sum(struct.unpack("=II", count)[1] for count in counts)
-        captured = Captured(gateways, bulk, self._tcp.segments, self._tcp.repeated, missed)
+        captured = CaptureReport(gateways, bulk, self._tcp.segments, self._tcp.repeated, missed)
         self._tcp.segments, self._tcp.repeated = 0, []
         return captured
 

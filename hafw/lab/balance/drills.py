@@ -14,14 +14,14 @@ from functools import partial
 from pathlib import Path
 
 from hafw.errors import StateError
-from hafw.lab.balance.watch import Account, Watch
+from hafw.lab.balance.monitor import LoadMonitor, LoadTotals
 from hafw.lab.drills import moves
 from hafw.lab.drills.catalogue import Drill
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
-from hafw.lab.drills.steps import TAKEN_T, all_new
-from hafw.lab.patience import run_patiently
+from hafw.lab.drills.steps import TAKEN_T, all_restarted
 from hafw.lab.probes.loop import now_ns
+from hafw.lab.timeouts import run_with_idle_timeout
 
 EVEN = 50
 COMMAND_S = 20.0
@@ -32,7 +32,7 @@ DETECTED_T = 1
 class _BalanceSteps:
     """The operations from which the drills for balanced groups are composed."""
 
-    def __init__(self, conductor: Conductor, watch: Watch) -> None:
+    def __init__(self, conductor: Conductor, watch: LoadMonitor) -> None:
         self.conductor, self.watch = conductor, watch
         self.lab, self.faults = conductor.lab, conductor.faults
         self.even = dict.fromkeys(self.lab.gateways, EVEN)
@@ -57,7 +57,7 @@ class _BalanceSteps:
 
         self.conductor.fault(what, timed, takeover="stays", hold_s=0.0)
 
-    def check_losses(self, outage_t: int = 0) -> Account:
+    def check_losses(self, outage_t: int = 0) -> LoadTotals:
         """End the load's accounting period, check it for losses, and return its totals.
 
         `outage_t` is the allowed outage in leases; with 0, no packet may be lost.
@@ -104,13 +104,13 @@ class _BalanceSteps:
         """Restart all daemons of a node, and wait until the cluster has recovered."""
         old = self.lab.pids(node)
         self.run_step(f"restart of {node}", lambda: self.faults.restart(node))
-        self.conductor.await_recovery(lambda: all_new(old, self.lab.pids(node)))
+        self.conductor.await_recovery(lambda: all_restarted(old, self.lab.pids(node)))
 
     def drain(self, node: str, *, restart: bool) -> None:
         """Drain a node, optionally restart it, and set it online, checking the shares each
         time.
         """
-        agree = partial(moves.agree, self.conductor, node)
+        agree = partial(moves.propose_member_state, self.conductor, node)
         try:
             if node == self.director:
                 moves.drain_active(self.conductor, node)
@@ -127,7 +127,7 @@ class _BalanceSteps:
 def _set_weights(words: list[str]) -> None:
     """Run `hafwctl group weights` with `NODE=WEIGHT` arguments. Raises StateError on failure."""
     hafwctl = str(Path(sys.executable).with_name("hafwctl"))
-    done = run_patiently([hafwctl, "group", "weights", DRILL_GROUP, *words], COMMAND_S)
+    done = run_with_idle_timeout([hafwctl, "group", "weights", DRILL_GROUP, *words], COMMAND_S)
     if done.returncode:
         raise StateError(f"hafwctl group weights: {done.stderr.strip()}")
 
@@ -206,7 +206,7 @@ SCRIPTS = {
 _CUTS = ("owner-cut", "director-cut", "link-cut")
 
 
-def drills_under(watch: Watch) -> dict[str, Drill]:
+def balance_drills(watch: LoadMonitor) -> dict[str, Drill]:
     """Return the drills for balanced groups by name, each using the given load monitor."""
 
     def play(name: str, conductor: Conductor, _variant: str) -> None:

@@ -33,8 +33,8 @@ from hafw.lab.probes.stream import Frame, encode_frame
 
 PORT = 8081
 MAGIC = b"hfl1"
-OPENED_A_TICK = 2
-TURNS_A_TICK_MIN = 2
+OPENS_PER_TICK = 2
+TURNS_PER_TICK_MIN = 2
 """The lowest sending rate. A small load must cycle faster than once a second to time an outage."""
 SO_RCVBUFFORCE = 33
 _TICKS_MADE_UP_MAX = 10
@@ -57,7 +57,7 @@ class LoadReport(msgspec.Struct, frozen=True):
     turns: int
 
 
-class Echoes:
+class PendingEchoes:
     """The requests that one flow has sent and whose echoes are still outstanding."""
 
     __slots__ = ("_number", "_part", "_seq", "answered_ns", "awaited", "broken", "is_tcp")
@@ -103,11 +103,11 @@ class _Flow(msgspec.Struct):
     name: str
     sock: socket.socket
     remote: str
-    echoes: Echoes
+    echoes: PendingEchoes
     is_open: bool = False
 
 
-class Load:
+class LoadGenerator:
     """A generator that opens many flows gradually and lets each send a request in turn."""
 
     def __init__(self, loop: Loop, addresses: tuple[Addresses, ...], count: int) -> None:
@@ -121,7 +121,7 @@ class Load:
             self._prepare(place, path, protocol, len(range(at, count, len(kinds))))
         self._unopened = iter(random.sample(self._flows, count))
         self._turns = cycle(random.sample(self._flows, count))
-        self._turns_a_tick = max(round(count * TICK_NS / 1e9), TURNS_A_TICK_MIN)
+        self._turns_a_tick = max(round(count * TICK_NS / 1e9), TURNS_PER_TICK_MIN)
         self._ticks = now_ns() // TICK_NS
         loop.every_tick(self._tick)
 
@@ -147,7 +147,7 @@ class Load:
         with entered(namespace_of(near)):
             for number in range(len(self._flows), len(self._flows) + count):
                 name = f"{path} {protocol} IPv{place.family}"
-                echoes = Echoes(number, is_tcp=is_tcp)
+                echoes = PendingEchoes(number, is_tcp=is_tcp)
                 self._flows.append(_Flow(name, socket.socket(family, kind), remote, echoes))
 
     def _tick(self, now: int) -> None:
@@ -164,7 +164,7 @@ class Load:
                     echoes.awaited.pop()  # Not connected yet.
                 except OSError as error:
                     self._break(flow, error_name(error))
-        for flow in islice(self._unopened, due * OPENED_A_TICK):
+        for flow in islice(self._unopened, due * OPENS_PER_TICK):
             # A connect error shows up again at the first send.
             flow.sock.connect_ex((flow.remote, PORT))
             flow.name += f" from port {flow.sock.getsockname()[1]}"
@@ -243,7 +243,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, allowed))
     gc.disable()  # This process creates no reference cycles.
     loop = Loop()
-    load = Load(loop, lab_addresses(load_cluster(Path(sys.argv[1]))), count)
+    load = LoadGenerator(loop, lab_addresses(load_cluster(Path(sys.argv[1]))), count)
 
     def on_request(_mask: int) -> None:
         if line := os.read(0, 4096):

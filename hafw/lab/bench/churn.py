@@ -42,15 +42,15 @@ from hafw.lab import machine
 from hafw.lab.bench.churn_flows import (
     LONG_S,
     SLOTS_MAX,
-    change_of,
+    blocking_flow,
     create_message,
-    flow_of,
-    has_port_of_vip,
-    heir,
-    reborn,
-    squatter_of,
+    is_snat_to_vip,
+    random_flow,
+    random_update,
+    reuse_nat_binding,
+    reuse_tuple,
 )
-from hafw.lab.bench.ct_compare import Comparison, compare
+from hafw.lab.bench.ct_compare import TableComparison, compare_namespaces
 from hafw.lab.bench.harness import Progress, socket_in, wait_for
 from hafw.lab.bench.sync_testbed import (
     CLIENT,
@@ -133,7 +133,7 @@ def run_churn(plan: ChurnPlan, say: Progress) -> ChurnReport:
     """
     report = ChurnReport(plan.flows, plan.seed)
     with (
-        machine.room_for(plan.standing * 2 + 100_000),
+        machine.conntrack_capacity(plan.standing * 2 + 100_000),
         sync_testbed(hold_s=plan.hold_s, refresh_s=plan.refresh_s, labels=True) as testbed,
     ):
         say("starting two syncds")
@@ -273,7 +273,7 @@ def _compare_tables(
     """Compare both conntrack tables and record the differences. The last sweep began `refreshed_s`
     ago.
     """
-    found: Comparison = compare(
+    found: TableComparison = compare_namespaces(
         testbed[1].space,
         testbed[2].space,
         hold_s=plan.hold_s,
@@ -397,22 +397,22 @@ class ChurnGenerator:
             deleted = self._pop_random_flow()
             self._queue("delete", deleted, build_delete(deleted.key))
             if draw < TUPLE_REUSE:
-                new = reborn(deleted, self._next_slot())
+                new = reuse_tuple(deleted, self._next_slot())
                 self.done["tuples_reused"] += 1
             elif draw < TUPLE_REUSE + TRANSLATION_REUSE:
-                new = heir(deleted, self._next_slot())
+                new = reuse_nat_binding(deleted, self._next_slot())
                 self.done["translations_reused"] += new is not None
         if new is None:
             slot = self._next_slot()
-            new = flow_of(self._seed, self.made, slot, slot, mark=self._mark)
-        if has_port_of_vip(new) and self._rng.random() < BLOCKED_SHARE:
+            new = random_flow(self._seed, self.made, slot, slot, mark=self._mark)
+        if is_snat_to_vip(new) and self._rng.random() < BLOCKED_SHARE:
             self._block_replica(new)
         self._queue("create", new, create_message(new))
         self._live.append(new)
         self.made += 1
         if self._rng.random() < CHANGES_PER_FLOW:
             index = self._rng.randrange(len(self._live))
-            change = change_of(self._live[index], self._rng)
+            change = random_update(self._live[index], self._rng)
             self._queue("change", self._live[index], change.message)
             self._live[index] = change.entry
 
@@ -424,7 +424,7 @@ class ChurnGenerator:
 
     def _block_replica(self, entry: FlowEntry) -> None:
         """Insert an entry into the replica's kernel that occupies the NAT binding of `entry`."""
-        if not self._replica.execute([create_message(squatter_of(entry))])[0]:
+        if not self._replica.execute([create_message(blocking_flow(entry))])[0]:
             self.done["squatters"] += 1
 
     def _next_slot(self) -> int:

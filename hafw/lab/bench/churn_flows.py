@@ -62,14 +62,16 @@ _SCTP_ESTABLISHED, _SCTP_SHUTDOWN = 4, (5, 6, 7)
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class FlowUpdate:
     """A ctnetlink update request for a live flow, with the entry that results from it."""
 
     message: bytes
     entry: FlowEntry
 
 
-def flow_of(seed: int, number: int, orig_slot: int, reply_slot: int, *, mark: int) -> FlowEntry:
+def random_flow(
+    seed: int, number: int, orig_slot: int, reply_slot: int, *, mark: int
+) -> FlowEntry:
     """Generate random flow `number` of a seed. `mark` supplies the top 16 bits of its ct mark."""
     rng = Random(seed << 40 ^ number)
     kind = rng.random()
@@ -110,7 +112,7 @@ def flow_of(seed: int, number: int, orig_slot: int, reply_slot: int, *, mark: in
     )
 
 
-def squatter_of(entry: FlowEntry) -> FlowEntry:
+def blocking_flow(entry: FlowEntry) -> FlowEntry:
     """Return an unreplicated flow with the same reply tuple as `entry`, which blocks the insertion
     of its replica. The entry must have ports.
     """
@@ -125,29 +127,29 @@ def create_message(entry: FlowEntry) -> bytes:
     return build_create(entry, pristine=False)
 
 
-def change_of(entry: FlowEntry, rng: Random) -> Change:
+def random_update(entry: FlowEntry, rng: Random) -> FlowUpdate:
     """Pick a random update of a flow: its mark, labels, sequence adjustment or protocol state."""
     match rng.randrange(4):
         case 0:
             mark = entry.mark & ~USER_MARK_MASK | rng.getrandbits(16)
             after = replace(entry, mark=mark)
             value = mark & USER_MARK_MASK
-            return Change(build_update(entry.key, mark=(value, USER_MARK_MASK)), after)
+            return FlowUpdate(build_update(entry.key, mark=(value, USER_MARK_MASK)), after)
         case 1:
             labels = _labels(rng)
             after = replace(entry, labels=labels)
-            return Change(build_update(entry.key, labels=labels), after)
+            return FlowUpdate(build_update(entry.key, labels=labels), after)
         case 2 if entry.seqadj is not None:
             first = entry.seqadj[0]
             moved = replace(first, position=(first.position + 1000) & 0xFFFFFFFF,
                             before=first.after, after=first.after + 3)  # fmt: skip
             after = replace(entry, seqadj=(moved, entry.seqadj[1]))
-            return Change(build_update(entry.key, seqadj=after.seqadj), after)
+            return FlowUpdate(build_update(entry.key, seqadj=after.seqadj), after)
         case _:
             return _forward(entry, rng)
 
 
-def _forward(entry: FlowEntry, rng: Random) -> Change:
+def _forward(entry: FlowEntry, rng: Random) -> FlowUpdate:
     """Build the update that moves a flow to its next protocol state: established, closing or
     ASSURED.
     """
@@ -171,7 +173,7 @@ def _forward(entry: FlowEntry, rng: Random) -> Change:
     message = build_update(
         entry.key, status=status, timeout_s=timeout_s, tcp=tcp, tcp_flags_mask=0xFF, sctp=sctp
     )
-    return Change(message, after)
+    return FlowUpdate(message, after)
 
 
 def _protocol(kind: float, rng: Random, *, v6: bool) -> tuple[int, int, str | None]:
@@ -268,7 +270,7 @@ def _labels(rng: Random) -> bytes:
     return (rng.getrandbits(126) | 1).to_bytes(16, "little")
 
 
-def reborn(entry: FlowEntry, reply_slot: int) -> FlowEntry:
+def reuse_tuple(entry: FlowEntry, reply_slot: int) -> FlowEntry:
     """Return a flow that reuses the original tuple of a deleted flow, with a different NAT
     binding.
     """
@@ -276,18 +278,18 @@ def reborn(entry: FlowEntry, reply_slot: int) -> FlowEntry:
     return replace(entry, reply=_reply(entry.key.orig, reply_slot, dnat=dnat, nat=True))
 
 
-def heir(entry: FlowEntry, orig_slot: int) -> FlowEntry | None:
+def reuse_nat_binding(entry: FlowEntry, orig_slot: int) -> FlowEntry | None:
     """Return another host's flow that reuses the NAT binding of a deleted flow, or None if that
     flow had no translated port.
     """
-    if not has_port_of_vip(entry):
+    if not is_snat_to_vip(entry):
         return None
     v6 = entry.key.orig.family == AF_INET6
     orig = replace(entry.key.orig, src=_address(orig_slot, 0, v6=v6))
     return replace(entry, key=FlowKey(entry.key.zone, orig))
 
 
-def has_port_of_vip(entry: FlowEntry) -> bool:
+def is_snat_to_vip(entry: FlowEntry) -> bool:
     """Return True if the flow is TCP or UDP with SNAT to the VIP."""
     snat = entry.reply.dst in (_V4_VIP, _V6_VIP)
     return snat and entry.key.orig.proto in (IPPROTO_TCP, IPPROTO_UDP)

@@ -18,7 +18,7 @@ from sync.codecs import gather
 from sync.conntrack.requests import build_create
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.sockets import RequestSocket
-from sync.conntrack.table import Table
+from sync.conntrack.table import LocalConntrackTable
 
 ROUNDS = 3
 _TABLE_LIMIT = "net/netfilter/nf_conntrack_max"
@@ -50,7 +50,7 @@ def measure_conntrack(entries: int) -> list[dict[str, Any]]:
 
 def _time_deletions(entries: int) -> Iterator[dict[str, Any]]:
     """Fill the current namespace's table, and yield both tools' best deletion time per filter."""
-    with RequestSocket() as requests, closing(Table(gather())) as table:
+    with RequestSocket() as requests, closing(LocalConntrackTable(gather())) as table:
 
         def insert(messages: list[bytes]) -> None:
             if any(requests.execute(messages)):

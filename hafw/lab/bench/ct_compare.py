@@ -73,7 +73,7 @@ class EntryMessage(nfct_msg):  # type: ignore[misc]  # pyroute2 has no types
         nla_map = (("CTA_HELP_UNSPEC", "none"), ("CTA_HELP_NAME", "asciiz"))
 
 
-class Seen(NamedTuple):
+class ComparedEntry(NamedTuple):
     """The fields of a conntrack entry that are compared between owner and replica."""
 
     reply: tuple[Any, ...]
@@ -92,10 +92,10 @@ class Seen(NamedTuple):
 
 Key = tuple[Any, ...]
 """The zone, followed by the fields of the original tuple."""
-_FIELDS = [name for name in Seen._fields if name != "timeout_s"]
+_FIELDS = [name for name in ComparedEntry._fields if name != "timeout_s"]
 
 
-def read_raw(space: str) -> list[bytes]:
+def read_raw_entries(space: str) -> list[bytes]:
     """Dump a namespace's conntrack table as undecoded netlink messages. Raise KernelError on
     failure.
 
@@ -104,7 +104,7 @@ def read_raw(space: str) -> list[bytes]:
     return call_in(space, lambda: list(_dump()))
 
 
-def decode_table(messages: list[bytes]) -> dict[Key, Seen]:
+def decode_table(messages: list[bytes]) -> dict[Key, ComparedEntry]:
     """Decode dumped conntrack messages with pyroute2, which takes some 0.1 ms per entry."""
     return dict(_decoded(message) for message in messages)
 
@@ -115,7 +115,7 @@ def raw_tuples(space: str) -> set[bytes]:
 
     This is enough to count missing entries, and a hundred times faster than decoding.
     """
-    found = {_both_tuples(message) for message in read_raw(space)}
+    found = {_both_tuples(message) for message in read_raw_entries(space)}
     return {both for both in found if not any(source in both for source in _SENTINELS)}
 
 
@@ -139,7 +139,7 @@ def _dump() -> Iterator[bytes]:
         raise KernelError(code, "a dump", "the conntrack table") from None
 
 
-def _decoded(data: bytes) -> tuple[Key, Seen]:
+def _decoded(data: bytes) -> tuple[Key, ComparedEntry]:
     """Decode one conntrack message into its key and the fields to compare."""
     message = EntryMessage(data)
     message.decode()
@@ -155,7 +155,7 @@ def _decoded(data: bytes) -> tuple[Key, Seen]:
     helper, labels = get("CTA_HELP"), get("CTA_LABELS")
     seqadj = (_values(get("CTA_SEQ_ADJ_ORIG")), _values(get("CTA_SEQ_ADJ_REPLY")))
     synproxy = _values(get("CTA_SYNPROXY"))
-    seen = Seen(
+    seen = ComparedEntry(
         _tuple(get("CTA_TUPLE_REPLY")),
         get("CTA_STATUS"),
         get("CTA_MARK") or 0,
@@ -224,7 +224,7 @@ def timeout_problem(
 
 
 @dataclass(slots=True)
-class Comparison:
+class TableComparison:
     """The differences between two conntrack tables, counted by field, with a few examples of
     each.
     """
@@ -247,7 +247,7 @@ class Comparison:
             shown.append(f"{key}: {text}")
 
 
-def worth_a_replica(key: Key, seen: Seen) -> bool:
+def needs_replica(key: Key, seen: ComparedEntry) -> bool:
     """Return True if a flow must be replicated: it belongs to a group and, for TCP and SCTP, is
     ASSURED.
     """
@@ -256,21 +256,21 @@ def worth_a_replica(key: Key, seen: Seen) -> bool:
 
 
 def compare_tables(
-    owner: dict[Key, Seen],
-    replica: dict[Key, Seen],
+    owner: dict[Key, ComparedEntry],
+    replica: dict[Key, ComparedEntry],
     *,
     hold_s: int,
     apart_s: float = 0.0,
     sender: str = "",
     refreshed_s: float = 0.0,
-) -> Comparison:
+) -> TableComparison:
     """Compare two decoded conntrack tables entry by entry. Entries that the owner has are removed
     from `replica`.
     """
-    result = Comparison(replica=len(replica))
+    result = TableComparison(replica=len(replica))
     for key, mine in owner.items():
         theirs = replica.pop(key, None)
-        if not worth_a_replica(key, mine):
+        if not needs_replica(key, mine):
             result.not_worth += 1
             if theirs is not None and mark_group(theirs.mark):
                 result.note("needless", key, f"replica {theirs}")
@@ -305,7 +305,7 @@ def compare_tables(
     return result
 
 
-def compare(
+def compare_namespaces(
     owner: str,
     replica: str,
     *,
@@ -313,7 +313,7 @@ def compare(
     sender: str = "",
     refreshed_s: float = 0.0,
     say: Progress = lambda _text: None,
-) -> Comparison:
+) -> TableComparison:
     """Read and compare the conntrack tables of two namespaces.
 
     If anything differs, both are read again and only lasting differences are kept. The tables must
@@ -321,10 +321,10 @@ def compare(
     refreshed their timers for up to `refreshed_s`.
     """
 
-    def once() -> Comparison:
+    def once() -> TableComparison:
         say("reading both tables")
         begun = time.monotonic()
-        mine, theirs = read_raw(owner), read_raw(replica)
+        mine, theirs = read_raw_entries(owner), read_raw_entries(replica)
         apart_s = time.monotonic() - begun
         say(f"decoding {len(mine) + len(theirs):,} entries")
         return compare_tables(
@@ -343,7 +343,7 @@ def compare(
     time.sleep(AGAIN_AFTER_S)
     refreshed_s += time.monotonic() - begun
     second = once()
-    lasting = Comparison(second.owner, second.not_worth, second.replica)
+    lasting = TableComparison(second.owner, second.not_worth, second.replica)
     lasting.keys = first.keys & second.keys
     lasting.differences = Counter(what for what, _key in lasting.keys)
     lasting.examples = {what: second.examples[what] for what in lasting.differences}

@@ -40,12 +40,12 @@ from hafw.lab.bench.harness import (
     run_in,
     scratch_directory,
 )
+from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.faults import MOVE_WAIT_S
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, namespace_of
-from hafw.lab.patience import wait_until
-from hafw.lab.recipe import drawn_files
+from hafw.lab.timeouts import wait_until
 from hafw.messages import MoveRequest
 from hafw.node.local.client import LocalClient
 
@@ -120,7 +120,7 @@ def _three_group_lab(directory: Path) -> Lab:
     """Write the configuration of the three groups into a directory, and return a lab that uses
     it.
     """
-    files, cluster = drawn_files(directory, 2, 3), directory / "cluster.yaml"
+    files, cluster = generated_lab_files(directory, 2, 3), directory / "cluster.yaml"
     text = files[cluster].replace("[gw2, gw1]", "[gw1, gw2]")
     for group, idle in ((_KEPT, "gw2"), (_HANDED, "gw1")):
         keys = (f"vrid: {group}", "balance: syn-owner", "handoff_packets: 1")

@@ -14,9 +14,9 @@ from typing import Any
 
 from hafw.config.cpus import usable_cpus
 from hafw.config.load import load_cluster
-from hafw.doctor.findings import Examined, chosen
-from hafw.doctor.visit import visit
-from hafw.kernel.figures import device_counts
+from hafw.doctor.findings import CheckedNode, select_checks
+from hafw.doctor.runner import run_checks
+from hafw.kernel.counters import device_counts
 from hafw.kernel.netns import entered
 from hafw.lab.bench.forward import LAB_CLUSTER, forwarding_testbed, gateway_rules
 from hafw.lab.bench.harness import Progress, each_round, load_average, run_command, run_in
@@ -28,7 +28,7 @@ _DISABLE_RPS = "echo 0 >/sys/class/net/lan0/queues/rx-0/rps_cpus"
 def measure_doctor(rounds: int, say: Progress) -> dict[str, Any]:
     """Measure the median packet rate without and with doctor's fixes, in alternating runs."""
     require_machine()
-    examined = Examined(load_cluster(LAB_CLUSTER), LAB_CLUSTER, "gw1")
+    examined = CheckedNode(load_cluster(LAB_CLUSTER), LAB_CLUSTER, "gw1")
     cpus, load = usable_cpus(), load_average()
     rates: dict[tuple[int, bool], list[float]] = defaultdict(list)
     with forwarding_testbed() as testbed:
@@ -40,7 +40,9 @@ def measure_doctor(rounds: int, say: Progress) -> dict[str, Any]:
             run_command("ip", "netns", "exec", testbed.gateway, "sh", "-c", _DISABLE_RPS)
             for fix in (False, True):
                 with entered(testbed.gateway):
-                    fixes = visit(examined, chosen(["scaling", "offloads"]), fix=fix).fixes
+                    fixes = run_checks(
+                        examined, select_checks(["scaling", "offloads"]), fix=fix
+                    ).fixes
                 for family in (4, 6):
                     with entered(testbed.server):
                         first, begun = device_counts()["wan0"].received_packets, time.monotonic()

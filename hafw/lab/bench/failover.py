@@ -35,12 +35,12 @@ from hafw.lab.bench.systems import (
     wait_healthy,
     wait_takeover,
 )
+from hafw.lab.checkers.overlap import percentile
+from hafw.lab.checkers.processes import ArpChecker
 from hafw.lab.drills.report import table
-from hafw.lab.judges.overlap import percentile
-from hafw.lab.judges.processes import AnswerJudge
-from hafw.lab.patience import wait_until
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
+from hafw.lab.timeouts import wait_until
 
 LOADS = ("idle", "starved")
 DEFAULT_SYSTEMS = (
@@ -63,7 +63,7 @@ QUIET_SLICE_S = 20.0
 """The interval at which the gate checker is read, because it keeps a limited number of samples."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class FailoverPlan(msgspec.Struct, frozen=True):
     """The parameters of a bench-failover run.
 
     `minutes` is the time for all series together. A series ends after `faults` cuts or when its
@@ -143,11 +143,11 @@ class FailoverReport(msgspec.Struct, frozen=True):
     started: str
     kernel: str
     cpus: int
-    plan: Plan
+    plan: FailoverPlan
     parts: list[SeriesResult]
 
 
-def in_order(plan: Plan) -> list[tuple[str, str]]:
+def series_in_order(plan: FailoverPlan) -> list[tuple[str, str]]:
     """Return the (system, load) pairs of a plan, slowest system last, so that it gets the unused
     time.
     """
@@ -155,7 +155,7 @@ def in_order(plan: Plan) -> list[tuple[str, str]]:
     return [(system, load) for system in systems for load in plan.loads]
 
 
-def share_s(plan: Plan, left_s: float, parts: Sequence[tuple[str, str]]) -> float:
+def share_s(plan: FailoverPlan, left_s: float, parts: Sequence[tuple[str, str]]) -> float:
     """Return the seconds that the first of the remaining series may spend on cuts, with `left_s`
     left for all.
 
@@ -275,7 +275,7 @@ def read_failover(octets: bytes) -> FailoverReport:
         raise RefusedError(f"this is no report of bench-failover: {error}") from None
 
 
-def new_failover_report(plan: Plan) -> FailoverReport:
+def new_failover_report(plan: FailoverPlan) -> FailoverReport:
     """Return an empty failover report for a plan, with the current time and this machine's
     details.
     """
@@ -283,7 +283,7 @@ def new_failover_report(plan: Plan) -> FailoverReport:
 
 
 def run_failover(
-    plan: Plan,
+    plan: FailoverPlan,
     say: Progress,
     record: Callable[[SeriesResult], None],
     is_done: Callable[[str, str], bool] = lambda _system, _load: False,
@@ -297,7 +297,7 @@ def run_failover(
         say(f"{system}: {text}")
 
     end = time.monotonic() + plan.minutes * 60
-    remaining = [series for series in in_order(plan) if not is_done(*series)]
+    remaining = [series for series in series_in_order(plan) if not is_done(*series)]
     for name in dict.fromkeys(system for system, _ in remaining):
         with running_cluster(SYSTEMS[name], partial(say_for, name)) as cluster:
             while remaining and remaining[0][0] == name:
@@ -336,7 +336,12 @@ class CutSeries:
     """
 
     def __init__(
-        self, plan: Plan, spec: SystemSpec, load: str, cluster: FailoverCluster, say: Progress
+        self,
+        plan: FailoverPlan,
+        spec: SystemSpec,
+        load: str,
+        cluster: FailoverCluster,
+        say: Progress,
     ) -> None:
         self._plan, self._spec, self._load = plan, spec, load
         self._cluster, self._lab, self._say = cluster, cluster.lab, say
@@ -352,7 +357,7 @@ class CutSeries:
         self._began = time.monotonic()
         addresses = tuple(a for a in lab_addresses(self._lab.config) if a.family == 4)
         self._probes = plan_probes(addresses, octets_s=0, kinds=cluster.kinds)
-        self._arp_checker = AnswerJudge(self._lab.config_file, LAN_VIP)
+        self._arp_checker = ArpChecker(self._lab.config_file, LAN_VIP)
         try:
             self._agents = ProbeSet(
                 lambda host, argv, options: self._lab.spawn(host, argv, **options),

@@ -30,13 +30,13 @@ from typing import Any
 
 import msgspec
 
-from cluster.gate import attach as gate
+from cluster.gate import attachment as gate
 from cluster.gate import deadlines as gate_page
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.kernel.netns import entered
-from hafw.kernel.nftables import Nftables
+from hafw.kernel.nft.libnftables import Nftables
 from hafw.lab.bench.harness import (
     Figure,
     Progress,
@@ -58,7 +58,7 @@ from hafw.lab.bench.harness import (
 )
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
-from hafw.policy.load import load_policy
+from hafw.policy.reader import load_policy
 
 SEGMENTS = (2, 50)
 FLOWS = 1000

@@ -19,7 +19,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.kernel.netns import entered, path_of
 from hafw.lab.drills.report import table
 from hafw.lab.lab import Lab
-from hafw.lab.patience import run_patiently, wait_until
+from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 
 COMMAND_TIMEOUT_S = 30.0
 
@@ -206,7 +206,7 @@ def wait_for(
 
 def run_command(*argv: str, stdin: str = "", timeout_s: float = COMMAND_TIMEOUT_S) -> str:
     """Run a command and return its stdout. Raise StateError with its stderr if it fails."""
-    done = run_patiently(argv, timeout_s, stdin=stdin)
+    done = run_with_idle_timeout(argv, timeout_s, stdin=stdin)
     if done.returncode != 0:
         raise StateError(f"{' '.join(argv)}: {done.stderr.strip()}")
     return done.stdout

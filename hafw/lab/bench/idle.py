@@ -31,9 +31,9 @@ from hafw.lab.bench.harness import (
 )
 from hafw.lab.bench.idle_floor import FloorResult
 from hafw.lab.bench.systems import SETTLE_S
+from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
-from hafw.lab.recipe import drawn_files
 from hafw.node.local.client import LocalClient, Unavailable
 
 LAB_SETTLE_S = 5.0
@@ -60,7 +60,7 @@ def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
         report = measure_rest(lab, seconds, say)
     if segments > 2:
         with scratch_directory() as directory:
-            larger = lab_from_files(drawn_files(directory, 2, 1, segments))
+            larger = lab_from_files(generated_lab_files(directory, 2, 1, segments))
             with lab_for_drills(larger, say):
                 time.sleep(LAB_SETTLE_S)
                 report.figures += measure_segments(report, larger, seconds, say)

@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from hafw.accounting.terms import read_report
+from hafw.accounting.contract import read_report
 from hafw.errors import StateError
 from hafw.human import epoch_counter
 from hafw.lab.bench.ctbench import Ctbench, compile_ctbench, write_flows
@@ -43,11 +43,11 @@ from hafw.lab.bench.harness import (
     socket_in,
     wait_for,
 )
+from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
-from hafw.lab.machine import room_for
+from hafw.lab.machine import conntrack_capacity
 from hafw.lab.namespaces import namespace_of
-from hafw.lab.recipe import default_config_file
 from hafw.messages import LeasedStatus
 from hafw.node.local.client import LocalClient, Unavailable
 
@@ -75,7 +75,7 @@ def measure_monitoring(flows: int, rate: int, rounds: int, say: Progress) -> lis
         file.write_text(f"{source.read_text()}accounting: {json.dumps(section)}\n")
         file.with_name("policy.yaml").write_text(source.with_name("policy.yaml").read_text())
         lab = stack.enter_context(lab_for_drills(Lab(file), say))
-        stack.enter_context(room_for(flows + 2 * CYCLE_S * rate + 1000))
+        stack.enter_context(conntrack_capacity(flows + 2 * CYCLE_S * rate + 1000))
         stack.enter_context(socket_in(namespace_of(NODE), socket.SOCK_DGRAM)).bind(COLLECTOR)
         bench = _MonitoringBench(lab, directory, rate, rounds)
         say(f"accounting of {rate:,} flows per second, then conntrack -E")

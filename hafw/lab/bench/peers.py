@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.lab.bench.failover import CutSeries, FaultResult, Plan
+from hafw.lab.bench.failover import CutSeries, FailoverPlan, FaultResult
 from hafw.lab.bench.harness import Progress, cpu_count, cpu_ns, pss_bytes, utc_timestamp
 from hafw.lab.bench.peers_sessions import SESSION_TIMEOUT_S, Check, Sessions
 from hafw.lab.bench.systems import (
@@ -41,9 +41,9 @@ from hafw.lab.bench.systems import (
     wait_healthy,
     wait_takeover,
 )
-from hafw.lab.drills.faults import Sight
+from hafw.lab.checkers.overlap import percentile
+from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.drills.report import table
-from hafw.lab.judges.overlap import percentile
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.plan import lab_addresses
@@ -112,7 +112,7 @@ def measure_setup(
                 column.sessions += _sessions_through_cut(cluster, spec)
         with (
             step("timing cuts"),
-            CutSeries(Plan(), spec, "idle", cluster, lambda _: None) as timed,
+            CutSeries(FailoverPlan(), spec, "idle", cluster, lambda _: None) as timed,
         ):
             timed.run(cuts_s)
             result = timed.result()
@@ -139,7 +139,7 @@ def _sessions_through_cut(cluster: FailoverCluster, spec: SystemSpec) -> list[Se
     survived.
     """
     lab, taken = cluster.lab, threading.Event()
-    if any(at.tcp_loose or at.tcp_be_liberal for at in Sight(lab).strict("now")):
+    if any(at.tcp_loose or at.tcp_be_liberal for at in ClusterObserver(lab).strict("now")):
         raise StateError("TCP is not strict")
 
     def through_cut(outcome: SessionOutcome, check: Check) -> None:

@@ -24,9 +24,9 @@ from hafw.errors import StateError
 from hafw.lab.bench.forward import LAB_CLUSTER, forwarding_testbed
 from hafw.lab.bench.harness import Progress, scratch_directory
 from hafw.lab.drills.report import table
-from hafw.policy.apply import worker_command
 from hafw.policy.compile import compile_policy
-from hafw.policy.load import validate_policy
+from hafw.policy.loader.client import worker_command
+from hafw.policy.reader import validate_policy
 
 Files = dict[str, str]
 _PORTS = range(2000, 3000)

@@ -58,9 +58,9 @@ from hafw.lab.bench.systems import (
     SyncdPair,
     require_conntrackd,
 )
+from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.run import lab_for_drills
-from hafw.lab.judges.overlap import percentile
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
 from hafw.node.local.client import LocalClient, Unavailable
@@ -97,7 +97,7 @@ PROBE_KINDS = frozenset({"snat udp", "snat tcp-echo"})
 
 
 @dataclass(frozen=True, slots=True)
-class Sizes:
+class SyncBenchSizes:
     """The flow counts, rates and durations of the bench-sync measurements.
 
     `rates` are the flows per second that are tried before bisection. `idle_s` is how long an idle
@@ -123,7 +123,7 @@ class Sizes:
     modes: tuple[str, ...] = CONNTRACKD_MODES
 
 
-QUICK = Sizes(
+QUICK = SyncBenchSizes(
     cpu_flows=400,
     paced_rate=2_000.0,
     rates=(1_000.0,),
@@ -168,7 +168,7 @@ def parse_measurements(text: str) -> list[str]:
 
 
 def run_sync_bench(
-    sizes: Sizes, parts: list[str], say: Progress, *, with_conntrackd: bool = True
+    sizes: SyncBenchSizes, parts: list[str], say: Progress, *, with_conntrackd: bool = True
 ) -> SyncBenchReport:
     """Run the named bench-sync measurements in private network namespaces. One that fails does not
     stop the others.
@@ -186,7 +186,7 @@ def run_sync_bench(
             except HafwError as error:
                 report.problems.append(f"{name}: {error}")
 
-    with machine.room_for(most + 100_000), sync_testbed() as testbed:
+    with machine.conntrack_capacity(most + 100_000), sync_testbed() as testbed:
         ours = SyncdPair(testbed, cpus)
         systems: list[Replicator] = [ours]
         if with_conntrackd:
@@ -216,14 +216,14 @@ def run_sync_bench(
         for name, measure in work.items():
             attempt(name, measure)
         report.codec = bench.codec
-    with machine.room_for(most + 100_000):
+    with machine.conntrack_capacity(most + 100_000):
         attempt("successor", lambda: measure_successor(sizes.takeover_flows[-1]))
         # The lab needs the usual node directories, which a testbed overrides.
         attempt("power-cut", lambda: measure_power_cut(sizes.takeover_flows, sizes.cuts, say))
     return report
 
 
-def _most_flows(sizes: Sizes) -> int:
+def _most_flows(sizes: SyncBenchSizes) -> int:
     """Return the largest number of entries that any measurement puts into one conntrack table."""
     return max(
         sizes.cpu_flows,

@@ -25,15 +25,15 @@ from hafw.errors import RefusedError, StateError
 from hafw.lab.bench.ctbench import flush_conntrack
 from hafw.lab.bench.harness import Progress, load_nft, nsenter, scratch_directory, wait_for
 from hafw.lab.bench.sync_testbed import SyncTestbed
-from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, Sight
+from hafw.lab.checkers.overlap import open_spans
+from hafw.lab.checkers.processes import GateChecker
+from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
-from hafw.lab.judges.overlap import open_spans
-from hafw.lab.judges.processes import GateJudge
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
-from hafw.lab.patience import run_patiently, wait_until
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.ready import not_ready
+from hafw.lab.readiness import not_ready
+from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")
 START_S = 10.0
@@ -322,7 +322,7 @@ class ConntrackdPair:
         answer.
         """
         command = [str(self._program), "-C", str(self._files[number - 1]), "-s", *topic]
-        done = run_patiently(command, START_S)
+        done = run_with_idle_timeout(command, START_S)
         return done.stdout if done.returncode == 0 else ""
 
     def _describe_start(self) -> str:
@@ -451,8 +451,8 @@ class HafwCluster:
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        self._observer = Sight(lab)
-        self._gate_checker = GateJudge(lab.config_file, DRILL_GROUP)
+        self._observer = ClusterObserver(lab)
+        self._gate_checker = GateChecker(lab.config_file, DRILL_GROUP)
 
     def close(self) -> None:
         """Stop the gate checker."""
@@ -707,7 +707,7 @@ class KeepalivedWithConntrackd(Keepalived):
         self._daemons.append(daemon)
 
         def answers() -> bool:
-            asked = run_patiently([*self.lab.nsenter(node), *argv, "-s"], READY_BOUND_S)
+            asked = run_with_idle_timeout([*self.lab.nsenter(node), *argv, "-s"], READY_BOUND_S)
             return asked.returncode == 0
 
         wait_until(READY_BOUND_S, lambda: daemon.poll() is not None or answers(), poll_s=0.05)

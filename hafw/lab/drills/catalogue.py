@@ -115,7 +115,7 @@ DRILLS: tuple[Drill, ...] = (
         drill_unfit.unfit,
         tuple(
             Row(name, f"ACTIVE: {loss.words}", _AT_ONCE)
-            for name, loss in drill_unfit.LOSSES.items()
+            for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),
     Drill(
@@ -123,7 +123,7 @@ DRILLS: tuple[Drill, ...] = (
         drill_unfit.unfit_backup,
         tuple(
             Row(name, f"BACKUP: {loss.words}", f"{_NOTHING}; a move there is refused")
-            for name, loss in drill_unfit.LOSSES.items()
+            for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),
     Drill(
@@ -246,7 +246,7 @@ DRILLS: tuple[Drill, ...] = (
     ),
     Drill(
         "return",
-        drill_machine.comes_back,
+        drill_machine.backup_power_cycle,
         (Row("", "BACKUP: power cut, then a restart", _NOTHING),),
     ),
     Drill(

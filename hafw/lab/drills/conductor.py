@@ -25,31 +25,44 @@ from msgspec import UNSET
 
 from hafw.errors import StateError
 from hafw.flow import IPPROTO_ICMP, Tuple
-from hafw.lab.drills.faults import DRILL_GROUP, Faults, Holder, Sight, is_established
+from hafw.lab.checkers.overlap import MoveWindow, open_spans
+from hafw.lab.checkers.processes import FrameChecker, GateChecker, GateRecord
+from hafw.lab.drills.faults import (
+    DRILL_GROUP,
+    ActiveNode,
+    ClusterObserver,
+    FaultInjector,
+    is_established,
+)
 from hafw.lab.drills.machine_faults import MachineFaults
-from hafw.lab.drills.report import DrillResult, ProbeResult, StrictReading, judge_drill
+from hafw.lab.drills.report import DrillResult, ProbeResult, StrictReading, evaluate_drill
 from hafw.lab.drills.steps import (
     NO_NODE,
-    Step,
+    DrillStep,
     Takeover,
     allowed_ms,
-    dark_ns,
+    cold_start_ns,
     fault_windows,
-    gave_up,
     packets_lost,
     probe_result,
+    released_lease_early,
     step_result,
     worst_udp_ms,
 )
-from hafw.lab.judges.overlap import MoveWindow, open_spans
-from hafw.lab.judges.processes import FrameJudge, GateJudge, GateRecord
 from hafw.lab.lab import Lab
-from hafw.lab.patience import WAIT_S_MAX, wait_until
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.probes.plan import Probe, ProbeSet, Snapshot, lab_addresses, plan_probes, tuple_of
+from hafw.lab.probes.plan import (
+    DrillProbe,
+    ProbeSet,
+    Snapshot,
+    lab_addresses,
+    plan_probes,
+    tuple_of,
+)
 from hafw.lab.probes.record import lost_reason
+from hafw.lab.timeouts import WAIT_S_MAX, wait_until
 from hafw.report.charts import Timeline
-from hafw.report.lag import watched_lag
+from hafw.report.lag import sample_lag
 
 ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_BEFORE_S = 1.2
@@ -65,7 +78,7 @@ HOLD_S = 1.0
 REPLICA_BOUND_S = 3.0
 PINGS, PING_S = 3, 0.2
 
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 class Conductor:
@@ -76,7 +89,7 @@ class Conductor:
     def __init__(
         self,
         lab: Lab,
-        say: Say,
+        say: ProgressCallback,
         *,
         octets_s: int,
         frames: bool,
@@ -89,15 +102,15 @@ class Conductor:
         every packet, and `timeline` adds a timeline to the result.
         """
         self.lab = lab
-        self.observer = Sight(lab)
-        self.faults = Faults(lab)
+        self.observer = ClusterObserver(lab)
+        self.faults = FaultInjector(lab)
         self.machine = MachineFaults(lab)
         self._progress = say
         self._frames, self._lossless, self._with_timeline = frames, lossless, timeline
         self._addresses = tuple(a for a in lab_addresses(lab.config) if a.family in families)
         self._plan = plan_probes(self._addresses, octets_s=octets_s, kinds=kinds)
         self._stack = ExitStack()
-        self._steps: list[Step] = []
+        self._steps: list[DrillStep] = []
         self._moves: list[MoveWindow] = []
         self._strict: list[StrictReading] = []
         self._problems: list[str] = []
@@ -115,17 +128,17 @@ class Conductor:
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
             config_file = self.lab.config_file
-            self.gate_checker = GateJudge(config_file, DRILL_GROUP)
+            self.gate_checker = GateChecker(config_file, DRILL_GROUP)
             self._stack.callback(self.gate_checker.close)
-            self.frame_checker: FrameJudge | None = None
+            self.frame_checker: FrameChecker | None = None
             if self._frames:
-                self.frame_checker = FrameJudge(config_file, self._addresses)
+                self.frame_checker = FrameChecker(config_file, self._addresses)
                 self._stack.callback(self.frame_checker.close)
             self.probes = ProbeSet(self._spawn, self._addresses, self._plan)
             self._stack.callback(self.probes.close)
             watched = self.lab.gateways if self._with_timeline else ()
             group = self.lab.config.groups[DRILL_GROUP].index
-            self._lag = self._stack.enter_context(watched_lag(watched, group, self._began_ns))
+            self._lag = self._stack.enter_context(sample_lag(watched, group, self._began_ns))
         except BaseException:
             self._stack.close()
             raise
@@ -213,7 +226,7 @@ class Conductor:
         commanded: bool = False,
         within_t: float | None = None,
         hold_s: float = HOLD_S,
-        before: Holder | None = None,
+        before: ActiveNode | None = None,
         bound_s: float = TAKEOVER_BOUND_S,
     ) -> None:
         """Inject one fault, wait for the expected failover, and check that all flows survive.
@@ -230,7 +243,7 @@ class Conductor:
             self._take_baseline(before.node)
         self._progress(what)
         fault_ns = act(before.node)
-        step = Step(what, fault_ns, before, before, takeover, commanded=commanded)
+        step = DrillStep(what, fault_ns, before, before, takeover, commanded=commanded)
         if before != NO_NODE:
             lease_ms = self.lab.config.lease.lease_ms
             step.within_ms = allowed_ms(takeover, within_t, lease_ms, given=commanded)
@@ -248,19 +261,19 @@ class Conductor:
         self._check_alive(0.0 if stays else (now_ns() - fault_ns) / 1e9)
         self._strict += self.observer.strict(f"after {what}")
 
-    def _has_failed_over(self, step: Step) -> bool:
+    def _has_failed_over(self, step: DrillStep) -> bool:
         """Return True once the failover or the new epoch that the step expects has happened."""
         open_now = self.observer.open_gateways()
         if step.takeover == "must":
             return any(node != step.before.node for node in open_now)
         return any(self.observer.epoch(node) > step.before.epoch for node in open_now)
 
-    def _note_holder(self, step: Step) -> None:
+    def _note_holder(self, step: DrillStep) -> None:
         """Store the currently ACTIVE node and its epoch as the step's outcome."""
         for node in self.observer.open_gateways():
             epoch = self.observer.epoch(node)
             if epoch >= step.after.epoch:
-                step.after = Holder(node, epoch)
+                step.after = ActiveNode(node, epoch)
 
     def _check_alive(self, spent_s: float = 0.0) -> None:
         """Wait for new traffic on every surviving flow, and mark the flows without any as lost."""
@@ -403,27 +416,30 @@ class Conductor:
                 began_ns=self._began_ns,
                 taken_ns=record.takeover_ns(step.fault_ns, step.before.node),
                 outage_ms=worst_udp_ms(self._plan, last.flows, window) if self._first else 0.0,
-                given=step.commanded and gave_up(record.changes(step.before.node), step.fault_ns),
+                given=step.commanded
+                and released_lease_early(record.changes(step.before.node), step.fault_ns),
             )
             for step, window in zip(self._steps, windows, strict=True)
         ]
         frames = None
         if self.frame_checker:
             faults_ns = [step.fault_ns for step in self._steps]
-            frames = self.frame_checker.verdict(self._moves, faults_ns, dark_ns=dark_ns(steps))
+            frames = self.frame_checker.verdict(
+                self._moves, faults_ns, dark_ns=cold_start_ns(steps)
+            )
         result = DrillResult(
             drill=drill,
             variant=variant,
             seconds=time.monotonic() - self._began,
             probes=[self._probe_result(probe, last, windows) for probe in opened],
             steps=steps,
-            gate=record.verdict(self._moves, dark=bool(dark_ns(steps))),
+            gate=record.verdict(self._moves, dark=bool(cold_start_ns(steps))),
             frames=frames,
             strict=self._strict,
             agent_late_ms=last.late_ms,
             timeline=self._timeline(record, last) if self._with_timeline else UNSET,
         )
-        return judge_drill(result, [problem, *self._problems] if problem else self._problems)
+        return evaluate_drill(result, [problem, *self._problems] if problem else self._problems)
 
     def _timeline(self, record: GateRecord, last: Snapshot) -> Timeline:
         """Build the report's timeline: UDP answers, ACTIVE periods, faults and replication lag."""
@@ -452,7 +468,7 @@ class Conductor:
         )
 
     def _probe_result(
-        self, probe: Probe, last: Snapshot, windows: Sequence[tuple[int, int]]
+        self, probe: DrillProbe, last: Snapshot, windows: Sequence[tuple[int, int]]
     ) -> ProbeResult:
         """Return the result of one probe flow over all steps of the drill."""
         flow = probe.spec.flow

@@ -15,14 +15,14 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.probes.plan import lab_addresses
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable, ask_hafwd
-from hafw.node.status.asking import collect_status
-from hafw.node.status.differs import differences_of
-from hafw.node.status.document import merge
-from hafw.node.status.gather import now_ns
-from hafw.node.status.model import Document
-from hafw.node.status.verdict import newest_reports
+from hafw.status.client import collect_status
+from hafw.status.differences import differences_of
+from hafw.status.document import merge
+from hafw.status.gather import now_ns
+from hafw.status.model import StatusDocument
+from hafw.status.verdict import newest_reports
 
-SAID_S = 20.0
+WARNING_TIMEOUT_S = 20.0
 """How long to wait for the warning.
 
 hafwd checks routes and sysctls every five seconds, and its report takes about a second to arrive.
@@ -34,7 +34,7 @@ POLICY = "policy"
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class SetupDifference:
     """One way to make the BACKUP's setup differ from the ACTIVE node's.
 
     `words` describes it, `make` and `mend` are the commands that cause and undo it, and `said` is
@@ -48,25 +48,25 @@ class Difference:
 
 
 DIFFERENCES = {
-    "route": Difference(
+    "route": SetupDifference(
         "one more static IPv4 route",
         "ip route add 10.99.0.0/16 via {router}",
         "ip route del 10.99.0.0/16",
         comparison.ROUTES_EXTRA.code,
     ),
-    "route6": Difference(
+    "route6": SetupDifference(
         "one more static IPv6 route",
         "ip -6 route add 2001:db8:99::/48 via {router6}",
         "ip -6 route del 2001:db8:99::/48",
         comparison.ROUTES_EXTRA.code,
     ),
-    "sysctl": Difference(
+    "sysctl": SetupDifference(
         "UDP flows time out sooner",
         "sysctl -w net.netfilter.nf_conntrack_udp_timeout=20",
         "sysctl -w net.netfilter.nf_conntrack_udp_timeout=30",
         comparison.SYSCTLS_DIFFER.code,
     ),
-    POLICY: Difference("another policy loaded", "", "", comparison.POLICIES_DIFFER.code),
+    POLICY: SetupDifference("another policy loaded", "", "", comparison.POLICIES_DIFFER.code),
 }
 
 
@@ -88,7 +88,7 @@ def differs(conductor: Conductor, variant: str) -> None:
     conductor.fault(f"{found.words}, on {backup}", make, takeover="never")
     conductor.await_claim(
         f"the status of {active} warns of it",
-        SAID_S,
+        WARNING_TIMEOUT_S,
         lambda: any(row["code"] == found.said for row in _status(conductor, active)["problems"]),
     )
     reports = newest_reports(_status(conductor, active))
@@ -101,7 +101,7 @@ def differs(conductor: Conductor, variant: str) -> None:
     conductor.await_recovery()
 
 
-def _status(conductor: Conductor, node: str) -> Document:
+def _status(conductor: Conductor, node: str) -> StatusDocument:
     """Return the cluster's status as reported by this one node."""
     time.sleep(ASK_S)  # Each query costs hafwd a few milliseconds.
     lab = conductor.lab

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.catalogue import rows
 from hafw.lab.drills.report import DrillReport, DrillResult, title_of
 from hafw.lab.drills.steps import NO_NODE
-from hafw.lab.judges.overlap import percentile
 
 HEAD = ("drill", "fault", "outage ms")
 

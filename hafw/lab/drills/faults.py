@@ -1,7 +1,7 @@
 """Inject faults into the lab's nodes, and observe the state of the cluster.
 
 Gates, conntrack tables and sysctls are read from the kernel. The daemons are asked only for what
-the kernel does not know, such as epochs. `Faults` can undo every fault at any time.
+the kernel does not know, such as epochs. `FaultInjector` can undo every fault at any time.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from hafw.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
 from hafw.lab.drills.report import StrictReading
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
-from hafw.lab.patience import wait_until
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.process import LineProcess, spawn_here
 from hafw.lab.switch import Direction
+from hafw.lab.timeouts import wait_until
 from hafw.lab.topology import port_name
 from hafw.messages import LeasedStatus, MoveRequest
 from hafw.node.local.client import LocalClient, Unavailable
@@ -56,14 +56,14 @@ def is_established(entry: FlowEntry | None) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class ActiveNode:
     """The ACTIVE node according to the gates, and its epoch (0 if hafw-leased did not answer)."""
 
     node: str
     epoch: int
 
 
-class Sight:
+class ClusterObserver:
     """A read-only view of the lab's cluster for drills: gates, conntrack tables and daemon
     status.
     """
@@ -87,7 +87,7 @@ class Sight:
         finally:
             reader.close()
 
-    def holder(self) -> Holder:
+    def holder(self) -> ActiveNode:
         """Return the ACTIVE gateway and its epoch.
 
         Raises StateError unless exactly one gate is open within `HOLDER_WAIT_S`.
@@ -100,7 +100,7 @@ class Sight:
 
         if not wait_until(HOLDER_WAIT_S, one):
             raise StateError(f"group {DRILL_GROUP} is ACTIVE on {', '.join(found) or 'no node'}")
-        return Holder(found[0], self.epoch(found[0]))
+        return ActiveNode(found[0], self.epoch(found[0]))
 
     def _leased(self, node: str) -> LeasedStatus | None:
         """Return the status of a node's hafw-leased, or None if it does not answer."""
@@ -221,7 +221,7 @@ class Sight:
         ]
 
 
-class Faults:
+class FaultInjector:
     """An injector of network and process faults into lab nodes, which can also undo them.
 
     Each fault returns the CLOCK_BOOTTIME value from just before it took effect.

@@ -9,8 +9,8 @@ from hafw.errors import StateError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
 from hafw.lab.drills.steps import COMMAND_T, UPSTREAM_T
-from hafw.lab.patience import wait_until
 from hafw.lab.switch import Direction
+from hafw.lab.timeouts import wait_until
 
 OUT_S = 1.0
 """How long a fault stays in place after the failover."""

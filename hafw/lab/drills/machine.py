@@ -6,7 +6,7 @@ import time
 
 from hafw.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
-from hafw.lab.drills.steps import NO_NODE, all_new
+from hafw.lab.drills.steps import NO_NODE, all_restarted
 from hafw.lab.probes.loop import now_ns
 
 STARVE_S = 4.0
@@ -114,11 +114,13 @@ def cold_start(conductor: Conductor, _variant: str) -> None:
         before=NO_NODE,
         bound_s=COLD_BOUND_S,
     )
-    conductor.await_recovery(lambda: all(all_new(old[node], lab.pids(node)) for node in nodes))
+    conductor.await_recovery(
+        lambda: all(all_restarted(old[node], lab.pids(node)) for node in nodes)
+    )
     conductor.establish()
 
 
-def comes_back(conductor: Conductor, _variant: str) -> None:
+def backup_power_cycle(conductor: Conductor, _variant: str) -> None:
     """Power the BACKUP off and on, and require that the group does not move."""
     observer, faults = conductor.observer, conductor.faults
     (backup,) = observer.others(observer.holder().node)
@@ -144,4 +146,4 @@ def restart_all(conductor: Conductor, _variant: str) -> None:
         if node in lab.gateways:
             conductor.require(f"{holder} holds the group, not {node}", holder != node)
         conductor.require(f"{holder} is synced", observer.is_synced(holder))
-        conductor.await_recovery(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
+        conductor.await_recovery(lambda node=node, old=old: all_restarted(old, lab.pids(node)))  # type: ignore[misc]

@@ -19,12 +19,12 @@ from pathlib import Path
 from hafw.errors import StateError
 from hafw.instance import write_atomically
 from hafw.lab import clock as lab_clock
-from hafw.lab.drills.faults import DRILL_GROUP, Faults
+from hafw.lab.config_files import with_upstream
+from hafw.lab.drills.faults import DRILL_GROUP, FaultInjector
 from hafw.lab.lab import Lab
 from hafw.lab.machine import mount_tmpfs
-from hafw.lab.patience import wait_until
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.recipe import with_upstream
+from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
 
 LOOPS_A_CPU = 2
@@ -147,7 +147,7 @@ class MachineFaults:
         """
         text, self._config_text = self._config_text, ""
         self._configure(text)
-        faults = Faults(self._lab)
+        faults = FaultInjector(self._lab)
         old = {node: self._lab.pids(node).get("hafwd") for node in self._lab.gateways}
         for node, pid in old.items():
             if pid is not None:  # A dead hafwd reads the restored file when it starts.

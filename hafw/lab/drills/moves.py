@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Literal
 
 from cluster.raft.state import SetMemberState
 from hafw.errors import RefusedError
-from hafw.lab.drills.steps import all_new
-from hafw.lab.patience import wait_until
+from hafw.lab.drills.steps import all_restarted
 from hafw.lab.probes.loop import now_ns
+from hafw.lab.timeouts import wait_until
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
@@ -64,7 +64,7 @@ def drain(conductor: Conductor, _variant: str) -> None:
         node = conductor.observer.holder().node
         drain_active(conductor, node)
         time.sleep(BETWEEN_S)
-        agree(conductor, node, "online")
+        propose_member_state(conductor, node, "online")
         conductor.await_recovery()
 
 
@@ -77,7 +77,7 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
         if observer.holder().node == node:
             drain_active(conductor, node)
         elif node in gateways:
-            agree(conductor, node, "draining")
+            propose_member_state(conductor, node, "draining")
         old = lab.pids(node)
         conductor.fault(
             f"restart of {node}",
@@ -86,9 +86,9 @@ def rolling_restart(conductor: Conductor, _variant: str) -> None:
             # No extra observation is needed: the node takes seconds to come back.
             hold_s=0.0,
         )
-        conductor.await_recovery(lambda node=node, old=old: all_new(old, lab.pids(node)))  # type: ignore[misc]
+        conductor.await_recovery(lambda node=node, old=old: all_restarted(old, lab.pids(node)))  # type: ignore[misc]
         if node in gateways:
-            agree(conductor, node, "online")
+            propose_member_state(conductor, node, "online")
 
 
 def drain_active(conductor: Conductor, node: str) -> None:
@@ -96,13 +96,15 @@ def drain_active(conductor: Conductor, node: str) -> None:
 
     def act(_active: str) -> int:
         before_ns = now_ns()
-        agree(conductor, node, "draining")
+        propose_member_state(conductor, node, "draining")
         return before_ns
 
     conductor.fault(f"drain of {node}", act, takeover="must", commanded=True)
 
 
-def agree(conductor: Conductor, node: str, state: Literal["online", "draining"]) -> None:
+def propose_member_state(
+    conductor: Conductor, node: str, state: Literal["online", "draining"]
+) -> None:
     """Set a node's member state through Raft, trying each node. Raises RefusedError on timeout."""
     problem = ""
 

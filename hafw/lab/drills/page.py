@@ -111,11 +111,13 @@ def _drill(result: DrillResult, which: str) -> Iterator[Html]:
         text.STEP_HEAD, [[cell.replace(" -> ", "\xa0→\xa0") for cell in at] for at in faults]
     )
     if result.timeline:
-        yield charts.whole(result.timeline)
+        yield charts.full_timeline_chart(result.timeline)
         for step in result.steps:
             words = "; ".join(filter(None, [f"outage {step.outage_ms:.0f} ms", step.note]))
             lasted_ms = max(step.outage_ms, step.takeover_ms or 0)
-            yield charts.around(result.timeline, step.at_s * 1e3, lasted_ms, step.what, words)
+            yield charts.fault_timeline_chart(
+                result.timeline, step.at_s * 1e3, lasted_ms, step.what, words
+            )
     if result.probes:
         lost = sum(bool(probe.lost) for probe in result.probes)
         missing = sum(probe.missing for probe in result.probes)
@@ -128,4 +130,4 @@ def _drill(result: DrillResult, which: str) -> Iterator[Html]:
         ]
         yield table(text.PROBE_HEAD, rows)
         yield tag("p", PROBE_LEGEND)
-        yield tag("div", *(tag("div", tag("small", line)) for line in text.judge_lines(result)))
+        yield tag("div", *(tag("div", tag("small", line)) for line in text.checker_lines(result)))

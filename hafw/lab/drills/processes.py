@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import Takeover
-from hafw.lab.patience import wait_until
+from hafw.lab.timeouts import wait_until
 
 THAW_AFTER_S = 1.0
 BACK_AFTER_S = 0.5

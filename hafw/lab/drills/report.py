@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from hafw.human import format_epoch
-from hafw.lab.judges.overlap import FrameVerdict, GateVerdict, percentile
+from hafw.lab.checkers.overlap import FrameVerdict, GateVerdict, percentile
 from hafw.report.charts import Timeline
 
 PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
@@ -101,7 +101,7 @@ class DrillResult(msgspec.Struct, frozen=True):
 class DrillReport(msgspec.Struct, frozen=True):
     """The results of a whole `hafwctl drill run`.
 
-    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`.
+    `is_inconclusive` counts inconclusive runs, which were repeated and are not in `drills`.
     """
 
     started: str
@@ -121,7 +121,7 @@ def title_of(drill: str, variant: str) -> str:
     return f"{drill} ({variant})" if variant else drill
 
 
-def judge_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResult:
+def evaluate_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResult:
     """Evaluate a drill's measurements, and return the result with `reasons` and `passed` set.
 
     `problems` has failures that the conductor already found, such as a node that did not return.
@@ -184,7 +184,7 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
     return found
 
 
-def unjudged(result: DrillResult) -> bool:
+def is_inconclusive(result: DrillResult) -> bool:
     """Return True if a drill is inconclusive because the whole machine stalled.
 
     That is the case if the gate checker took no sample for half a lease, and nothing else failed
@@ -198,7 +198,7 @@ def unjudged(result: DrillResult) -> bool:
     )
 
 
-def judge_failed(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
+def failed_to_start(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
     """Return a failed result for a drill that could not start."""
     return DrillResult(
         drill=drill,
@@ -230,7 +230,7 @@ def render_drill(result: DrillResult) -> str:
     if result.steps:
         lines += _indent(table(STEP_HEAD, step_rows(result.steps)))
     lines += [f"  {step.what}: {step.note}" for step in result.steps if step.note]
-    lines += _indent(judge_lines(result))
+    lines += _indent(checker_lines(result))
     if result.strict:
         ok = not any(r.tcp_loose or r.tcp_be_liberal for r in result.strict)
         words = "tcp_loose=0, be_liberal=0 on every gateway" if ok else "NOT STRICT"
@@ -338,7 +338,7 @@ def step_rows(steps: Sequence[StepResult]) -> list[tuple[str, ...]]:
     ]
 
 
-def judge_lines(result: DrillResult) -> list[str]:
+def checker_lines(result: DrillResult) -> list[str]:
     """Return the text lines with the dual-ACTIVE findings of both checkers and the probes'
     delay.
     """

@@ -23,14 +23,14 @@ from msgspec.structs import replace
 from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
-from hafw.lab.drills.conductor import Conductor, Say
-from hafw.lab.drills.report import DrillReport, DrillResult, judge_failed, unjudged
-from hafw.lab.files import lab_folder
+from hafw.lab.drills.conductor import Conductor, ProgressCallback
+from hafw.lab.drills.report import DrillReport, DrillResult, failed_to_start, is_inconclusive
+from hafw.lab.files import lab_directory
 from hafw.lab.lab import Lab
 from hafw.node.local import api
 from hafw.node.local.client import ask_hafwd
 from hafw.paths import NodePaths
-from hafw.report.diary import Entry
+from hafw.report.drill_store import DrillEntry
 
 READY_BOUND_S = 30.0
 
@@ -38,7 +38,7 @@ READY_BOUND_S = 30.0
 @contextmanager
 def lab_for_drills(
     lab: Lab,
-    say: Say,
+    say: ProgressCallback,
     *,
     heartbeat_ms: int | None = None,
     lease_ms: int | None = None,
@@ -73,7 +73,7 @@ def lab_for_drills(
 @contextmanager
 def _drill_lock() -> Iterator[None]:
     """Hold the lock that allows one drill at a time. Raises RefusedError if it is taken."""
-    fd = os.open(lab_folder() / "drill.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = os.open(lab_directory() / "drill.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -89,7 +89,7 @@ def _drill_lock() -> Iterator[None]:
 def save_logs(lab: Lab) -> Path:
     """Copy the logs of the lab and its nodes to a new temporary directory, and return it."""
     directory = Path(tempfile.mkdtemp(prefix="hafw-drill-logs-"))
-    for source in (lab_folder(), *(NodePaths(node).run for node in lab.config.nodes)):
+    for source in (lab_directory(), *(NodePaths(node).run for node in lab.config.nodes)):
         for log in sorted(source.glob("*.log")):
             with suppress(OSError):  # A powered-off node has no run directory.
                 shutil.copyfile(log, directory / f"{source.name}.{log.name}")
@@ -99,7 +99,7 @@ def save_logs(lab: Lab) -> Path:
 def run_drills(
     lab: Lab,
     plan: Sequence[Plan],
-    say: Say,
+    say: ProgressCallback,
     show: Callable[[DrillResult], None],
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     *,
@@ -122,7 +122,9 @@ def run_drills(
     count = 0
     for number, (drill, variant) in enumerate(plan, 1):
         prefix = f"{number}/{len(plan)} {drill} {variant}".strip()
-        for result in run_judged(lab, drill, variant, _prefixed(say, prefix), drills, timeline):
+        for result in run_with_retry(
+            lab, drill, variant, _prefixed(say, prefix), drills, timeline
+        ):
             show(result)
             count += 1
         results.append(result)
@@ -141,9 +143,9 @@ def run_drills(
     )
 
 
-def tell_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None:
+def send_outcome_to_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None:
     """Send the run's outcome to each gateway's hafwd, so that `hafwctl status` shows it."""
-    entry = Entry(
+    entry = DrillEntry(
         at=datetime.now(UTC),
         what=first_few(list(dict.fromkeys(result.drill for result in report.drills)), 4),
         state="passed" if report.passed else "failed",
@@ -154,7 +156,7 @@ def tell_gateways(lab: Lab, report: DrillReport, page_file: Path | None) -> None
         ask_hafwd(NodePaths(node), api.DrillsChanged(json.encode(entry)))
 
 
-def joined(reports: Sequence[DrillReport]) -> DrillReport:
+def merge_drill_reports(reports: Sequence[DrillReport]) -> DrillReport:
     """Merge the reports of several labs with the same timers into one report."""
     return replace(
         reports[0],
@@ -165,27 +167,35 @@ def joined(reports: Sequence[DrillReport]) -> DrillReport:
     )
 
 
-def _prefixed(say: Say, prefix: str) -> Say:
+def _prefixed(say: ProgressCallback, prefix: str) -> ProgressCallback:
     """Return a progress callback that puts `prefix` before each message."""
     return lambda text: say(f"{prefix}: {text}")
 
 
-def run_judged(
-    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
+def run_with_retry(
+    lab: Lab,
+    drill: str,
+    variant: str,
+    say: ProgressCallback,
+    drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
-) -> Iterator[DrillResult]:  # fmt: skip
+) -> Iterator[DrillResult]:
     """Run a drill and yield its result; if that is inconclusive, run it and yield once more."""
     result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
-    if unjudged(result):
+    if is_inconclusive(result):
         say("no verdict: this machine stalled; repeating the drill")
         yield run_drill(lab, drill, variant, say, drills, timeline)
 
 
 def run_drill(
-    lab: Lab, drill: str, variant: str, say: Say, drills: Mapping[str, Drill] = DRILLS_BY_NAME,
+    lab: Lab,
+    drill: str,
+    variant: str,
+    say: ProgressCallback,
+    drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
-) -> DrillResult:  # fmt: skip
+) -> DrillResult:
     """Run one variant of a drill and return its result.
 
     An error that aborts the drill becomes its first failure reason, and the measurements so far
@@ -212,4 +222,4 @@ def run_drill(
                 problem = f"the drill was aborted: {error}"
             return conductor.finish(drill, variant, problem)
     except HafwError as error:
-        return judge_failed(drill, variant, time.monotonic() - began, str(error))
+        return failed_to_start(drill, variant, time.monotonic() - began, str(error))

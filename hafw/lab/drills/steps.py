@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal
 
-from hafw.lab.drills.faults import Holder
+from hafw.lab.checkers.overlap import DeadlineChange
+from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.report import ProbeResult, StepResult
-from hafw.lab.judges.overlap import Change
-from hafw.lab.probes.plan import Probe
+from hafw.lab.probes.plan import DrillProbe
 from hafw.lab.probes.record import FlowReport, outage_ns
 
 Takeover = Literal["must", "anew", "stays", "never"]
@@ -33,12 +33,12 @@ UPSTREAM_T, COMMAND_T = 20, 10
 T_MS_MIN = 100
 """The shortest lease used to compute outage bounds. Scheduling noise does not shrink with it."""
 SHOWN_MAX = 6
-NO_NODE = Holder("no node", 0)
+NO_NODE = ActiveNode("no node", 0)
 """The placeholder for the ACTIVE node before a cold start."""
 
 
 @dataclass(slots=True)
-class Step:
+class DrillStep:
     """The record of one fault of a drill, from its injection until the next fault.
 
     `notes` lists the requirements that were met. `within_ms` is the allowed outage. `commanded`
@@ -47,8 +47,8 @@ class Step:
 
     what: str
     fault_ns: int
-    before: Holder
-    after: Holder
+    before: ActiveNode
+    after: ActiveNode
     takeover: Takeover
     ready_s: float | None = None
     within_ms: float | None = None
@@ -73,12 +73,12 @@ def allowed_ms(takeover: Takeover, leases: float | None, lease_ms: int, *, given
     return leases * max(lease_ms, T_MS_MIN)
 
 
-def all_new(old: Mapping[str, int], fresh: Mapping[str, int]) -> bool:
+def all_restarted(old: Mapping[str, int], fresh: Mapping[str, int]) -> bool:
     """Return True if every daemon in `old` runs in `fresh` with a new process ID."""
     return set(fresh) == set(old) and not set(fresh.values()) & set(old.values())
 
 
-def gave_up(changes: Sequence[Change], after_ns: int) -> bool:
+def released_lease_early(changes: Sequence[DeadlineChange], after_ns: int) -> bool:
     """Return True if a gateway closed its gate after `after_ns`, before its lease expired."""
     return any(
         new.seen_ns > after_ns and old.announce_ns > new.seen_ns >= new.announce_ns
@@ -87,9 +87,14 @@ def gave_up(changes: Sequence[Change], after_ns: int) -> bool:
 
 
 def step_result(
-    step: Step, window: tuple[int, int], *, began_ns: int, taken_ns: int | None, outage_ms: float,
+    step: DrillStep,
+    window: tuple[int, int],
+    *,
+    began_ns: int,
+    taken_ns: int | None,
+    outage_ms: float,
     given: bool = False,
-) -> StepResult:  # fmt: skip
+) -> StepResult:
     """Convert a step's record to its result, including problems with how the group moved.
 
     `taken_ns` is when another gate first opened after the fault, even in a later window. `given`
@@ -118,7 +123,7 @@ def step_result(
     )
 
 
-def _move_problems(step: Step, *, taken_over: bool, given: bool) -> list[str]:
+def _move_problems(step: DrillStep, *, taken_over: bool, given: bool) -> list[str]:
     """Return the problems if the group did not move, or did not stay, as the step required."""
     if step.commanded and not given:
         return [f"{step.before.node} did not release its lease"]
@@ -133,14 +138,14 @@ def _move_problems(step: Step, *, taken_over: bool, given: bool) -> list[str]:
     return []
 
 
-def dark_ns(steps: Sequence[StepResult]) -> int:
+def cold_start_ns(steps: Sequence[StepResult]) -> int:
     """Return the total time for which no node could be ACTIVE because of cold starts."""
     dark = [step.takeover_ms or 0.0 for step in steps if step.holder_before == NO_NODE.node]
     return int(sum(dark) * 1e6)
 
 
 def probe_result(
-    probe: Probe, before: FlowReport | None, last: FlowReport,
+    probe: DrillProbe, before: FlowReport | None, last: FlowReport,
     windows: Sequence[tuple[int, int]], *,
     established_ns: int | None, replica: bool | None, lost: str,
 ) -> ProbeResult:  # fmt: skip
@@ -172,7 +177,7 @@ def probe_result(
 
 
 def packets_lost(
-    plan: Sequence[Probe], flows: Mapping[int, FlowReport], steps: Sequence[Step]
+    plan: Sequence[DrillProbe], flows: Mapping[int, FlowReport], steps: Sequence[DrillStep]
 ) -> list[str]:
     """Describe each UDP or ICMP flow that lost packets: how many, and when they were sent.
 
@@ -192,7 +197,7 @@ def packets_lost(
     return found
 
 
-def _when(at_ns: int, steps: Sequence[Step]) -> str:
+def _when(at_ns: int, steps: Sequence[DrillStep]) -> str:
     """Describe a time relative to the latest step before it, as "N ms after STEP"."""
     before = [step for step in steps if step.fault_ns <= at_ns]
     if not before:
@@ -201,7 +206,7 @@ def _when(at_ns: int, steps: Sequence[Step]) -> str:
 
 
 def worst_udp_ms(
-    plan: Sequence[Probe], flows: Mapping[int, FlowReport], window: tuple[int, int]
+    plan: Sequence[DrillProbe], flows: Mapping[int, FlowReport], window: tuple[int, int]
 ) -> float:
     """Return the longest gap in answers of any 1 kHz UDP probe within a time window."""
     gaps = [outage_ns(flows[p.spec.flow], *window) for p in plan if p.spec.kind == "udp"]

@@ -15,14 +15,14 @@ from hafw.lab.drills.faults import DRILL_GROUP
 from hafw.lab.probes.plan import lab_addresses
 
 OUT_S = 1.0
-SAID_S = 5.0
+CONDITION_TIMEOUT_S = 5.0
 """How long to wait for the condition. hafw-leased needs milliseconds unless the machine is
 busy.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class FitnessFault:
     """One way to make a gateway unfit to forward.
 
     `words` describes it. `lose` is the command that causes it, and `mend` the command that repairs
@@ -40,39 +40,41 @@ class Loss:
 
 
 _ROUTE = "IPv{} default route gone"
-LOSSES = {
-    "forwarding": Loss(
+FITNESS_FAULTS = {
+    "forwarding": FitnessFault(
         "IPv4 forwarding off",
         "sysctl -w net.ipv4.ip_forward=0",
         "sysctl -w net.ipv4.ip_forward=1",
         fitness.FORWARDING_OFF.code,
     ),
-    "forwarding6": Loss(
+    "forwarding6": FitnessFault(
         "IPv6 forwarding off",
         "sysctl -w net.ipv6.conf.all.forwarding=0",
         "sysctl -w net.ipv6.conf.all.forwarding=1",
         fitness.FORWARDING_OFF.code,
     ),
-    "address": Loss(
+    "address": FitnessFault(
         "own address on lan gone",
         "ip address del {own} dev {device}",
         "ip address replace {own} dev {device}",
         fitness.ADDRESS_MISSING.code,
     ),
-    "vip": Loss(
+    "vip": FitnessFault(
         "VIP gone",
         "ip address del {vip} dev {virtual}",
         "ip address replace {vip} dev {virtual}",
         fitness.VIP_MISSING.code,
     ),
-    "device": Loss(
+    "device": FitnessFault(
         "virtual MAC device down",
         "ip link set {virtual} down",
         "",  # hafwd repairs this, because the IPv6 addresses must be restored too.
         fitness.VMAC_DOWN.code,
     ),
-    "policy": Loss("nftables ruleset flushed", "nft flush ruleset", "", fitness.NO_POLICY.code),
-    "chain": Loss(
+    "policy": FitnessFault(
+        "nftables ruleset flushed", "nft flush ruleset", "", fitness.NO_POLICY.code
+    ),
+    "chain": FitnessFault(
         "foreign chain drops new flows",
         "nft add table ip filter ; add chain ip filter FORWARD "
         "{{ type filter hook forward priority 0 ; policy drop ; }}",
@@ -80,20 +82,20 @@ LOSSES = {
         fitness.IPTABLES_DROPS_FLOWS.code,
         found_by_hafwd=True,
     ),
-    "network": Loss(
+    "network": FitnessFault(
         "route to lan gone",
         "ip route del {network} dev {device}",
         "ip route replace {network} dev {device}",
         fitness.ROUTE_MISSING.code,
     ),
-    "route": Loss(
+    "route": FitnessFault(
         _ROUTE.format(4),
         "ip route del default",
         "ip route replace default via {router}",
         fitness.DEFAULT_ROUTE_MISSING.code,
         "ip route flush exact 0.0.0.0/0",
     ),
-    "route6": Loss(
+    "route6": FitnessFault(
         _ROUTE.format(6),
         "ip -6 route del default",
         "ip -6 route replace default via {router6}",
@@ -106,7 +108,7 @@ LOSSES = {
 class _Commands:
     """A runner for a fault's command templates on the lab's gateways."""
 
-    def __init__(self, conductor: Conductor, loss: Loss) -> None:
+    def __init__(self, conductor: Conductor, loss: FitnessFault) -> None:
         self._conductor, self._loss = conductor, loss
 
     def fill(self, text: str, node: str) -> str:
@@ -151,7 +153,7 @@ class _Commands:
 
 def unfit(conductor: Conductor, variant: str) -> None:
     """Make the ACTIVE node unfit to forward, and require a failover and no failback."""
-    loss = LOSSES[variant]
+    loss = FITNESS_FAULTS[variant]
     commands = _Commands(conductor, loss)
     with commands.routes():
         active = conductor.observer.holder().node
@@ -174,7 +176,7 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
 
     Its hafwd is stopped so that it cannot repair the fault, unless hafwd is needed to detect it.
     """
-    loss, observer, faults = LOSSES[variant], conductor.observer, conductor.faults
+    loss, observer, faults = FITNESS_FAULTS[variant], conductor.observer, conductor.faults
     commands = _Commands(conductor, loss)
     with commands.routes():
         active, backup = commands.gateways()
@@ -186,7 +188,9 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
             takeover="never",
         )
         reasons = partial(observer.leased_conditions, backup, loss.said)
-        conductor.await_claim("it reports the reason", SAID_S, lambda: bool(reasons()))
+        conductor.await_claim(
+            "it reports the reason", CONDITION_TIMEOUT_S, lambda: bool(reasons())
+        )
         refusal = ""
         try:
             faults.move(active, backup)

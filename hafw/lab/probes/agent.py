@@ -1,7 +1,7 @@
 """The probe agent: one process per namespace that runs all its probe flows in one event loop.
 
-Run as `python -m hafw.lab.probes.agent`. Each JSON line on stdin is a `Request`, and is answered
-by one JSON line on stdout. The agent exits at end of input. The operations are:
+Run as `python -m hafw.lab.probes.agent`. Each JSON line on stdin is a `AgentRequest`, and is
+answered by one JSON line on stdout. The agent exits at end of input. The operations are:
 
 ======  =====================================================================
 serve   answer TCP and UDP on `addresses` and `port`, from `peers` only
@@ -26,7 +26,7 @@ from contextlib import suppress
 import msgspec
 
 from hafw.lab.probes.datagrams import DatagramFlow, IcmpFlow
-from hafw.lab.probes.flows import Flow, FlowSpec
+from hafw.lab.probes.flows import FlowSpec, ProbeFlow
 from hafw.lab.probes.loop import Loop, write_line
 from hafw.lab.probes.record import FlowReport
 from hafw.lab.probes.server import DatagramServer, TcpServer
@@ -36,7 +36,7 @@ _NICE = -5
 """The agent's priority: above ordinary load, below the real-time lease loop."""
 
 
-class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class AgentRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A command to a probe agent: the operation and its arguments."""
 
     op: str
@@ -54,7 +54,7 @@ class AgentReport(msgspec.Struct, frozen=True):
     late_ns_max: int = 0
 
 
-class Answer(msgspec.Struct, frozen=True):
+class AgentReply(msgspec.Struct, frozen=True):
     """A probe agent's reply to a request: an error text or a report."""
 
     error: str = ""
@@ -69,10 +69,10 @@ class Agent:
         self._writer = writer
         self._buffer = b""
         self._loop = Loop()
-        self._flows: list[Flow] = []
+        self._flows: list[ProbeFlow] = []
         self._servers: list[DatagramServer | TcpServer] = []
         self._sinks: list[socket.socket] = []
-        self._decoder = msgspec.json.Decoder(Request)
+        self._decoder = msgspec.json.Decoder(AgentRequest)
         self._loop.watch(reader, self._on_request)
         self._loop.every_tick(self._tick)
 
@@ -98,10 +98,10 @@ class Agent:
             try:
                 answer = self._execute(self._decoder.decode(line))
             except (OSError, ValueError, msgspec.DecodeError) as error:
-                answer = Answer(error=f"{error}")
+                answer = AgentReply(error=f"{error}")
             write_line(answer, self._writer)
 
-    def _execute(self, request: Request) -> Answer:
+    def _execute(self, request: AgentRequest) -> AgentReply:
         """Execute one request and return its reply."""
         match request.op:
             case "serve":
@@ -120,7 +120,7 @@ class Agent:
                 for flow in self._flows:
                     flow.quiet()
             case "report":
-                return Answer(report=self._report())
+                return AgentReply(report=self._report())
             case "forget":
                 for flow in self._flows:
                     flow.forget()
@@ -128,8 +128,8 @@ class Agent:
             case "clear":
                 self._clear()
             case _:
-                return Answer(error=f"unknown request: {request.op}")
-        return Answer()
+                return AgentReply(error=f"unknown request: {request.op}")
+        return AgentReply()
 
     def _report(self) -> AgentReport:
         """Return the current state of all opened and accepted flows."""
@@ -156,7 +156,7 @@ def main() -> None:
     Agent(sys.stdin.fileno(), sys.stdout.fileno()).run()
 
 
-def _open_flow(loop: Loop, spec: FlowSpec) -> Flow:
+def _open_flow(loop: Loop, spec: FlowSpec) -> ProbeFlow:
     """Create the probe flow of the kind that `spec` names."""
     match spec.kind:
         case "udp":

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from hafw.lab.probes.loop import Loop
-from hafw.lab.probes.record import FlowReport, Record
+from hafw.lab.probes.record import FlowRecorder, FlowReport
 
 MS = 1_000_000
 
@@ -34,7 +34,7 @@ class FlowSpec(msgspec.Struct, frozen=True):
     octets_s: int
 
 
-class Flow(Protocol):
+class ProbeFlow(Protocol):
     """The interface through which the agent drives any probe flow."""
 
     def tick(self, now: int) -> None: ...
@@ -60,7 +60,7 @@ class BaseFlow:
         self.spec = spec
         self._socket = sock
         self._fd = sock.fileno()
-        self._record = Record(resolution_ns)
+        self._record = FlowRecorder(resolution_ns)
         self._state = "connecting"
         self._error = ""
         self._opened_ns = 0

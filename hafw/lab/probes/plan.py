@@ -27,7 +27,7 @@ from hafw.flow import (
     IPPROTO_UDP,
     Tuple,
 )
-from hafw.lab.probes.agent import AgentReport, Answer, Request
+from hafw.lab.probes.agent import AgentReply, AgentReport, AgentRequest
 from hafw.lab.probes.flows import FlowSpec
 from hafw.lab.probes.process import LineProcess, Spawn
 from hafw.lab.probes.record import FlowReport, merge_sides
@@ -53,7 +53,7 @@ class Addresses(msgspec.Struct, frozen=True):
     """The group's VIP on the WAN."""
 
 
-class Probe(msgspec.Struct, frozen=True):
+class DrillProbe(msgspec.Struct, frozen=True):
     """One probe flow of a drill. `path` is snat (opened by the client) or dnat (by the server)."""
 
     spec: FlowSpec
@@ -114,9 +114,9 @@ def lab_addresses(config: ClusterConfig) -> tuple[Addresses, ...]:
 
 def plan_probes(
     addresses: tuple[Addresses, ...], *, octets_s: int, kinds: frozenset[str] | None = None
-) -> tuple[Probe, ...]:
+) -> tuple[DrillProbe, ...]:
     """Return the probe flows of a drill. `kinds` selects a subset, such as ``{"snat udp"}``."""
-    probes: list[Probe] = []
+    probes: list[DrillProbe] = []
     intervals_ms = {"udp": 1, "icmp": 10, "tcp-echo": 10}
     for place in addresses:
         rows = [
@@ -138,11 +138,11 @@ def plan_probes(
                 interval_ms=intervals_ms.get(kind, 0),
                 octets_s=octets_s if kind in ("tcp-up", "tcp-down") else 0,
             )
-            probes.append(Probe(spec, path))
+            probes.append(DrillProbe(spec, path))
     return tuple(probes)
 
 
-def tuple_of(probe: Probe, report: FlowReport) -> Tuple:
+def tuple_of(probe: DrillProbe, report: FlowReport) -> Tuple:
     """Return the probe flow's original-direction tuple as it appears in conntrack."""
     from ipaddress import ip_address
 
@@ -162,7 +162,7 @@ class ProbeSet:
     """The probe agents on the client and the server, controlled together."""
 
     def __init__(
-        self, spawn: Spawn, addresses: tuple[Addresses, ...], probes: tuple[Probe, ...]
+        self, spawn: Spawn, addresses: tuple[Addresses, ...], probes: tuple[DrillProbe, ...]
     ) -> None:
         self.probes = probes
         self._addresses = addresses
@@ -179,28 +179,28 @@ class ProbeSet:
         servers = [place.server for place in self._addresses]
         vips = [place.vip for place in self._addresses]
         inside = list(dict.fromkeys(place.inside for place in self._addresses))
-        self._ask("server", Request("serve", addresses=servers, peers=vips, port=SERVER_PORT))
-        self._ask("server", Request("sink", addresses=servers, port=MARKED_PORT))
-        self._ask("client", Request("serve", addresses=inside, peers=servers, port=WAN_PORT))
+        self._ask("server", AgentRequest("serve", addresses=servers, peers=vips, port=SERVER_PORT))
+        self._ask("server", AgentRequest("sink", addresses=servers, port=MARKED_PORT))
+        self._ask("client", AgentRequest("serve", addresses=inside, peers=servers, port=WAN_PORT))
         for path, host in (("snat", "client"), ("dnat", "server")):
             flows = [probe.spec for probe in self.probes if probe.path == path]
             if flows:
-                self._ask(host, Request("open", flows=flows))
+                self._ask(host, AgentRequest("open", flows=flows))
 
     def exchange(self) -> None:
         """Make the idle flows exchange a burst of data."""
         for host in self._agents:
-            self._ask(host, Request("idle"))
+            self._ask(host, AgentRequest("idle"))
 
     def forget(self) -> None:
         """Clear the gaps recorded so far, so that long runs do not fill the records."""
         for host in self._agents:
-            self._ask(host, Request("forget"))
+            self._ask(host, AgentRequest("forget"))
 
     def snapshot(self) -> Snapshot:
         """Return the current state of all flows, merging the reports of both ends."""
         taken_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-        reports = {host: self._ask(host, Request("report")) for host in self._agents}
+        reports = {host: self._ask(host, AgentRequest("report")) for host in self._agents}
         opened = {r.flow: r for report in reports.values() for r in report.opened}
         accepted: dict[int, FlowReport] = {}
         strangers: list[str] = []
@@ -226,7 +226,7 @@ class ProbeSet:
         """Stop sending, wait for packets in transit, and return a snapshot dated at the stop."""
         taken_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         for host in self._agents:
-            self._ask(host, Request("quiet"))
+            self._ask(host, AgentRequest("quiet"))
         time.sleep(UNDER_WAY_S)
         return replace(self.snapshot(), taken_ns=taken_ns)
 
@@ -236,12 +236,12 @@ class ProbeSet:
             agent.close()
         self._agents = {}
 
-    def _ask(self, host: str, request: Request) -> AgentReport:
+    def _ask(self, host: str, request: AgentRequest) -> AgentReport:
         """Send a request to a host's agent and return its report. Raises StateError on an
         error.
         """
         octets = self._agents[host].ask(msgspec.json.encode(request), timeout_s=ASK_S)
-        answer = msgspec.json.decode(octets, type=Answer)
+        answer = msgspec.json.decode(octets, type=AgentReply)
         if answer.error:
             raise StateError(f"{self._agents[host].name}: {request.op}: {answer.error}")
         return answer.report

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from hafw.config.given import cluster_file
-from hafw.config.modelling import given_at
+from hafw.config.inherited import cluster_memfd
+from hafw.config.pydantic_shim import inherit_on_fd
 from hafw.errors import StateError
 
 if TYPE_CHECKING:
@@ -66,8 +66,8 @@ class LineProcess:
         if cluster is None:
             self._process = spawn(host, argv, options)
             return
-        given = cluster_file(cluster)
-        options |= {"pass_fds": [given], "env": os.environ | given_at(given)}
+        given = cluster_memfd(cluster)
+        options |= {"pass_fds": [given], "env": os.environ | inherit_on_fd(given)}
         try:
             self._process = spawn(host, argv, options)
         finally:

@@ -47,7 +47,7 @@ class FlowReport(msgspec.Struct, frozen=True):
     """The arrival time of each answer, reported once the flow has stopped sending."""
 
 
-class Record:
+class FlowRecorder:
     """A recorder of one flow's correct exchanges, the gaps between them, and its errors."""
 
     def __init__(self, resolution_ns: int) -> None:

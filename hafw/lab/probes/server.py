@@ -14,14 +14,14 @@ import msgspec
 from hafw.lab.probes.datagrams import RESOLUTION_NS
 from hafw.lab.probes.flows import error_name
 from hafw.lab.probes.loop import Loop, now_ns
-from hafw.lab.probes.record import FlowReport, Record
+from hafw.lab.probes.record import FlowRecorder, FlowReport
 from hafw.lab.probes.stream import (
     ANSWER,
     FRAME_BYTES,
     HELLO_BYTES,
     REQUEST,
-    Hello,
     HelloKind,
+    ProbeHello,
     StreamCheck,
     decode_frame,
     decode_hello,
@@ -45,8 +45,8 @@ class DatagramServer:
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self._socket.bind((address, port))
-        self._records: dict[int, Record] = {}
-        self._unknown = Record(RESOLUTION_NS)
+        self._records: dict[int, FlowRecorder] = {}
+        self._unknown = FlowRecorder(RESOLUTION_NS)
         loop.watch(self._socket.fileno(), self._on_event)
 
     def reports(self) -> list[FlowReport]:
@@ -77,7 +77,7 @@ class DatagramServer:
             return
         record = self._records.get(frame.flow)
         if record is None:
-            record = self._records[frame.flow] = Record(RESOLUTION_NS)
+            record = self._records[frame.flow] = FlowRecorder(RESOLUTION_NS)
         if peer[0] not in self._peers:
             record.mark_wrong(f"the peer is seen as {peer[0]}, not {_expected(self._peers)}")
             return
@@ -88,18 +88,18 @@ class DatagramServer:
             return  # No route or no buffer. The client counts the answer as lost.
 
 
-class Accepted:
+class AcceptedConnection:
     """The server side of one TCP probe: echoes, receives or sends data, as the hello requests."""
 
     def __init__(self, loop: Loop, sock: socket.socket, wrong_peer: str) -> None:
         self._loop = loop
         self._socket = sock
         self._fd = sock.fileno()
-        self._record = Record(RESOLUTION_NS)
+        self._record = FlowRecorder(RESOLUTION_NS)
         if wrong_peer:
             self._record.mark_wrong(wrong_peer)
         self._buffer = b""
-        self._hello: Hello | None = None
+        self._hello: ProbeHello | None = None
         self._check = StreamCheck(0)
         self._source: StreamSource | None = None
         self._state = "open"
@@ -156,7 +156,7 @@ class Accepted:
             else:
                 self._record.right(now_ns(), len(octets))
 
-    def _begin(self, hello: Hello) -> None:
+    def _begin(self, hello: ProbeHello) -> None:
         """Set the connection up to receive or to send a stream, as the hello requests."""
         if hello.kind is HelloKind.UP:
             self._check = StreamCheck(hello.salt)
@@ -200,7 +200,7 @@ class TcpServer:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._loop = loop
         self._peers = peers
-        self._accepted: list[Accepted] = []
+        self._accepted: list[AcceptedConnection] = []
         self._socket = socket.socket(family, socket.SOCK_STREAM)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -230,7 +230,7 @@ class TcpServer:
         wrong = ""
         if peer[0] not in self._peers:
             wrong = f"the peer is seen as {peer[0]}, not {_expected(self._peers)}"
-        self._accepted.append(Accepted(self._loop, sock, wrong))
+        self._accepted.append(AcceptedConnection(self._loop, sock, wrong))
 
 
 def _expected(peers: frozenset[str]) -> str:
@@ -238,7 +238,7 @@ def _expected(peers: frozenset[str]) -> str:
     return " or ".join(sorted(peers))
 
 
-def _report(flow: int, record: Record, state: str) -> FlowReport:
+def _report(flow: int, record: FlowRecorder, state: str) -> FlowReport:
     """Build the server side's `FlowReport` from a flow's recorder."""
     return FlowReport(
         flow=flow,

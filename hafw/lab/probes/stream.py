@@ -46,7 +46,7 @@ class HelloKind(IntEnum):
     DOWN = 3
 
 
-class Hello(msgspec.Struct, frozen=True):
+class ProbeHello(msgspec.Struct, frozen=True):
     """The first message of a TCP probe, which tells the server the flow's kind and parameters."""
 
     kind: HelloKind
@@ -61,18 +61,18 @@ class Frame(NamedTuple):  # A NamedTuple, because a dataclass is three times slo
     sent_ns: int
 
 
-def encode_hello(hello: Hello) -> bytes:
+def encode_hello(hello: ProbeHello) -> bytes:
     return _HELLO_FORMAT.pack(_HELLO, hello.kind, hello.flow, hello.salt, hello.octets_s)
 
 
-def decode_hello(octets: bytes) -> Hello | None:
+def decode_hello(octets: bytes) -> ProbeHello | None:
     """Decode the hello of a TCP probe, or return None if the bytes are not a valid hello."""
     if len(octets) != HELLO_BYTES:
         return None
     magic, kind, flow, salt, octets_s = _HELLO_FORMAT.unpack(octets)
     if magic != _HELLO or kind not in set(HelloKind):
         return None
-    return Hello(HelloKind(kind), flow, salt, octets_s)
+    return ProbeHello(HelloKind(kind), flow, salt, octets_s)
 
 
 def encode_frame(magic: bytes, frame: Frame) -> bytes:

@@ -13,8 +13,8 @@ from hafw.lab.probes.stream import (
     FRAME_BYTES,
     REQUEST,
     Frame,
-    Hello,
     HelloKind,
+    ProbeHello,
     StreamCheck,
     decode_frame,
     encode_frame,
@@ -91,7 +91,7 @@ class TcpFlow(BaseFlow):
         self._state = "open"
         self._opened_ns = now_ns()
         spec = self.spec
-        hello = Hello(self.kind, spec.flow, spec.salt, spec.octets_s)
+        hello = ProbeHello(self.kind, spec.flow, spec.salt, spec.octets_s)
         self._socket.send(encode_hello(hello))
         self._loop.watch(self._fd, self._on_event)
         self.on_open()

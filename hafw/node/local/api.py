@@ -64,7 +64,7 @@ class SetChange(_Request, frozen=True):
     """A request to change live lists on all gateways. The entries are in `file`, as they may be
     many.
 
-    The file holds `hafw.policy.stored.spans.Lists`. The result has ``errors`` by gateway (empty
+    The file holds `hafw.policy.store.spans.Lists`. The result has ``errors`` by gateway (empty
     for success) and ``away``.
     """
 

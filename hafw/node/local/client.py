@@ -33,9 +33,9 @@ from hafw.messages import (
     LeasedStatus,
     MoveReply,
     MoveRequest,
+    Placement,
     ResyncReply,
     ResyncRequest,
-    Standing,
     StatusRequest,
     SyncdStatus,
     VerifyReply,
@@ -157,7 +157,7 @@ class LocalClient:
         )
         return self._ask(question, ASK_S)
 
-    def tell_standing(self, standing: Standing) -> bool:
+    def tell_standing(self, standing: Placement) -> bool:
         """Send hafw-leased the agreed ranking of candidates; return False if that fails."""
         return self._tell(standing, self._paths.leased_socket)
 
@@ -178,7 +178,7 @@ class LocalClient:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
 
-    def _tell(self, message: Standing | HeavyWork | Blocked | Weights, to: Path) -> bool:
+    def _tell(self, message: Placement | HeavyWork | Blocked | Weights, to: Path) -> bool:
         """Send a daemon a message that gets no answer; return False if it cannot be sent."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:
             try:
@@ -306,7 +306,7 @@ class LocalClient:
             if unavailable := asking.send(question):
                 return unavailable
             while answer is None:
-                await readable(asking.socket, deadline - time.monotonic())
+                await wait_readable(asking.socket, deadline - time.monotonic())
                 answer = question.decode(asking.socket.recv(DATAGRAM_BYTES_MAX))
             return answer
         except BlockingIOError:
@@ -318,7 +318,7 @@ class LocalClient:
                 asking.close()
 
 
-async def readable(asking: socket.socket, timeout_s: float) -> None:
+async def wait_readable(asking: socket.socket, timeout_s: float) -> None:
     """Wait until a socket is readable or the timeout has passed."""
     import asyncio  # Imported late: blocking callers do not need it.
 

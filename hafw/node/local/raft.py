@@ -38,7 +38,7 @@ from hafw.messages import (
     encode_raft,
     has_conditions,
 )
-from hafw.node.local.client import ASK_S, Unavailable, readable
+from hafw.node.local.client import ASK_S, Unavailable, wait_readable
 from hafw.node.local.raft_answers import accept_answer
 from hafw.paths import NodePaths
 
@@ -163,7 +163,7 @@ class RaftClient:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as asking:
             if unavailable := self._send(asking, message):
                 return unavailable
-            await readable(asking, timeout_s)
+            await wait_readable(asking, timeout_s)
             return _receive(asking, kind, timeout_s)
 
     def _send(self, asking: socket.socket, message: RaftMessage) -> Unavailable | None:

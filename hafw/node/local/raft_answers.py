@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from cluster.raft.state import Group, decode_state, encode
+from cluster.raft.state import GroupSettings, decode_state, encode
 from hafw.messages import RaftMessage, RaftStatus, decode_raft
 from hafw.untrusted import sanitized
 
@@ -52,7 +52,7 @@ def _accept_state(packed: bytes) -> bytes:
     return packed if state == received else encode(state)
 
 
-def _group(group: Group, members: set[str]) -> Group:
+def _group(group: GroupSettings, members: set[str]) -> GroupSettings:
     """Keep only members in the orders, as `cluster.raft.state_machine` does."""
     return replace(
         group,

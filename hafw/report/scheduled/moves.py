@@ -20,24 +20,24 @@ from pathlib import Path
 from cluster.gate.deadlines import GateReader
 from cluster.raft.state import decode_state
 from hafw.config.model import ClusterConfig
-from hafw.config.modelling import GIVEN
+from hafw.config.pydantic_shim import INHERIT_ON_STDIN
 from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.node.group_move import move_group
 from hafw.node.local import api
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
-from hafw.node.status.asking import collect_status
-from hafw.node.status.document import merge
-from hafw.node.status.model import Document
 from hafw.paths import NodePaths
 from hafw.report.charts import Span, Timeline
-from hafw.report.diary import Entry
-from hafw.report.lag import ms_since, watched_lag
+from hafw.report.drill_store import DrillEntry
+from hafw.report.lag import ms_since, sample_lag
+from hafw.status.client import collect_status
+from hafw.status.document import merge
+from hafw.status.model import StatusDocument
 
-WELL_S = 60.0
+HEALTHY_TIMEOUT_S = 60.0
 """How long the node may take to be synced again, and the cluster to be healthy."""
-PASSING_S = 10.0
+TRANSIENT_PROBLEM_S = 10.0
 """How long to wait for a transient problem to clear before the drill is refused."""
 CHECK_S = 10.0
 MARGIN_S = 1.0
@@ -53,7 +53,7 @@ class ThereAndBack:
     `found` has a (when, what was checked, result) row for each check.
     """
 
-    def __init__(self, config: ClusterConfig, node: str, entry: Entry) -> None:
+    def __init__(self, config: ClusterConfig, node: str, entry: DrillEntry) -> None:
         self._config, self._node, self._entry = config, node, entry
         self._client = LocalClient(NodePaths(node))
         self._home = self._away = ""
@@ -72,7 +72,7 @@ class ThereAndBack:
         require_candidate(self._config, self._node, name)
         group = self._config.groups[name]
         self._index = group.index
-        if problems := self._health_problems(PASSING_S):
+        if problems := self._health_problems(TRANSIENT_PROBLEM_S):
             raise RefusedError(f"the cluster is not healthy: {first_few(problems, 4)}")
         self._home, self._away = self._holder(), self._node
         if self._home == self._node:
@@ -85,14 +85,18 @@ class ThereAndBack:
     def run(self) -> None:
         """Move the group away and back while recording a timeline, and collect any problems."""
         self._began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-        with watched(self._config, self._node, self._index, self._began_ns) as self.timeline:
+        with record_timeline(
+            self._config, self._node, self._index, self._began_ns
+        ) as self.timeline:
             time.sleep(MARGIN_S)
             if self._move(self._away, 0.0):
                 self._stay()
             if self._holder() != self._home:
-                self._move(self._home, WELL_S)
+                self._move(self._home, HEALTHY_TIMEOUT_S)
             time.sleep(MARGIN_S)
-        self.problems += [f"afterwards: {text}" for text in self._health_problems(WELL_S)]
+        self.problems += [
+            f"afterwards: {text}" for text in self._health_problems(HEALTHY_TIMEOUT_S)
+        ]
         self._note(self._check_and_verify("afterwards"))
         if (holder := self._holder()) != self._home:
             back = f"hafwctl group move {self._entry.group} {self._home}"
@@ -183,7 +187,7 @@ class ThereAndBack:
         deadline = time.monotonic() + within_s
         while True:
             tables = collect_status(self._config, self._node, NodePaths(self._node))
-            found = objections(merge(self._config.name, [tables]))
+            found = reasons_not_to_drill(merge(self._config.name, [tables]))
             if not found or time.monotonic() >= deadline:
                 return found
             time.sleep(1.0)
@@ -208,7 +212,7 @@ def require_candidate(config: ClusterConfig, node: str, name: str) -> None:
         raise RefusedError("sync.enabled is false, so a move would end every connection")
 
 
-def objections(document: Document) -> list[str]:
+def reasons_not_to_drill(document: StatusDocument) -> list[str]:
     """Return the reasons not to run a drill: status problems and signs of ongoing maintenance."""
     states = {row["peer"]: row["state"] for row in document["peers"]}
     states |= {row["node"]: row["state"] for row in document["nodes"]}
@@ -225,7 +229,7 @@ def run_check(command: Sequence[str]) -> str:
     Any processes that the command started are killed.
     """
     # The variables of hafwd's workers would make a hafwctl wait for a configuration on stdin.
-    plain = {key: value for key, value in os.environ.items() if key not in GIVEN}
+    plain = {key: value for key, value in os.environ.items() if key not in INHERIT_ON_STDIN}
     with tempfile.TemporaryFile() as output:
         try:
             process = subprocess.Popen(
@@ -250,7 +254,9 @@ def run_check(command: Sequence[str]) -> str:
 
 
 @contextmanager
-def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iterator[Timeline]:
+def record_timeline(
+    config: ClusterConfig, node: str, group: int, began_ns: int
+) -> Iterator[Timeline]:
     """Record this gateway's forwarding rate, gate state and replication lag during the block.
 
     The yielded timeline is complete after the block, except for its marks. Raises HafwError if the
@@ -273,7 +279,7 @@ def watched(config: ClusterConfig, node: str, group: int, began_ns: int) -> Iter
 
     with (
         closing(GateReader.open(NodePaths(node))) as gate,
-        watched_lag([node], group, began_ns) as lag,
+        sample_lag([node], group, began_ns) as lag,
     ):
         thread = threading.Thread(target=sample, args=(gate,), daemon=True)
         thread.start()

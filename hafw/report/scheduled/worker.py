@@ -23,10 +23,10 @@ from hafw.node.local import api
 from hafw.node.local.client import ask_hafwd
 from hafw.paths import NodePaths
 from hafw.report import charts
-from hafw.report.diary import Diary, Entry, State
+from hafw.report.drill_store import DrillEntry, DrillStore, State
 from hafw.report.page import Html, page, reasons, table, tag
 from hafw.report.scheduled.moves import ThereAndBack
-from hafw.report.words import local
+from hafw.report.text import format_local_time
 
 START_S = 60.0
 """While hafwd is younger than this it may still be starting, so a refused drill is retried."""
@@ -35,7 +35,7 @@ INTERRUPTED = "hafwd or the machine stopped meanwhile; the group may not have mo
 
 def work(config: ClusterConfig, node: str, _file: Path) -> None:
     """Mark interrupted drills as failed, then run the earliest planned drill if it is due."""
-    diary = Diary(NodePaths(node))
+    diary = DrillStore(NodePaths(node))
     with (diary.folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for entry in diary.entries("running"):
@@ -56,11 +56,11 @@ def work(config: ClusterConfig, node: str, _file: Path) -> None:
                 _end(config, node, replace(entry, state=state, at=now), drill)
 
 
-def _prepared(drill: ThereAndBack, entry: Entry) -> State:
+def _prepared(drill: ThereAndBack, entry: DrillEntry) -> State:
     """Check whether a drill can start, and return "running", "missed" or "refused"."""
     if (datetime.now(UTC) - entry.at).total_seconds() > entry.late_s:
         drill.problems.append(
-            f"it could not begin within {entry.late_s / 60:g} min of {local(entry.at)}"
+            f"it could not begin within {entry.late_s / 60:g} min of {format_local_time(entry.at)}"
         )
         return "missed"
     try:
@@ -90,12 +90,12 @@ def _run(drill: ThereAndBack) -> State:
     return "failed" if drill.problems else "passed"
 
 
-def _end(config: ClusterConfig, node: str, entry: Entry, drill: ThereAndBack) -> None:
+def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBack) -> None:
     """Write a drill's HTML report and store the drill as finished.
 
     If the requested path cannot be written, the report goes to the node's drill directory.
     """
-    diary = Diary(NodePaths(node))
+    diary = DrillStore(NodePaths(node))
     content = page(f"Drill of cluster {config.name}", entry.state, _parts(node, entry, drill))
     why, written = list(drill.problems), ""
     for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
@@ -110,9 +110,11 @@ def _end(config: ClusterConfig, node: str, entry: Entry, drill: ThereAndBack) ->
     sys.stdout.write(f"{entry.id} {entry.state}\n")
 
 
-def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
+def _parts(node: str, entry: DrillEntry, drill: ThereAndBack) -> Iterator[Html]:
     """Yield the body of a scheduled drill's report: problems, checks and timelines."""
-    yield tag("p", f"{local(entry.at)}: {entry.what}, scheduled on {node} as {entry.id}.")
+    yield tag(
+        "p", f"{format_local_time(entry.at)}: {entry.what}, scheduled on {node} as {entry.id}."
+    )
     yield reasons(drill.problems)
     if entry.state in ("refused", "missed"):
         yield tag("p", "Nothing was moved. For another date: hafwctl drill schedule add")
@@ -124,9 +126,11 @@ def _parts(node: str, entry: Entry, drill: ThereAndBack) -> Iterator[Html]:
         "p", tried if entry.check else "Traffic was not tested, because --check was not given."
     )
     yield tag("h2", "Timeline")
-    yield charts.whole(drill.timeline)
+    yield charts.full_timeline_chart(drill.timeline)
     for at_ms, (what, took_ms) in zip(drill.timeline.marks, drill.moves, strict=True):
-        yield charts.around(drill.timeline, at_ms, took_ms, what, f"answered in {took_ms:.0f} ms")
+        yield charts.fault_timeline_chart(
+            drill.timeline, at_ms, took_ms, what, f"answered in {took_ms:.0f} ms"
+        )
     yield tag(
         "p",
         f"A dashed line is the request for a move. Everything is seen from {node}: its traffic "

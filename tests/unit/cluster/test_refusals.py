@@ -2,14 +2,14 @@
 
 from collections import Counter
 
-from cluster.refusals import LEASED, QUIET_NS, RAFTD, Refusals
+from cluster.refusals import LEASED_REFUSALS, QUIET_NS, RAFTD_REFUSALS, RefusalLogLimiter
 
 START = 50_000_000_000
 
 
 def test_the_first_of_a_kind_is_said_and_the_others_are_counted():
     counters: Counter[str] = Counter()
-    refusals = Refusals(("bad_tag", "replayed"))
+    refusals = RefusalLogLimiter(("bad_tag", "replayed"))
     assert refusals.due_for_log(counters, START) == []
     said = []
     for number in range(1000):
@@ -23,7 +23,7 @@ def test_the_first_of_a_kind_is_said_and_the_others_are_counted():
 
 def test_it_is_said_again_after_quiet_and_not_while_it_goes_on():
     counters: Counter[str] = Counter()
-    refusals = Refusals(("bad_tag",))
+    refusals = RefusalLogLimiter(("bad_tag",))
     said = []
     now_ns = START
     for pause_ns in (0, QUIET_NS - 1, QUIET_NS - 1, QUIET_NS, 1):
@@ -36,5 +36,5 @@ def test_it_is_said_again_after_quiet_and_not_while_it_goes_on():
 
 
 def test_no_name_is_watched_twice():
-    for names in (LEASED, RAFTD):
+    for names in (LEASED_REFUSALS, RAFTD_REFUSALS):
         assert len(set(names)) == len(names)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.refusals import LEASED, RAFTD
+from cluster.refusals import LEASED_REFUSALS, RAFTD_REFUSALS
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = ROOT / "docs/reference/refusals.md"
@@ -27,7 +27,9 @@ def code(folder):
     return "".join(path.read_text() for path in sorted((ROOT / folder).rglob("*.py")))
 
 
-@pytest.mark.parametrize(("daemon", "watched"), [("leased", LEASED), ("raftd", RAFTD)])
+@pytest.mark.parametrize(
+    ("daemon", "watched"), [("leased", LEASED_REFUSALS), ("raftd", RAFTD_REFUSALS)]
+)
 def test_every_refusal_that_is_watched_is_on_the_page_and_logged(daemon, watched):
     logged = {name for of, names, log in rows() if of == daemon and "datagram_refused" in log
               for name in names}  # fmt: skip

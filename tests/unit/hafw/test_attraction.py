@@ -11,8 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from cluster.gate.vmac import AddAddress, Attach, Create, Delete, Found, Raise, plan
-from cluster.machine.needs import Machine, Needs
+from cluster.gate.device_plan import (
+    AddAddress,
+    AttachGate,
+    CreateDevice,
+    DeleteDevice,
+    ObservedDevices,
+    SetUp,
+    plan,
+)
+from cluster.health.needs import ForwardingRequirements, InterfaceModel
 from hafw import attraction
 from hafw._compat import attraction as released
 from hafw.attraction import gated_device_groups, group_interfaces, node_methods
@@ -21,12 +29,12 @@ from hafw.attraction.virtual_mac import VirtualMac
 from hafw.config.load import load_cluster
 from hafw.kernel.device_list import DeviceState
 from hafw.kernel.rtnetlink import LinkMessage
-from hafw.node.machine.devices import devices_used
-from hafw.node.status.gather import read_devices
+from hafw.node.network.devices import devices_used
 from hafw.paths import NodePaths
 from hafw.policy.compile import compile_policy
-from hafw.policy.load import load_policy
-from sync.handoff import site as handoff
+from hafw.policy.reader import load_policy
+from hafw.status.gather import read_devices
+from sync.handoff import settings as handoff
 
 ROOT = Path(__file__).resolve().parents[3]
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")
@@ -100,21 +108,23 @@ def test_an_interface_of_any_kind_is_gated_before_it_is_up_and_leftovers_are_del
         DeviceState("hv1-lan", 7, False, "00:00:5e:00:01:01", "macvlan", "private", 2),
         DeviceState("relay9", 8, False, "02:00:00:00:00:09", "vxlan", "", 3),
     )
-    assert plan([relay], Found(existing, {"lan0": 2, "wan0": 3}, frozenset(), (), ())) == [
-        Delete("hv1-lan", "no longer configured"),
-        Delete("relay9", "no longer configured"),
-        Create(relay),
-        Attach(relay),
-        Raise(relay),
+    assert plan(
+        [relay], ObservedDevices(existing, {"lan0": 2, "wan0": 3}, frozenset(), (), ())
+    ) == [
+        DeleteDevice("hv1-lan", "no longer configured"),
+        DeleteDevice("relay9", "no longer configured"),
+        CreateDevice(relay),
+        AttachGate(relay),
+        SetUp(relay),
         AddAddress("relay1", "198.51.100.254/32"),
     ]
     made = DeviceState("relay1", 9, False, relay.mac, "vxlan", "", 3)
-    steps = plan([relay], Found((made,), {"wan0": 3}, frozenset(), (), ()))
-    assert steps[0] == Attach(relay), "an interface that matches is kept"
+    steps = plan([relay], ObservedDevices((made,), {"wan0": 3}, frozenset(), (), ()))
+    assert steps[0] == AttachGate(relay), "an interface that matches is kept"
 
 
 def test_fitness_requires_what_the_method_asks_for(routed):
-    machine = Machine(Needs.from_config(LAB, "gw1"))
+    machine = InterfaceModel(ForwardingRequirements.from_config(LAB, "gw1"))
     machine.take([LinkMessage(2, "lan0", True, True), LinkMessage(3, "wan0", True, True)])
     assert [(why.code, why.fields["interface"]) for _, why in machine.unfit()] == [
         ("address_missing", "lan0"),
@@ -125,7 +135,7 @@ def test_fitness_requires_what_the_method_asks_for(routed):
 def test_forwarding_status_and_handoff_use_the_interfaces_of_the_method(routed):
     assert devices_used(LAB, "gw1") == ["lan0", "wan0", "relay1"]
     assert [facts.device for facts in read_devices(LAB, "gw1", NodePaths("gw1"))] == ["relay1"]
-    segments = handoff.Site(LAB, "gw1", "main").segments
+    segments = handoff.HandoffSettings(LAB, "gw1", "main").segments
     assert [(at.device, at.virtual) for at in segments] == [("lan0", "lan0"), ("wan0", "relay1")]
 
 
@@ -137,12 +147,12 @@ MAY_KNOW = {
     "hafw.attraction.virtual_mac": "the implementation",
     "hafw.attraction": "chooses the method",
     "hafw.config.model": "declares and checks the keys",
-    "hafw.node.machine.strict_routers": "asks ARP from the virtual MAC",
+    "hafw.node.network.strict_routers": "asks ARP from the virtual MAC",
 }
 MAY_KNOW_PACKAGES = {
     "hafw.kernel": "encodes every link type",
-    "hafw.keepalived": "converts VRRP instances",
-    "hafw.cli.setup": "writes the key `vrid`",
+    "hafw.migrate.keepalived": "converts VRRP instances",
+    "hafw.setup": "writes the key `vrid`",
     "hafw.lab": "builds and checks Ethernet clusters",
     "hafw._compat": "has the released names",
 }
@@ -172,7 +182,7 @@ def test_only_the_listed_modules_know_about_virtual_macs():
             if name.startswith(tuple(f"{package}." for package in MAY_KNOW_PACKAGES)):
                 continue
             words = code_knowing_virtual_macs(path.read_text())
-            if name.startswith("hafw.node.status"):  # Status repeats the configured key.
+            if name.startswith("hafw.status"):  # Status repeats the configured key.
                 words = [word for word in words if word != "vrid"]
             if words:
                 found[name.removesuffix(".__init__")] = words

@@ -10,12 +10,12 @@ import pytest
 import structlog
 
 from hafw._compat.hafwd import AccountingKeeper
-from hafw.accounting.terms import REPORT_FILE, Report, config_id
+from hafw.accounting.contract import REPORT_FILE, AcctdReport, config_id
 from hafw.config.accounting import AccountingConfig
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.model import CpuConfig
-from hafw.lab.recipe import default_config_file
+from hafw.lab.config_files import default_config_file
 from hafw.node.auxiliary import AccountingDaemon
 from hafw.node.children import Children
 from hafw.node.supervisor import ChildState
@@ -46,7 +46,7 @@ def acctd(tmp_path, monkeypatch):
 
 def write_report(config):
     file = NodePaths("gw1").run / REPORT_FILE
-    file.write_bytes(msgspec.json.encode(Report(config=config, counters={"flows": 3})))
+    file.write_bytes(msgspec.json.encode(AcctdReport(config=config, counters={"flows": 3})))
     return file
 
 

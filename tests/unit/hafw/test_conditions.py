@@ -20,14 +20,14 @@ from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
 from hafw.messages import decode_leased, encode, has_conditions, without_conditions
 from hafw.node.local.client import LocalClient
-from hafw.node.machine.uplinks import upstream_check_fails
-from hafw.node.status.changes import ProblemTracker
-from hafw.node.status.condition_rows import problem_row
-from hafw.node.status.document import merge
-from hafw.node.status.report import REPORT_BYTES, change_number, decode_report, encode_report
-from hafw.node.status.rows import build_report, build_tables
-from tests.unit.hafw.faults import FAULTS, Cluster
-from tests.unit.hafw.node_facts import CONFIG, document, leased, raft, syncd
+from hafw.node.network.uplinks import upstream_check_fails
+from hafw.status.condition_rows import problem_row
+from hafw.status.document import merge
+from hafw.status.problem_tracker import ProblemTracker
+from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report
+from hafw.status.rows import build_report, build_tables
+from tests.support.node_facts import CONFIG, document, leased, raft, syncd
+from tests.support.status_faults import FAULTS, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
 SAMPLES = {
@@ -170,7 +170,7 @@ def test_a_report_with_many_long_problems_fits_and_counts_them():
 
 def test_peers_learn_at_once_of_another_problem_but_not_of_its_age():
     def number(alarm):
-        return change_number(
+        return change_checksum(
             build_report(CONFIG, Cluster().alarm("gw2", "raft", alarm).nodes["gw2"])
         )
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from hafw.cli.check_file import check_file
+from hafw.check import check_file
 
 FOLDER = Path(__file__).resolve().parents[3] / "docs/operating"
 

@@ -13,7 +13,7 @@ from hafw.errors import StateError
 from hafw.instance import (
     _abstract_name,
     claim_instance,
-    daemon_kept_out,
+    prevent_daemon_start,
     running_pid,
     write_atomically,
 )
@@ -185,7 +185,7 @@ def test_who_runs_is_found_without_his_files_and_no_second_one_starts(paths):
         with pytest.raises(StateError, match=rf"\(pid {process.pid}\).* removed; .*kill"):
             claim_instance(paths, "leased")
         assert running_pid(paths, "leased") == process.pid, "an empty lock file hides nobody"
-        with daemon_kept_out(paths, "leased") as free:
+        with prevent_daemon_start(paths, "leased") as free:
             assert not free
         assert running_pid(paths, "syncd") is None
     assert running_pid(paths, "leased") is None

@@ -6,7 +6,7 @@ import pytest
 
 from hafw.errors import RefusedError, StateError
 from hafw.keyring import read_key
-from hafw.node.keepers.keys import init_keys
+from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 
 

@@ -6,7 +6,7 @@ import sys
 
 import structlog
 
-from hafw.logs import AGAIN_S, BURST, KINDS_MAX, Repeats, configure_logs
+from hafw.logs import AGAIN_S, BURST, KINDS_MAX, LogRateLimiter, configure_logs
 
 
 def line(event="raft_role_changed", **facts):
@@ -14,7 +14,7 @@ def line(event="raft_role_changed", **facts):
 
 
 def test_a_line_a_second_for_a_day_is_one_a_minute():
-    repeats = Repeats()
+    repeats = LogRateLimiter()
     written, said = 0, 0
     for second in range(86_400):
         left_out = repeats.admit(line(term=second), now=float(second))
@@ -26,7 +26,7 @@ def test_a_line_a_second_for_a_day_is_one_a_minute():
 
 
 def test_another_kind_is_not_hidden_and_a_quiet_one_begins_anew():
-    repeats = Repeats()
+    repeats = LogRateLimiter()
     for _ in range(BURST):
         assert repeats.admit(line("child_exited", child="syncd"), now=0.0) == 0
     assert repeats.admit(line("child_exited", child="syncd"), now=0.0) is None
@@ -38,7 +38,7 @@ def test_another_kind_is_not_hidden_and_a_quiet_one_begins_anew():
 
 
 def test_kinds_have_a_bound():
-    repeats = Repeats()
+    repeats = LogRateLimiter()
     for number in range(3 * KINDS_MAX):
         assert repeats.admit(line(reason=f"r{number}"), now=0.0) == 0
     assert len(repeats._kinds) == KINDS_MAX

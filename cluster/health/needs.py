@@ -1,0 +1,286 @@
+"""What a gateway needs in order to forward, and the check of what is missing. Pure.
+
+For each group that the node is a candidate for, it needs forwarding for the IP versions of the
+VIPs, and what the group's method asks for (`hafw.attraction`): the segments' interfaces with the
+node's own addresses, and the group's interfaces with their VIPs. The input is a dump of rtnetlink,
+then each notification. hafwd repairs the group's interfaces (`hafw.node.network.devices`); the
+system or an operator must repair the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_address, ip_interface, ip_network
+
+import msgspec
+
+from hafw.attraction import group_interfaces, node_methods
+from hafw.attraction.model import eui64_link_local
+from hafw.conditions import Condition, fitness
+from hafw.config.model import ClusterConfig
+from hafw.kernel.rtnetlink import (
+    ALL_DEVICES,
+    AddressMessage,
+    ForwardingMessage,
+    InterfaceMessage,
+    LinkMessage,
+)
+
+_LINK_LOCAL = b"\xfe\x80"
+
+Address = tuple[bytes, int]
+"""A packed IP address and its prefix length."""
+
+
+class RequiredInterface(msgspec.Struct, frozen=True):
+    """An interface that a group needs to be up and to have these addresses.
+
+    A `virtual` interface is created by hafw on the interface `parent`, and must have `mac` if that
+    is given. `next_hop` means that routers send to the node's own address and not to a VIP.
+    """
+
+    device: str
+    group: int
+    addresses: frozenset[Address]
+    virtual: bool
+    mac: bytes = b""
+    next_hop: bool = False
+    parent: str = ""
+    segment: str = ""
+
+
+class ConnectedNetwork(msgspec.Struct, frozen=True):
+    """A connected network, which must have a route as long as `device` has the address `own`.
+
+    `host` is an address in the network that this node does not have, for route lookups.
+    """
+
+    device: str
+    group: int
+    own: Address
+    host: bytes
+
+    @property
+    def route_missing(self) -> Condition:
+        """The reason for being unfit if the network has no route."""
+        to = ip_network((self.own[0], self.own[1]), strict=False)
+        return fitness.ROUTE_MISSING(network=str(to), interface=self.device)
+
+
+class ForwardingRequirements(msgspec.Struct, frozen=True):
+    """The interfaces, addresses and forwarding settings that one node needs for its groups.
+
+    `segments` maps segment names to interfaces. `families` has the IP versions of each group's
+    VIPs.
+    """
+
+    segments: Mapping[str, str]
+    ports: tuple[RequiredInterface, ...]
+    families: Mapping[int, frozenset[int]]
+    routed_by_role: frozenset[int] = frozenset()
+    """The IP versions whose default route is added with a group, so a BACKUP does not need one."""
+
+    @classmethod
+    def from_config(cls, config: ClusterConfig, node_name: str) -> ForwardingRequirements:
+        """Derive the needs of one node from the cluster's configuration."""
+        node = config.nodes[node_name]
+        segments = {name: port.device for name, port in node.segments.items()}
+        groups = [group for group in config.groups.values() if node_name in group.order]
+        ports = [
+            RequiredInterface(
+                ingress.own_interface,
+                config.groups[name].index,
+                _addresses(
+                    str(at)
+                    for at in node.segments[segment].addresses
+                    if at.version in ingress.required_families
+                ),
+                virtual=False,
+                next_hop=ingress.next_hop,
+                segment=segment,
+            )
+            for name, method in node_methods(config, node_name).items()
+            for segment, ingress in method.ingress(node).items()
+        ]
+        ports += [
+            RequiredInterface(
+                device.name,
+                device.group_index,
+                _addresses(device.addresses),
+                virtual=True,
+                mac=bytes.fromhex(device.mac.replace(":", "")),
+                parent=device.parent,
+            )
+            for device in group_interfaces(config, node_name)
+        ]
+        by_role = frozenset(
+            route.to.version
+            for group in config.groups.values()
+            for route in group.routes
+            if route.is_default
+        )
+        families = {group.index: group.families for group in groups}
+        return cls(segments, tuple(ports), families, by_role)
+
+
+def _addresses(texts: Iterable[str]) -> frozenset[Address]:
+    """Parse addresses in CIDR notation into packed addresses and prefix lengths."""
+    found = [ip_interface(text) for text in texts]
+    return frozenset((at.ip.packed, at.network.prefixlen) for at in found)
+
+
+def _family_first(address: Address) -> tuple[int, Address]:
+    """Return a key that sorts IPv4 addresses before IPv6 addresses."""
+    return len(address[0]), address
+
+
+def connected_networks(ports: Iterable[RequiredInterface]) -> list[ConnectedNetwork]:
+    """Return the connected networks of the node's own addresses that have room for another
+    host.
+    """
+    ports = list(ports)
+    taken = {octets for port in ports for octets, _ in port.addresses}
+    found = []
+    for port in ports:
+        for octets, prefix in () if port.virtual else sorted(port.addresses, key=_family_first):
+            network = ip_network((octets, prefix), strict=False)
+            # Try the last addresses, except IPv4's broadcast address.
+            places = range(2, min(network.num_addresses, len(taken) + 2) + 1)
+            hosts = (network[-place].packed for place in places)
+            host = next((at for at in hosts if at not in taken), None)
+            if host is not None:
+                found.append(ConnectedNetwork(port.device, port.group, (octets, prefix), host))
+    return found
+
+
+class InterfaceModel:
+    """A model of the kernel's interfaces, addresses and forwarding, checked against
+    `ForwardingRequirements`."""
+
+    def __init__(self, needs: ForwardingRequirements) -> None:
+        self._needs = needs
+        self._names = {port.device for port in needs.ports} | {*needs.segments.values()}
+        self._links: dict[int, LinkMessage] = {}
+        self._addresses: dict[int, set[Address]] = {}
+        self._forwarding: dict[tuple[int, int], bool] = {}
+
+    def forget(self) -> None:
+        """Clear the model before a new dump is applied."""
+        self._links, self._addresses, self._forwarding = {}, {}, {}
+
+    def take(self, told: Iterable[InterfaceMessage]) -> bool:
+        """Apply rtnetlink messages, and return True if any concerns something that this node
+        needs.
+        """
+        relevant = False
+        for change in told:
+            old = self._links.get(change.index)
+            relevant = relevant or change.index == ALL_DEVICES
+            relevant = relevant or (old is not None and old.name in self._names)
+            match change:
+                case LinkMessage():
+                    relevant = relevant or change.name in self._names
+                    if change.gone:
+                        self._links.pop(change.index, None)
+                        self._addresses.pop(change.index, None)
+                        for family in (4, 6):
+                            self._forwarding.pop((family, change.index), None)
+                    else:
+                        self._links[change.index] = change
+                case AddressMessage(index, octets, prefix, gone):
+                    held = self._addresses.setdefault(index, set())
+                    if gone:
+                        held.discard((octets, prefix))
+                    else:
+                        held.add((octets, prefix))
+                case ForwardingMessage(family, index, on):
+                    self._forwarding[family, index] = on
+        return relevant
+
+    def attached(self, found: Iterable[ConnectedNetwork]) -> list[ConnectedNetwork]:
+        """Return the networks that must have a route, as their interface has carrier and
+        address.
+        """
+        carrying = {link.name: index for index, link in self._links.items() if link.carries}
+        return [
+            network
+            for network in found
+            if network.own in self._addresses.get(carrying.get(network.device, 0), ())
+        ]
+
+    # ---- what is missing ----------------------------------------------------------------------
+
+    def dead(self) -> frozenset[str]:
+        """Return the segments whose interface has no carrier or is missing."""
+        carrying = {link.name for link in self._links.values() if link.carries}
+        segments = self._needs.segments.items()
+        return frozenset(name for name, device in segments if device not in carrying)
+
+    def absent(self) -> frozenset[str]:
+        """Return the dead segments whose interface is missing."""
+        present = {link.name for link in self._links.values()}
+        segments = self._needs.segments.items()
+        return frozenset(name for name, device in segments if device not in present)
+
+    def unfit(self) -> tuple[tuple[int, Condition], ...]:
+        """Return the group and the reason of each unmet need, except for dead segments."""
+        links = {link.name: link for link in self._links.values() if link.name in self._names}
+        found = [
+            (group, fitness.FORWARDING_OFF(ipv6=family == 6))
+            for group, families in self._needs.families.items()
+            for family in sorted(families)
+            if self._forwarding.get((family, ALL_DEVICES)) is False
+        ]
+        for port in self._needs.ports:
+            if port.parent and port.parent not in links:
+                continue  # The segment is dead, and hafwd cannot make the group's interface.
+            found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
+        return tuple(found)
+
+    def _missing(self, port: RequiredInterface, link: LinkMessage | None) -> Iterator[Condition]:
+        """Yield the reasons why an interface does not meet a group's needs. `link` is None if
+        absent.
+        """
+        name = port.device
+        if link is None or (port.virtual and not link.up):
+            if port.virtual:  # A missing physical interface is reported as a dead segment.
+                yield (fitness.VMAC_MISSING if link is None else fitness.VMAC_DOWN)(interface=name)
+            return
+        if port.mac and link.mac != port.mac:
+            yield fitness.VMAC_WRONG_MAC(interface=name)
+        missing = port.addresses - self._addresses.get(link.index, set())
+        lacking = sorted(f"{ip_address(octets)}/{prefix}" for octets, prefix in missing)
+        if port.virtual and lacking:
+            # hafwd adds them in this order, so naming the last one keeps the text stable.
+            yield fitness.VIP_MISSING(interface=name, address=lacking[-1], more=len(lacking) > 1)
+        elif not port.virtual:
+            for at in lacking:
+                yield fitness.ADDRESS_MISSING(
+                    interface=name,
+                    address=at,
+                    segment=port.segment,
+                    family=ip_interface(at).version,
+                )
+            yield from self._missing_link_local(port, link)
+        # The interface on which a packet arrives must have forwarding on (ip_route_input_slow).
+        disabled = self._forwarding.get((4, link.index)) is False
+        disabled = disabled and self._forwarding.get((4, ALL_DEVICES)) is not False
+        forwards = port.virtual or port.next_hop
+        if forwards and disabled and any(len(octets) == 4 for octets, _ in port.addresses):
+            yield fitness.INTERFACE_FORWARDING_OFF(interface=name)
+
+    def _missing_link_local(
+        self, port: RequiredInterface, link: LinkMessage
+    ) -> Iterator[Condition]:
+        """Yield a reason if an interface that needs IPv6 has no link-local address.
+
+        Without one, the kernel sends no neighbour solicitation for forwarded packets
+        (ndisc_send_ns).
+        """
+        held = self._addresses.get(link.index, set())
+        if any(len(octets) == 16 for octets, _ in port.addresses - held):
+            return  # A missing address is reported already, and IPv6 may be off altogether.
+        wanted = any(len(octets) == 16 for octets, _ in port.addresses)
+        if wanted and not any(octets.startswith(_LINK_LOCAL) for octets, _ in held):
+            at = f"{eui64_link_local(link.mac.hex(':'))}/64"
+            yield fitness.LINK_LOCAL_MISSING(interface=port.device, address=at)

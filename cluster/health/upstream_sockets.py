@@ -1,0 +1,146 @@
+"""Send the pings of `cluster.health.upstream` from the node's own address on a segment. Shell.
+
+Each check has a raw socket that is bound to the interface, connected to the address, and filtered
+to echo replies (RFC 792; RFC 4443, section 4). The kernel fills in the ICMPv6 checksum. A socket
+is reopened after an error or an unanswered ping, because its interface may have been recreated.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+
+from cluster.checksum import checksum
+from cluster.health.upstream import UpstreamChecks, UpstreamPlan
+
+_ECHO = struct.Struct("!BBHHH")
+_ECHO4, _REPLY4, _ECHO6, _REPLY6 = 8, 0, 128, 129
+_ICMP_FILTER = 1  # linux/icmp.h, and the option's name at SOL_RAW.
+_SOL_RAW = 255
+_ICMP6_FILTER = 1
+_SO_BINDTODEVICE = 25
+_RECEIVE_BYTES = 2048
+_DRAIN_MAX = 16
+
+
+class UpstreamSockets:
+    """The raw ICMP sockets that send and receive the pings of one node's upstream checks."""
+
+    def __init__(self, plans: list[UpstreamPlan], now_ns: int) -> None:
+        self._plans = plans
+        self._watch = UpstreamChecks(plans, now_ns)
+        self._sockets: list[socket.socket | None] = [None] * len(plans)
+        self._seqs = [0] * len(plans)
+        self._replied = [0] * len(plans)
+        self._id = os.getpid() & 0xFFFF
+
+    def descriptors(self) -> list[int]:
+        """Return the file descriptors on which replies may arrive."""
+        return [at.fileno() for at in self._sockets if at is not None]
+
+    def turn(self, now_ns: int) -> frozenset[tuple[int, str]]:
+        """Read replies, send the pings that are due, and return the failing (group, segment)
+        pairs.
+        """
+        if not self._plans:
+            return frozenset()
+        for index, sock in enumerate(self._sockets):
+            if sock is not None:
+                self._receive(index, sock)
+        for index, seq in self._watch.due(now_ns):
+            if self._replied[index] != self._seqs[index]:
+                self._close(index)
+            self._seqs[index] = seq
+            self._ping(index, seq)
+        return self._watch.failing()
+
+    def close(self) -> None:
+        for index in range(len(self._plans)):
+            self._close(index)
+
+    def _ping(self, index: int, seq: int) -> None:
+        """Send a ping for the check with this index, opening its socket if necessary."""
+        try:
+            sock = self._sockets[index]
+            if sock is None:
+                sock = self._sockets[index] = _open(self._plans[index])
+            sock.send(_request(sock.family, self._id, index, seq))
+        except OSError:
+            self._close(index)
+
+    def _receive(self, index: int, sock: socket.socket) -> None:
+        """Read the pending replies of the check with this index, and record the one that it
+        awaits.
+        """
+        for _ in range(_DRAIN_MAX):
+            try:
+                packet = sock.recv(_RECEIVE_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:  # For example EHOSTUNREACH, caused by an earlier ping.
+                return
+            seq = _match_reply(packet, sock.family, self._id, index, self._seqs[index])
+            if seq is not None:
+                self._replied[index] = seq
+                self._watch.answered(index, seq)
+
+    def _close(self, index: int) -> None:
+        """Close the socket of the check with this index, if it is open."""
+        sock, self._sockets[index] = self._sockets[index], None
+        if sock is not None:
+            sock.close()
+
+
+def _open(plan: UpstreamPlan) -> socket.socket:
+    """Open a raw socket that receives only the echo replies of one check. Raises OSError."""
+    is_ipv6 = ":" in plan.address
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
+    if is_ipv6:
+        sock = socket.socket(socket.AF_INET6, kind, socket.IPPROTO_ICMPV6)
+    else:
+        sock = socket.socket(socket.AF_INET, kind, socket.IPPROTO_ICMP)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, plan.device.encode() + b"\0")
+        if is_ipv6:
+            # A set bit blocks the type.
+            words = [0xFFFFFFFF] * 8
+            words[_REPLY6 >> 5] &= ~(1 << (_REPLY6 & 31))
+            sock.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *words))
+            scope = socket.if_nametoindex(plan.device)
+            sock.connect((plan.address, 0, 0, scope))
+        else:
+            blocked = 0xFFFFFFFF & ~(1 << _REPLY4)
+            sock.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", blocked))
+            sock.connect((plan.address, 0))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def _request(family: int, ident: int, index: int, seq: int) -> bytes:
+    """Build an ICMP or ICMPv6 echo request whose payload names the check and the sequence
+    number.
+    """
+    kind = _ECHO6 if family == socket.AF_INET6 else _ECHO4
+    body = struct.pack("!IQ", index, seq)
+    head = _ECHO.pack(kind, 0, 0, ident, seq & 0xFFFF)
+    summed = 0 if family == socket.AF_INET6 else checksum(head + body)
+    return _ECHO.pack(kind, 0, summed, ident, seq & 0xFFFF) + body
+
+
+def _match_reply(packet: bytes, family: int, ident: int, index: int, seq: int) -> int | None:
+    """Return `seq` if the packet is the reply to that ping, or else None.
+
+    An IPv4 packet includes its IP header.
+    """
+    if family == socket.AF_INET:
+        packet = packet[(packet[0] & 0xF) * 4 :] if packet else b""
+    wanted = _request(family, ident, index, seq)
+    kind = _REPLY6 if family == socket.AF_INET6 else _REPLY4
+    # Everything after the type and the checksum must be echoed unchanged.
+    good = (
+        len(packet) >= len(wanted) and packet[0] == kind and packet[4 : len(wanted)] == wanted[4:]
+    )
+    return seq if good else None

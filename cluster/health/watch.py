@@ -1,0 +1,210 @@
+"""Watch the kernel for changes that affect this node's ability to forward. Shell.
+
+====================== =============================== ===========================================
+socket                 notifies of                     check
+====================== =============================== ===========================================
+rtnetlink              links, addresses, forwarding    those of `cluster.health.needs`
+rtnetlink, filtered    short prefixes, connected       Is there a default route, and a route to
+                       routes, rules                   the hosts of each segment?
+nfnetlink, filtered    the end of an nft transaction   Do hafw's tables exist?
+====================== =============================== ===========================================
+
+A router may have a million routes, and its packet filter may change a thousand times a second. So
+a classic BPF filter on the last two sockets passes only the messages that may matter, and their
+checks are rate-limited. The kernel sends no message for IPv4 routes that disappear with their
+interface, address or nexthop object. So routes are also checked after each change of an interface
+or address, and once a second.
+
+A packet may still arrive between the loss of the tables and the closing of the gate. To keep it
+from resetting a connection, the watch keeps NAT active (`hafw.kernel.nft.nat_anchor`).
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Collection, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.needs import ForwardingRequirements, InterfaceModel, connected_networks
+from cluster.lease.events import OwnFaults
+from cluster.lease.fitness import FAMILIES
+from hafw.conditions import Condition
+from hafw.errors import KernelError
+from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.kernel.nft.nat_anchor import create_nat_anchor
+from hafw.kernel.nft.tables import open_query_socket, own_tables_exist
+from hafw.kernel.rtnetlink import InterfaceMessage, has_default_route, matching_prefixes
+from hafw.socket_filter import assemble
+
+WINDOW_NS = 20_000_000
+CHECKS_PER_WINDOW_MAX = 5
+"""The number of checks of tables and routes in one window. Further ones wait for the next."""
+ROUTES_NS = 1_000_000_000
+_RECEIVE_BYTES = 65536
+_DUMP_TIMEOUT_S = 0.05
+_DUMPS = (
+    (uapi.RTM_GETLINK, rtnetlink.DUMP_REQUESTS[uapi.RTM_GETLINK]),
+    (uapi.RTM_GETADDR, rtnetlink.DUMP_REQUESTS[uapi.RTM_GETADDR]),
+    (uapi.RTM_GETNETCONF, bytes([socket.AF_INET, 0, 0, 0])),
+    (uapi.RTM_GETNETCONF, bytes([socket.AF_INET6, 0, 0, 0])),
+)
+_LOAD_HALF, _LOAD_BYTE, _IF_EQUAL, _IF_ABOVE = 0x28, 0x30, 0x15, 0x25
+_NEWGEN = socket.htons(netlink.NFTABLES | uapi.NFT_MSG_NEWGEN)
+"""The type of the datagram that ends a transaction. BPF loads numbers in network byte order."""
+_TRANSACTION_FILTER = assemble([(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", _NEWGEN)])
+_ROUTE_FILTER = assemble(
+    [
+        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 1),  # rtm_dst_len, or a rule's dst_len
+        (_IF_ABOVE, "", "pass", 3),
+        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 5),  # rtm_protocol
+        (_IF_EQUAL, "", "drop", uapi.RTPROT_KERNEL),
+        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 7),  # rtm_type
+        (_IF_EQUAL, "pass", "drop", uapi.RTN_UNICAST),
+    ]
+)
+"""Passes prefixes up to /3, as 2000::/3 can serve as a default route, and connected routes."""
+
+
+class HealthMonitor:
+    """A monitor of one gateway's interfaces, addresses, routes and tables. It updates `faults`."""
+
+    def __init__(
+        self, needs: ForwardingRequirements, errands: BlockingCallExecutor | None = None
+    ) -> None:
+        self._executor = errands or BlockingCallExecutor()
+        self._dump: Future[list[InterfaceMessage] | None] | None = None
+        """A running dump. Notifications about interfaces wait for it, as they may be newer."""
+        self._machine = InterfaceModel(needs)
+        self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
+        self._networks = connected_networks(needs.ports)
+        self._unrouted: tuple[tuple[int, Condition], ...] = ()
+        """The group and the reason for each connected network that has no route."""
+        self.faults = OwnFaults()
+        """The result of the last poll. It does not include the upstream checks."""
+        self._devices = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.INTERFACE_GROUPS)
+        self._routes = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.ROUTING_GROUPS, _ROUTE_FILTER)
+        self._tables = _subscribe(
+            uapi.NETLINK_NETFILTER, [uapi.NFNLGRP_NFTABLES], _TRANSACTION_FILTER
+        )
+        self._queries = open_query_socket()
+        self._dump_due = self._routes_due = self._tables_due = True
+        self._routes_ns = self._window_ns = 0
+        self._checks = 0
+        self._anchor: socket.socket | None = None
+        with suppress(KernelError):  # The only harm is that a flush may reset connections.
+            self._anchor = create_nat_anchor()
+
+    def descriptors(self) -> list[int]:
+        """Return the file descriptors that the event loop should wait on at the moment."""
+        sockets = [] if self._dump else [self._devices]
+        if self._checks < CHECKS_PER_WINDOW_MAX:
+            sockets += [self._routes, self._tables]
+        return [sock.fileno() for sock in sockets]
+
+    def poll(self, ready: Collection[int], now_ns: int) -> bool:
+        """Read the `ready` descriptors and run the due checks. Return True if `faults` changed."""
+        before = self.faults
+        if now_ns >= self._window_ns:
+            self._window_ns, self._checks = now_ns + WINDOW_NS, 0
+        if self._devices.fileno() in ready or self._dump_due:
+            self._check_devices()
+        self._routes_due = _drain(self._routes, ready) or self._routes_due
+        self._tables_due = _drain(self._tables, ready) or self._tables_due
+        if self._checks < CHECKS_PER_WINDOW_MAX:
+            self._check_tables()
+            self._check_routes(now_ns)
+        return self.faults != before
+
+    def close(self) -> None:
+        for sock in (self._devices, self._routes, self._tables, self._queries, self._anchor):
+            if sock is not None:
+                sock.close()
+
+    def _check_devices(self) -> None:
+        """Apply the notifications about interfaces. If any were lost, dump all interfaces."""
+        relevant = False
+        for datagram in () if self._dump else netlink.notifications(self._devices, _RECEIVE_BYTES):
+            self._dump_due = self._dump_due or not datagram
+            changes, _ = rtnetlink.parse_interface_datagram(datagram)
+            relevant = self._machine.take(changes) or relevant
+        if self._dump_due:
+            self._dump = self._dump or self._executor.submit(_dump_interfaces)
+            if not self._dump.done():
+                return
+            dumped, self._dump = self._dump.result(), None
+            if dumped is None:
+                return  # The next poll tries again.
+            self._machine.forget()
+            self._machine.take(dumped)
+            self._dump_due, relevant = False, True
+        if relevant:
+            self._routes_due = True
+            self._update_faults()
+
+    def _update_faults(self) -> None:
+        """Recompute the dead segments and the reasons for unfitness in `faults`."""
+        dead, absent, unfit = self._machine.dead(), self._machine.absent(), self._machine.unfit()
+        self.faults = replace(self.faults, dead=dead, absent=absent, unfit=unfit + self._unrouted)
+
+    def _check_tables(self) -> None:
+        """Check that the policy's tables exist, if a transaction has ended since last time."""
+        if not self._tables_due:
+            return
+        self._checks += 1
+        with suppress(KernelError):  # For example ENOMEM. The check stays due.
+            self.faults = replace(self.faults, unfiltered=not own_tables_exist(self._queries))
+            self._tables_due = False
+
+    def _check_routes(self, now_ns: int) -> None:
+        """Check the default and connected routes, after a change or else once a second."""
+        if not self._routes_due and now_ns < self._routes_ns:
+            return
+        self._checks += 1
+        self._routes_due, self._routes_ns = False, now_ns + ROUTES_NS
+        routeless = frozenset(family for family in self._routed if not has_default_route(family))
+        self.faults = replace(self.faults, routeless=routeless)
+        wanted = self._machine.attached(self._networks)
+        lengths = matching_prefixes([network.host for network in wanted])
+        self._checks += len(wanted) // CHECKS_PER_WINDOW_MAX
+        unrouted = tuple(
+            (network.group, network.route_missing)
+            for network, length in zip(wanted, lengths, strict=True)
+            if length is not None and length < network.own[1]
+        )
+        if unrouted != self._unrouted:
+            self._unrouted = unrouted
+            self._update_faults()
+
+
+def _subscribe(protocol: int, groups: Iterable[int], program: bytes = b"") -> socket.socket:
+    """Open a non-blocking netlink socket in multicast groups, with an optional BPF filter."""
+    return netlink.open_socket(protocol, groups, timeout_s=0, filter_program=program)
+
+
+def _drain(sock: socket.socket, ready: Collection[int]) -> bool:
+    """Discard the notifications on a socket, and return True if the socket was `ready`."""
+    if sock.fileno() not in ready:
+        return False
+    for _ in netlink.notifications(sock, netlink.HEADER_BYTES):
+        pass
+    return True
+
+
+def _dump_interfaces() -> list[InterfaceMessage] | None:
+    """Return all links, addresses and forwarding settings, or None if a dump fails."""
+    found: list[InterfaceMessage] = []
+    for kind, body in _DUMPS:
+        with netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=_DUMP_TIMEOUT_S) as sock:
+            try:
+                for received in netlink.dump_datagrams(sock, kind, body, check_done=False):
+                    parsed = (rtnetlink.parse_interface_message(*one) for one in received)
+                    found += filter(None, parsed)
+            except OSError as error:
+                if error.errno != errno.EOPNOTSUPP:  # The kernel has no IPv6.
+                    return None
+    return found

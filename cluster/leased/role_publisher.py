@@ -1,0 +1,58 @@
+"""Publish this node's roles to hafw-roled. Shell.
+
+The roles are stored in the gate's shared page, where a slow reader cannot stall the lease loop. A
+term is an unbroken period as ACTIVE, identified by its first epoch. It continues when the holder
+takes a new epoch for a restarted hafw-syncd (ADR 0012).
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from cluster.gate.deadlines import GateWriter
+from hafw.messages import RoleChange
+from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot
+
+
+def wake_socket(paths: NodePaths) -> Path:
+    """Return the path of hafw-roled's socket. Any datagram there makes it reread the roles."""
+    return paths.run / "roled.sock"
+
+
+class RolePublisher:
+    """A publisher that stores each group's role in the gate's page and wakes hafw-roled.
+
+    hafw-roled is woken only for the group indexes in `followed`.
+    """
+
+    def __init__(self, gate: GateWriter, paths: NodePaths, followed: Collection[int]) -> None:
+        self._gate, self._to = gate, str(wake_socket(paths))
+        self._terms: dict[int, int] = {}
+        self._woken = dict.fromkeys(followed, 0)
+        self._wake_roled = AsRoot(self._send_wakeup)
+
+    def store(self, role: RoleChange) -> None:
+        """Store the group's term and epoch in the page, and wake hafw-roled if the term
+        changed.
+        """
+        term = (self._terms.get(role.group) or role.epoch) if role.active else 0
+        self._terms[role.group] = term
+        self._gate.store_term(role.group, term=term, epoch=role.epoch)
+        self.wake(role.group)
+
+    def wake(self, group: int) -> None:
+        """Wake hafw-roled if a term of the group has begun or ended since the last wake-up."""
+        if group in self._woken and self._woken[group] != (term := self._gate.term(group)):
+            self._woken[group] = term
+            self._wake_roled.post()
+
+    def _send_wakeup(self) -> None:
+        # Use a new socket, because datagrams that a stopped reader leaves unread are charged to
+        # the sender's buffer.
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
+            waking.sendto(b"!", self._to)

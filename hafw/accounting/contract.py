@@ -1,0 +1,65 @@
+"""The definitions that hafw-acctd shares with hafwd and the policy compiler."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from zlib import crc32
+
+import msgspec
+
+from hafw.conditions import Condition
+from hafw.config.inherited import encode_cluster
+from hafw.config.model import ClusterConfig
+from hafw.kernel.sysctl import Sysctl
+from hafw.paths import NodePaths
+
+DAEMON, REPORT_FILE = "acctd", "acctd.report"
+STOP_S = 3.0
+"""The time that a stopping daemon may spend on recording the open flows."""
+SYSCTLS = (
+    Sysctl("net/netfilter/nf_conntrack_acct", "1", "packets and bytes of flows are counted"),
+    Sysctl("net/netfilter/nf_conntrack_timestamp", "1", "flows have their times"),
+)
+NAMES_SET = "rule_names"
+"""A set in table hafw_policy that maps keys to rule names, which are the elements' comments. A key
+is the rule's number or its `log_key`. One extra key is `MASK_KEY` plus the mask of the ct mark
+bits that hold rule numbers.
+"""
+MASK_KEY = 1 << 16
+
+
+def log_key(group: int, prefix: str) -> int:
+    """Return the key in the set of rule names for a rule that logs with this group and prefix."""
+    return 1 << 31 | crc32(prefix.encode(), group)
+
+
+def config_id(config: ClusterConfig) -> int:
+    """Return a checksum of the configuration, which shows whether the daemon has the current
+    one.
+    """
+    return crc32(encode_cluster(config))
+
+
+class AcctdReport(msgspec.Struct):
+    """The status that hafw-acctd writes for hafwd every second. `at` is monotonic time."""
+
+    version: int = 1
+    pid: int = 0
+    config: int = 0
+    at: float = 0.0
+    counters: dict[str, int] = {}
+    alarms: list[str] = []
+    notes: list[str] = []
+    last_pass: tuple[int, int] = (0, 0)
+    """The last complete interim pass (`InterimStartTimes.last_pass`), kept for the next
+    process.
+    """
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases send none."""
+
+
+def read_report(paths: NodePaths) -> AcctdReport:
+    """Return hafw-acctd's last status report, or an empty one if it cannot be read."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=AcctdReport)
+    return AcctdReport()

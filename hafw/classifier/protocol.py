@@ -1,0 +1,95 @@
+"""The files and messages shared by the policy compiler, hafwd, hafw-classd and its workers.
+Pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from hafw.conditions import Condition
+from hafw.flow import (
+    HANDOFF_STEPS,
+    HINT_DIRECTOR,
+    HINT_NONE,
+    PINNED_ID_MAX,
+    hint_after_packets,
+    hint_for_owner,
+)
+
+DAEMON = "classd"
+SPECS_FILE, REPORT_FILE = "classd.orders", "classd.report"
+"""JSON files in the node's run directory: classifier settings from hafwd, and the report for
+it.
+"""
+
+ANSWER_TAG, ANSWER_TAG_MASK = 0x0FC00000, 0xFFC00000
+"""An answer reaches the rules as the packet mark: this tag, the hand-off hint in bits 21 to 16,
+and the user's bits in 15 to 0. No ct mark has this tag, even if one is copied to packets.
+"""
+
+READY, ACCEPTED, DROPPED, RAISED = b"R", b"A", b"D", b"E"
+"""The first byte of a worker's message. `ACCEPTED` is followed by the hint and mark (4 bytes), and
+`RAISED` by an error text.
+"""
+
+DIRECTOR = "director"
+
+
+class ClassifierSpec(msgspec.Struct, frozen=True):
+    """The settings of one classifier of the loaded policy, including its source code at load
+    time.
+    """
+
+    name: str
+    queue: int
+    file: str
+    code: str
+    function: str
+    fail: Literal["accept", "drop"]
+    timeout_ms: int
+    queue_packets: int
+    candidates: dict[str, int]
+
+
+class ClassdReport(msgspec.Struct, frozen=True):
+    """The counters and alarms that hafw-classd writes periodically for hafwd."""
+
+    at: float
+    """When the report was written, in seconds of CLOCK_MONOTONIC."""
+    counters: dict[str, int]
+    alarms: list[str]
+    conditions: list[Condition] = []
+    """`alarms` as conditions, in the same order. Older releases write none."""
+
+
+def encode_hint(
+    owner: str | None, handoff: str | int | None, candidates: Mapping[str, int]
+) -> int:
+    """Encode `owner` and `handoff` as the hand-off hint for the ct mark.
+
+    `candidates` maps node names to ids. Raises ValueError, whose text starts with the wrong key.
+    """
+    packets = 1 if handoff == "at-once" else handoff
+    if owner == DIRECTOR:
+        if DIRECTOR in candidates:
+            raise ValueError("owner: a node is named director, too; write handoff: never")
+        if packets not in (None, "never"):
+            raise ValueError("handoff: a flow that the director owns is never handed off")
+        return HINT_DIRECTOR
+    if owner is not None:
+        if owner not in candidates:
+            known = ", ".join([DIRECTOR, *candidates])
+            raise ValueError(f"owner: {owner} is not a candidate of any group; there are {known}")
+        if candidates[owner] > PINNED_ID_MAX:
+            raise ValueError(f"owner: only a node with an id up to {PINNED_ID_MAX} can be named")
+        if packets not in (None, 1):
+            raise ValueError(f"handoff: a flow for {owner} goes there at once; take one key out")
+        return hint_for_owner(candidates[owner])
+    if packets is None or packets == "never":
+        return HINT_DIRECTOR if packets else HINT_NONE
+    if type(packets) is not int or not 1 <= packets <= HANDOFF_STEPS[-1]:
+        raise ValueError(f"handoff: must be at-once, never, or 1 to {HANDOFF_STEPS[-1]:,} packets")
+    return hint_after_packets(packets)

@@ -1,0 +1,123 @@
+"""Poll the status and the flows for `hafwctl top`. Shell; each poll may run in its own thread.
+
+Flows are read directly from this machine's kernel, so they cost the daemons nothing. The dump
+pauses so that it uses `SHARE` of a core, and a large table therefore takes longer.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from functools import cache, partial
+
+from hafw import flow
+from hafw.cli.live.flow_stats import FlowCounter, TopFilter, parse_top_filter
+from hafw.cli.live.screen import TopData
+from hafw.cli.scope import Scope
+from hafw.cli.status import collect
+from hafw.errors import HafwError
+from hafw.kernel import sysctl
+from hafw.paths import NodePaths
+from hafw.status.gather import node_namespace
+from sync.conntrack import attributes as nl
+from sync.conntrack.replies import messages
+from sync.conntrack.table import DumpFilter, LocalConntrackTable
+
+SHARE = 0.25
+_ACCOUNTING = "net/netfilter/nf_conntrack_acct"
+
+
+class TopPoller:
+    """The poller that keeps the data of `hafwctl top` up to date in `seen`.
+
+    The constructor raises HafwError if the status is unavailable. Later errors are stored in
+    `seen`.
+    """
+
+    def __init__(self, scope: Scope, interval_s: float) -> None:
+        self._scope, self.config, self.interval_s = scope, scope.config(), interval_s
+        self.seen = TopData(
+            {name: at.role for name, at in self.config.nodes.items()}, collect(scope)
+        )
+        self._gateways = [name for name, role in self.seen.nodes.items() if role == "gateway"]
+        self._local = [name for name in self._gateways if name in scope.nodes]
+        self._choice = TopFilter()
+        self._last: tuple[object, FlowCounter] | None = None
+
+    def set_filter(self, words: str) -> None:
+        """Set the flow filter from the words that were typed. Raises ValueError."""
+        self._choice = parse_top_filter(words, self._gateways)
+        self.seen.words, self.seen.counted = words.strip(), None
+
+    def poll_status(self) -> None:
+        """Fetch the cluster's status into `seen`."""
+        try:
+            self.seen.update(collect(self._scope))
+        except HafwError as error:
+            self.seen.error = str(error)
+        self.seen.clock = time.strftime("%H:%M:%S")
+
+    def poll_flows(self) -> None:
+        """Dump the local conntrack tables, and store the flow statistics in `seen`.
+
+        The dump is abandoned if the filter changes or a group moves.
+        """
+        seen, choice, begun = self.seen, self._choice, time.monotonic()
+        if not self._local:
+            seen.hint = f"a witness has no flows: hafwctl top on {' or '.join(self._gateways)}"
+            return
+        held = seen.held
+        forwarding = {*held.values(), *(row["owner"] for row in seen.document["balance"])}
+        read = [name for name in self._local if name in forwarding] or self._local[:1]
+        last, self._last, seen.walked = self._last, None, 0
+        census = FlowCounter(
+            choice, last[1] if last and last[0] == (choice, held) else None, now=begun
+        )
+        others = [name for name in self._gateways if name in forwarding and name not in read]
+        hint = (
+            f"rates are known where flows pass: hafwctl top on {', '.join(others)}"
+            if others
+            else ""
+        )
+        try:
+            for node in read:
+                with node_namespace(node, NodePaths(node)):
+                    if node in forwarding and sysctl.read(_ACCOUNTING) == "0":
+                        hint = (
+                            f"for rates of new flows: sysctl {sysctl.dotted_name(_ACCOUNTING)}=1"
+                        )
+                    table = LocalConntrackTable()
+                owner_of = cache(partial(self._owner, node, read, held))
+                with closing(table):
+                    worked = time.thread_time()
+                    for chunk in table.dump(DumpFilter()):
+                        for kind, _, _, start, end in messages(chunk):
+                            if kind == nl.CT_NEW:
+                                census.add(chunk[start - nl.HEADER_BYTES : end], owner_of)
+                                seen.walked += 1
+                        time.sleep((time.thread_time() - worked) * (1 / SHARE - 1))
+                        worked = time.thread_time()
+                        if choice is not self._choice or held != seen.held:
+                            return
+        except (HafwError, OSError) as error:
+            seen.counted, seen.hint = None, f"flows cannot be read: {error}"
+            return
+        seen.counted, seen.hint, seen.walk_s = census.result(), hint, time.monotonic() - begun
+        self._last = (choice, held), census
+
+    def _owner(
+        self, node: str, read: list[str], held: dict[str, str | None], mark: int
+    ) -> tuple[str, bool] | None:
+        """Return the owner of a flow with this mark and whether it is `node`; None to skip the
+        flow.
+
+        Each flow counts once: in its owner's table if that is read, or else in the first table.
+        """
+        if not mark & flow.MARK_MASK:
+            return None  # The node's own connection.
+        owner = node
+        for name, group in self.config.groups.items():
+            if group.index == flow.mark_group(mark):
+                marked = self.config.node_name(flow.mark_owner(mark))
+                owner = marked if group.is_balanced else held.get(name) or marked
+        return (owner, owner == node) if node == (owner if owner in read else read[0]) else None

@@ -1,0 +1,33 @@
+"""The worker process that ends the flows that only an undone policy trial allowed.
+
+hafwd runs this module when it has undone a trial that no operator rolled back. It does the same as
+``hafwctl policy rollback --flush-changed``, and prints the number of ended flows.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from hafw.cli.scope import Scope
+from hafw.cli.traffic.policy_flush import flush_changed
+from hafw.errors import HafwError
+
+
+@click.command()
+@click.option("--node", required=True)
+@click.option("--config", required=True, type=Path)
+@click.argument("trial", type=Path)
+@click.argument("restored", type=Path)
+def main(node: str, config: Path, trial: Path, restored: Path) -> None:
+    """End the flows that the policy RESTORED treats differently from TRIAL, and print how many."""
+    try:
+        click.echo(flush_changed(Scope([node], config), trial, restored))
+    except HafwError as error:
+        click.echo(f"hafw: error: {error}", err=True)
+        raise SystemExit(1) from None
+
+
+if __name__ == "__main__":
+    main()

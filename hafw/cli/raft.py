@@ -1,0 +1,102 @@
+"""Query and change the cluster's Raft state from the command line."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from hafw.errors import RefusedError, StateError
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    from cluster.raft.state import Command
+    from hafw.cli.scope import Scope
+    from hafw.messages import RaftStatus
+
+
+POLL_S = 0.1
+
+
+def ask_raft(scope: Scope, *, within_s: float = 0.0) -> tuple[str, RaftStatus]:
+    """Return the name and Raft status of a node in the scope, preferably one that can commit.
+
+    Waits up to `within_s` for such a node, as after a start or during an election. Raises
+    StateError if no raftd answers.
+    """
+    deadline = time.monotonic() + within_s
+    announced = False
+    while True:
+        late = time.monotonic() >= deadline
+        try:
+            name, status = _ask_once(scope)
+        except StateError as error:
+            if late:
+                raise
+            if not announced:
+                click.echo(f"{error}; waiting for it", err=True)
+            announced = True
+        else:
+            if late or not status.read_only:
+                return name, status
+        time.sleep(POLL_S)
+
+
+def _ask_once(scope: Scope) -> tuple[str, RaftStatus]:
+    """Ask each raftd in the scope once, and return the first writable status, or else the
+    first.
+    """
+    from hafw.node.local.client import Unavailable
+    from hafw.node.local.raft import RaftClient
+
+    found: list[tuple[str, RaftStatus]] = []
+    reasons = []
+    for name in scope.nodes:
+        answer = RaftClient(NodePaths(name)).status()
+        if isinstance(answer, Unavailable):
+            reasons.append(answer.reason)
+        else:
+            found.append((name, answer))
+    if not found:
+        raise StateError("; ".join(reasons))
+    return next((pair for pair in found if not pair[1].read_only), found[0])
+
+
+def own_node(scope: Scope) -> str:
+    """Return the only node of the scope. Raises StateError if there is not exactly one."""
+    if len(scope.nodes) != 1:
+        raise StateError(f"there are the nodes {', '.join(scope.nodes)}: name one with --node")
+    return scope.nodes[0]
+
+
+class ProposalRefusedError(RefusedError):
+    """A command that the cluster has refused for `reason`, so that nothing was changed."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+        super().__init__(f"{reason}; nothing was changed")
+
+
+def propose(name: str, command: Command) -> None:
+    """Commit a command through the named node's raftd, even across a change of leader.
+
+    Raises StateError if raftd does not answer, and RefusedError if the cluster refuses.
+    """
+    from hafw.node.local.client import Unavailable
+    from hafw.node.local.raft import RaftClient
+
+    answer = RaftClient(NodePaths(name)).agree(command)
+    if isinstance(answer, Unavailable):
+        doubt = "" if answer.state == "down" else "; the outcome is unknown"
+        raise StateError(answer.reason + doubt)
+    if not answer.ok and answer.known:
+        raise ProposalRefusedError(answer.reason)
+    if not answer.ok:
+        raise RefusedError(f"{answer.reason}; the outcome is unknown")
+
+
+def print_alarms(status: RaftStatus) -> None:
+    """Print the alarms of a Raft status to stderr."""
+    for alarm in status.alarms:
+        click.echo(f"hafwctl: {alarm}", err=True)

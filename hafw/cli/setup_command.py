@@ -1,0 +1,414 @@
+"""hafwctl setup: turn bare machines into a tested cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hafw.cli.scope import require_root
+from hafw.errors import RefusedError
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+    from hafw.setup.node_files import NodeFiles
+    from hafw.setup.plan import MachineInventory
+    from hafw.setup.wire import JoinFiles
+
+HEALTHY_S = 600.0
+"""How long to wait for a healthy cluster. hafwd may have to be started by hand on other nodes."""
+
+
+def say(text: str) -> None:
+    """Print a progress message to stderr."""
+    click.echo(text, err=True)
+
+
+_NO_START = click.option(
+    "--no-start", is_flag=True, help="Only write the files and keys; do not start hafwd."
+)
+
+
+@click.group(invoke_without_command=True)
+@click.option("--name", help="The cluster's name.")
+@click.option("--node", envvar="HAFW_NODE", help="This node's name.  [default: the host's name]")
+@click.option(
+    "--segment",
+    "segments",
+    multiple=True,
+    metavar="NAME=DEVICE",
+    help="A network that carries user traffic, such as lan=eth1. Without a default route, the "
+    "segment named wan is taken to lead to the Internet.  [default: proposed]",
+)
+@click.option(
+    "--link",
+    "links",
+    multiple=True,
+    metavar="DEVICE",
+    help="A network between the nodes.  [default: proposed]",
+)
+@click.option(
+    "--gateway",
+    "gateways",
+    multiple=True,
+    metavar="NAME[=ADDRESS,...]",
+    help="Another gateway. Its devices, and any addresses that are not given, are discovered "
+    "when it joins.",
+)
+@click.option("--witness", metavar="NAME[=ADDRESS,...]", help="The witness.")
+@click.option(
+    "--no-witness", is_flag=True, help="Use two gateways without a witness: `quorum: two-node`."
+)
+@click.option("--vip", "vips", multiple=True, metavar="ADDRESS", help="A VIP, on any segment.")
+@click.option(
+    "--vrid", type=click.IntRange(1, 255), default=51, show_default=True,
+    help="The virtual router ID. No other router on the segments may use it.",
+)  # fmt: skip
+@click.option(
+    "--ssh-from",
+    multiple=True,
+    metavar="NETWORK",
+    help="A network from which ssh to the gateways is allowed.  [default: the clients that are "
+    "logged in now, or else the inner segments]",
+)
+@click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
+@click.option("--force", is_flag=True, help="Replace existing files.")
+@_NO_START
+@click.option(
+    "--by-hand", is_flag=True, help="Show how to copy the files over ssh, without a token."
+)
+@click.option(
+    "--valid",
+    "minutes",
+    type=click.IntRange(1, 24 * 60),
+    default=60,
+    show_default=True,
+    metavar="MINUTES",
+    help="How long to wait for the other nodes.",
+)
+@click.pass_context
+def setup(
+    ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
+    **flags: Any,
+) -> None:  # fmt: skip
+    """Create a cluster from this machine and others: files, keys, start and a test move.
+
+    Setup inspects this machine, proposes a configuration and asks for the rest. It then shows a
+    command for each other node, waits for the nodes, starts hafwd and moves a group once. If setup
+    is interrupted, run it again. No file is replaced without --force.
+    """
+    if ctx.invoked_subcommand is not None:
+        return
+    require_root()
+    from hafw.cli.setup_questions import Prompter, SetupFlags, make_plan
+    from hafw.setup.discovery import read_machine
+    from hafw.setup.node_files import CLUSTER, config_directory
+
+    given = SetupFlags(**flags)
+    if (config_directory() / CLUSTER).exists() and not given.any and not force:
+        files = _existing_files(given.node, yes=yes)
+        _check_ssh(files.policy, read_machine(), refuse=False)
+    else:
+        plan = make_plan(read_machine(), given, Prompter(by_terminal=not yes))
+        files = _write(plan, yes=yes, force=force)
+    files = _distribute(files, by_hand=by_hand, minutes=minutes)
+    if not no_start:
+        _start(ctx, files.node, ask=not yes)
+    if files.policy:
+        _warn_if_nothing_is_forwarded(files.cluster, files.policy)
+
+
+def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
+    """Warn if the policy forwards nothing, and print the rules that would allow Internet
+    access.
+    """
+    from hafw.check import forwards_nothing
+    from hafw.config.document import parse_document
+    from hafw.policy.reader import validate_policy
+    from hafw.setup.adapt import read_cluster
+    from hafw.setup.node_files import POLICY, config_directory
+    from hafw.setup.templates import outbound_rules
+
+    file = config_directory() / POLICY
+    if not forwards_nothing(validate_policy(parse_document(str(file), policy))):
+        return
+    say("NOTHING IS FORWARDED YET: no rule leads from one segment to another.")
+    nodes = read_cluster(cluster).nodes.values()
+    *inner, outside = dict.fromkeys(name for node in nodes for name in node.segments)
+    if inner:
+        say(f"If {outside} leads to the internet, {file} needs this on each gateway:")
+        say("\n".join(outbound_rules(inner, outside)))
+        say(f"Then load it there: hafwctl policy apply {file}")
+
+
+def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
+    """Check, confirm and install the first node's files. Raises HafwError and changes nothing."""
+    from hafw.setup import node_files
+    from hafw.setup.templates import cluster_text, policy_text
+
+    node, cluster, policy = plan.nodes[0].name, cluster_text(plan), policy_text(plan)
+    report = node_files.check_texts(cluster, policy)
+    for warning in (*report.warnings, *(report.also.warnings if report.also else ())):
+        say(f"warning: {warning}")
+    files = node_files.own_files(node, cluster, policy, "gateway")
+    found = node_files.differences(node, cluster, policy, node_files.key_fingerprints(files.keys))
+    if found and not force:
+        node_files.refuse_to_overwrite(
+            node, cluster, policy, node_files.key_fingerprints(files.keys)
+        )
+    if found:
+        node_files.refuse_if_hafwd_runs(node)
+    if not yes:
+        say(f"\n{cluster}\n{policy}")
+        click.confirm(
+            f"Write this to {node_files.config_directory()}, with new keys?",
+            default=True,
+            abort=True,
+            err=True,
+        )
+    for path in node_files.install_files(files):
+        say(f"written: {path}")
+    return files
+
+
+def _existing_files(name: str | None, *, for_others: bool = False, yes: bool = False) -> NodeFiles:
+    """Load this node's existing files to resume a setup, and propose a policy if there is none.
+
+    With `for_others`, the policy and the keys must exist already. Raises HafwError.
+    """
+    import socket
+
+    from hafw.setup import node_files
+    from hafw.setup.adapt import read_cluster
+    from hafw.setup.plan import name_of_host
+
+    cluster = node_files.read_config_file(node_files.CLUSTER)
+    config = read_cluster(cluster)
+    with_keys = [node for node in config.nodes if NodePaths(node).lease_key.exists()]
+    node = name or (with_keys[0] if len(with_keys) == 1 else name_of_host(socket.gethostname()))
+    where = node_files.config_directory() / node_files.CLUSTER
+    if node not in config.nodes:
+        raise RefusedError(
+            f"{where} exists and has no node {node}: use --node to say which of "
+            f"{', '.join(config.nodes)} this is, or --force to start over"
+        )
+    role = config.nodes[node].role
+    if role == "witness":
+        policy, named = node_files.NO_POLICY, dict[str, str]()
+    elif for_others or node_files.has_policy():
+        policy, named = (
+            node_files.read_config_file(node_files.POLICY),
+            node_files.read_included_files(),
+        )
+    else:
+        policy, named = _first_policy(config, node, yes=yes), {}
+    for warning in node_files.check_texts(cluster, policy, named).warnings:
+        say(f"warning: {warning}")
+    if for_others or with_keys:
+        node_files.require_keys(node, role)
+    if not for_others:
+        say(f"this is {node} of {config.name}, by {where}")
+    return replace(node_files.own_files(node, cluster, policy, role), named=named)
+
+
+def _check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:
+    """Warn if the policy closes a port of sshd.
+
+    With `refuse`, raises RefusedError if somebody is logged in and no port would stay open.
+    """
+    from hafw.setup.adapt import closed_ssh_ports
+
+    closed = closed_ssh_ports(policy, machine.ssh_ports) if policy else []
+    if not closed:
+        return
+    text = (
+        f"sshd listens on port {', '.join(map(str, closed))} here, and no rule of policy.yaml "
+        "accepts that port to self"
+    )
+    if refuse and machine.ssh and len(closed) == len(machine.ssh_ports):
+        raise RefusedError(
+            f"{text}, so hafwd would lock you out. Add such a rule on the first node and try "
+            "again, or continue with --force"
+        )
+    say(f"warning: {text}")
+
+
+def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
+    """Propose a policy for a cluster.yaml that has none, and return its text once confirmed."""
+    from hafw.cli.setup_questions import Prompter, plan_from_config
+    from hafw.setup import node_files
+    from hafw.setup.discovery import read_machine
+    from hafw.setup.templates import policy_text
+
+    policy = policy_text(
+        plan_from_config(config, node, read_machine(), Prompter(by_terminal=not yes))
+    )
+    file = node_files.config_directory() / node_files.POLICY
+    say(f"{file} is not there yet. Proposed:\n\n{policy}")
+    if not yes:
+        click.confirm("Write it?", default=True, abort=True, err=True)
+    return policy
+
+
+def _distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
+    """Install the files here and serve them to the other nodes, or print how to copy them.
+
+    Returns this node's files, which may have been adapted to the others. Raises HafwError.
+    """
+    from hafw.instance import running_pid
+    from hafw.setup.adapt import read_cluster
+    from hafw.setup.node_files import install_files
+
+    config = read_cluster(files.cluster)
+    others = [name for name in config.nodes if name != files.node]
+    install_files(files)
+    if by_hand:
+        say("Run these here, in another terminal, where ssh reaches the nodes:")
+        for name in others:
+            address = next(iter(config.nodes[name].links.values())).address.ip
+            click.echo(f"hafwctl setup pack {name} | ssh root@{address} hafwctl setup join -")
+    elif running_pid(NodePaths(files.node), "hafwd") is not None:
+        say("hafwd runs here. For a node that has no files yet: hafwctl setup --by-hand")
+    elif config.nodes[files.node].role == "witness":
+        raise RefusedError(f"{files.node} is the witness: run this on a gateway")
+    else:
+        return _serve_files(files, others, minutes)
+    return files
+
+
+def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
+    """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
+    from hafw.cli.setup_start import print_warnings, start_hafwd, try_move, wait_until_healthy
+    from hafw.instance import running_pid
+
+    runs = running_pid(NodePaths(node), "hafwd") is not None
+    start_hafwd(node, say)
+    wait_until_healthy(node, HEALTHY_S, say)
+    if not runs:
+        try_move(ctx, node, ask=ask)
+    print_warnings(node, say)
+
+
+def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
+    """Show a token for each other node, serve the files to them, and return the final files."""
+    from hafw.setup.join_server import JoinServer
+
+    def invite(name: str, token: str) -> None:
+        """Print the join command for one node."""
+        say(f"On {name}:")
+        click.echo(f"hafwctl setup join {token}")
+        sys.stdout.flush()
+
+    say(
+        "On each other node run `hafwctl setup join`, and paste the line for that node when it "
+        "asks.\nThe line also works as a command, but then the token shows in ps and in the "
+        "shell's history."
+    )
+    handing = JoinServer(files, others, good_for_s=60.0 * minutes, say=say, invite=invite)
+    again = (
+        "This node's files are written. To continue, run hafwctl setup again, or hafwctl setup "
+        "--by-hand if there is no network"
+    )
+    try:
+        asyncio.run(handing.run())
+    except KeyboardInterrupt:
+        raise RefusedError(f"not all nodes have their files. {again}") from None
+    except RefusedError as error:
+        raise RefusedError(f"{error}. {again}") from None
+    return handing.files
+
+
+@setup.command()
+@click.argument("given", metavar="[TOKEN]", required=False)
+@click.option("--force", is_flag=True, help="Replace existing files.")
+@_NO_START
+def join(given: str | None, force: bool, no_start: bool) -> None:
+    """Fetch this node's files from the first node, and start hafwd.
+
+    TOKEN is shown by hafwctl setup on the first node, and is valid once, for one node. If it is
+    omitted, it is read from standard input, which keeps it out of the process list. With "-", the
+    output of hafwctl setup pack is read from standard input instead.
+    """
+    if given not in (None, "-"):
+        _hide_argument(str(given))
+    require_root()
+    from hafw.cli.setup_start import start_hafwd
+    from hafw.setup import node_files
+    from hafw.setup.discovery import read_machine
+    from hafw.setup.join_client import fetch, unpack
+    from hafw.setup.token import decode_token
+
+    machine = read_machine()
+
+    def before(texts: JoinFiles) -> None:
+        """Refuse received files that are invalid, overwrite others or would lock out ssh."""
+        new = texts.node, texts.cluster, texts.policy, texts.prints, texts.named
+        if node_files.differences(*new):
+            if not force:
+                node_files.refuse_to_overwrite(*new)
+            node_files.refuse_if_hafwd_runs(texts.node)
+        for warning in node_files.check_texts(texts.cluster, texts.policy, texts.named).warnings:
+            say(f"warning: {warning}")
+        _check_ssh(texts.policy, machine, refuse=not force)
+
+    place = partial(node_files.install_files, with_named=True)
+    if given == "-":
+        from hafw.setup.wire import JoinFiles as Given
+
+        files = unpack(machine)
+        prints = node_files.key_fingerprints(files.keys)
+        before(Given(files.node, files.cluster, files.policy, prints, files.named))
+        place(files)
+    else:
+        token = decode_token(_read_token() if given is None else given)
+        files = fetch(token, machine, before=before, say=say, place=place)
+    say(f"{files.node} has its files, in {node_files.config_directory()}")
+    if not no_start:
+        start_hafwd(files.node, say)
+
+
+def _read_token() -> str:
+    """Read the token alone, or the whole line that `hafwctl setup` shows."""
+    if sys.stdin.isatty():
+        line = str(click.prompt("Paste the line from the first node", hide_input=True, err=True))
+    else:
+        line = sys.stdin.readline()
+    return line.strip().removeprefix("hafwctl setup join")
+
+
+def _hide_argument(secret: str) -> None:
+    """Overwrite an argument in the memory that ps reads: this process may wait for an hour."""
+    with suppress(OSError):
+        at = Path("/proc/self/cmdline").read_bytes().find(secret.encode(errors="replace"))
+        # Field 48 of proc_pid_stat(5), arg_start. The first two fields end at the parenthesis.
+        start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45])
+        if at >= 0 and start:
+            with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
+                memory.seek(start + at)
+                memory.write(b"x" * len(secret))
+
+
+@setup.command()
+@click.argument("name", metavar="NODE")
+def pack(name: str) -> None:
+    """Write NODE's files and keys to standard output, for hafwctl setup join - on NODE.
+
+    Use this if the nodes have no network between them, or only ssh:
+
+    \b
+    hafwctl setup pack gw2 | ssh root@gw2 hafwctl setup join -
+    """
+    require_root()
+    from hafw.setup.join_client import pack as packed
+
+    if sys.stdout.isatty():
+        raise click.UsageError("these are keys: pipe them to ssh, or into a file on a memory disk")
+    sys.stdout.buffer.write(packed(name, _existing_files(None, for_others=True)))
+    sys.stdout.flush()

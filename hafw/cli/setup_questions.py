@@ -1,0 +1,339 @@
+"""Build the plan of a new cluster from flags, proposals and the operator's answers.
+
+Each question has a proposal and a flag that answers it. ``--yes`` accepts the proposals, except
+for what this machine cannot know. All missing flags are then reported at once.
+"""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import click
+
+from hafw.config.fields import parse_network
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError
+from hafw.setup.plan import (
+    Address,
+    ClusterPlan,
+    DeviceRoles,
+    FoundDevice,
+    MachineInventory,
+    Network,
+    NodePlan,
+    assign_vips,
+    clean_name,
+    cluster_name_of,
+    first_node,
+    known_outside,
+    likely_outside,
+    name_of_host,
+    next_name,
+    node_with_addresses,
+    propose_node,
+    propose_roles,
+    propose_ssh,
+    propose_vips,
+)
+
+T = TypeVar("T")
+VRID = 51
+
+
+@dataclass(frozen=True, slots=True)
+class SetupFlags:
+    """The flags of `hafwctl setup`. A node is given as a name or as ``name=address,address``."""
+
+    name: str | None = None
+    node: str | None = None
+    segments: tuple[str, ...] = ()
+    links: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
+    witness: str | None = None
+    no_witness: bool = False
+    vips: tuple[str, ...] = ()
+    vrid: int = VRID
+    ssh_from: tuple[str, ...] = ()
+
+    @property
+    def any(self) -> bool:
+        """Whether any flag describes a new cluster, as opposed to resuming an earlier setup."""
+        return any((self.name, self.segments, self.links, self.gateways, self.witness,
+                    self.no_witness, self.vips, self.ssh_from,
+                    self.vrid != VRID))  # fmt: skip
+
+
+@dataclass(slots=True)
+class Prompter:
+    """The source of answers to setup's questions: the terminal, or the proposals with --yes.
+
+    `missing` collects the flags that ``--yes`` requires, with their proposed values.
+    """
+
+    by_terminal: bool
+    missing: list[str] = field(default_factory=list)
+
+    def ask(self, question: str, proposed: str, read: Callable[[str], T], flag: str = "") -> T:
+        """Prompt until `read` accepts the answer, or use the proposal if there is no terminal.
+
+        A question with a `flag` needs an explicit answer, so with --yes the flag counts as
+        missing.
+        """
+        if not self.by_terminal:
+            if flag:
+                self.missing += [f"{flag} {shlex.quote(word)}" for word in proposed.split()]
+            return read(proposed)
+        while True:
+            try:
+                return read(click.prompt(question, default=proposed or None, err=True))
+            except RefusedError as error:
+                click.echo(f"  {error}", err=True)
+
+
+def make_plan(machine: MachineInventory, wishes: SetupFlags, answers: Prompter) -> ClusterPlan:
+    """Plan a new cluster from the machine, the flags and the answers to any open questions.
+
+    Raises RefusedError, or UsageError if --yes needs more flags.
+    """
+    node = _ask_name(wishes.node, "This node's name", name_of_host(socket.gethostname()), answers)
+    name = _ask_name(wishes.name, "Name of the cluster", cluster_name_of(node), answers)
+    first = _plan_first_node(machine, node, _roles_from_flags(wishes), answers)
+    outside, inner = _ask_outside(machine, first, answers)
+    taken: set[Address] = {at.ip for found in first.places.values() for at in found.addresses}
+    taken |= machine.routers
+    nodes = [first, *_plan_gateways(first, wishes, answers, taken)]
+    if not wishes.no_witness and (witness := _plan_witness(nodes, wishes, answers, taken)):
+        nodes.append(witness)
+    vips = _plan_vips(first, outside, wishes, answers, taken)
+    ssh_from = (
+        _parse_networks(" ".join(wishes.ssh_from))
+        if wishes.ssh_from
+        else _ask_ssh_from(machine, first, inner, answers)
+    )
+    if answers.missing:
+        flags = " ".join(answers.missing)
+        raise click.UsageError(f"--yes needs what this machine cannot know. Proposed: {flags}")
+    return ClusterPlan(
+        name,
+        tuple(nodes),
+        vips,
+        outside,
+        wishes.vrid,
+        ssh_from,
+        machine.ssh_port,
+        machine.more_ssh_ports,
+    )
+
+
+def plan_from_config(
+    config: ClusterConfig, node: str, machine: MachineInventory, answers: Prompter
+) -> ClusterPlan:
+    """Build a plan from an existing cluster.yaml, to write a first policy. Raises RefusedError."""
+    segments: dict[str, FoundDevice] = {}
+    for member in (config.nodes[node], *config.nodes.values()):
+        for name, port in member.segments.items():
+            segments.setdefault(name, FoundDevice(port.device, tuple(port.addresses)))
+    links = {n: FoundDevice(k.device, (k.address,)) for n, k in config.nodes[node].links.items()}
+    first = NodePlan(node, config.nodes[node].id, segments, links)
+    vips: dict[str, tuple[Address, ...]] = {}
+    for group in config.groups.values():
+        for name, found in group.vips.items():
+            vips[name] = (*vips.get(name, ()), *found)
+    outside, inner = _ask_outside(machine, first, answers)
+    ssh_from = _ask_ssh_from(machine, first, inner, answers)
+    return ClusterPlan(
+        config.name,
+        (first,),
+        vips,
+        outside,
+        ssh_from=ssh_from,
+        ssh_port=machine.ssh_port,
+        more_ssh_ports=machine.more_ssh_ports,
+    )
+
+
+def _ask_outside(
+    machine: MachineInventory, first: NodePlan, answers: Prompter
+) -> tuple[str | None, tuple[str, ...]]:
+    """Determine or ask which segment leads to the Internet, and return it and the inner ones.
+
+    If it cannot be determined and nobody can be asked, no segment counts as inner.
+    """
+
+    def read(text: str) -> str:
+        if text not in (*first.segments, "-", ""):
+            raise RefusedError(f"there is no segment {text}: {', '.join(first.segments)}, or -")
+        return text
+
+    outside = known_outside(machine, first) or answers.ask(
+        f"Which segment leads to the internet: {', '.join(first.segments)} (- for none)",
+        likely_outside(first) or "",
+        read,
+    )
+    inner = tuple(name for name in first.segments if outside and name != outside)
+    return outside if outside in first.segments else None, inner
+
+
+def _ask_ssh_from(
+    machine: MachineInventory, first: NodePlan, inner: Sequence[str], answers: Prompter
+) -> tuple[Network, ...]:
+    """Ask from which networks ssh to the gateways is allowed."""
+    who = (
+        "the clients that are logged in now"
+        if machine.ssh
+        else "nobody is logged in, so the inner networks"
+    )
+    proposed = " ".join(map(str, propose_ssh(machine, first, inner)))
+    return answers.ask(f"ssh to the gateways from ({who})", proposed, _parse_networks)
+
+
+def _ask_name(given: str | None, question: str, proposed: str, answers: Prompter) -> str:
+    """Return the validated name from a flag, or ask for one."""
+    return clean_name(given) if given else answers.ask(question, proposed, clean_name)
+
+
+def _roles_from_flags(wishes: SetupFlags) -> DeviceRoles:
+    """Parse the --segment and --link flags into an assignment of devices."""
+    roles = DeviceRoles()
+    for text in wishes.segments:
+        name, equals, device = text.partition("=")
+        if not equals:
+            raise RefusedError(f"--segment {text}: write its name and its device, as lan=eth1")
+        roles.segments[name] = device
+    for number, text in enumerate(wishes.links):
+        name, equals, device = text.rpartition("=")
+        roles.links[name if equals else f"sync{number}"] = device
+    return roles
+
+
+def _plan_first_node(
+    machine: MachineInventory, name: str, named: DeviceRoles, answers: Prompter
+) -> NodePlan:
+    """Plan this machine's node, and have the operator confirm or correct each device's role."""
+    roles = propose_roles(machine, named)
+    if not answers.by_terminal or (named.segments and named.links):
+        return first_node(machine, name, roles)
+    while True:
+        of = {device: place for place, device in (*roles.segments.items(), *roles.links.items())}
+        for found in machine.devices:
+            addresses = ", ".join(map(str, found.addresses))
+            place = of.get(found.device, "not used")
+            click.echo(f"  {found.device:<15} {addresses:<40} {place}", err=True)
+        try:
+            first = first_node(machine, name, roles)
+            if click.confirm("Are these roles correct?", default=True, err=True):
+                return first
+        except RefusedError as error:
+            click.echo(f"  {error}", err=True)
+        roles = _ask_roles(machine, of)
+
+
+def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRoles:
+    """Ask for each device which segment or link it is."""
+    click.echo(
+        "For each device: lan, wan or another name for a network of users; sync0, sync1 for one "
+        "between the nodes; - if hafw is not to use it",
+        err=True,
+    )
+    roles = DeviceRoles()
+    for found in machine.devices:
+        place = click.prompt(found.device, default=proposed.get(found.device, "-"), err=True)
+        if place.startswith("sync"):
+            roles.links[place] = found.device
+        elif place != "-":
+            roles.segments[place] = found.device
+    return roles
+
+
+def _plan_gateways(
+    first: NodePlan, wishes: SetupFlags, answers: Prompter, taken: set[Address]
+) -> list[NodePlan]:
+    """Plan the other gateways from the --gateway flags, or ask for one."""
+    made = [first]
+
+    def read(text: str) -> NodePlan:
+        return _plan_node(made, text, answers, taken)
+
+    for text in wishes.gateways:
+        node = read(text)
+        made.append(node)
+    if not wishes.gateways:
+        proposed = next_name(first.name, [])
+        made.append(answers.ask("Name of the other gateway", proposed, read, "--gateway"))
+    return made[1:]
+
+
+def _plan_witness(
+    nodes: Sequence[NodePlan], wishes: SetupFlags, answers: Prompter, taken: set[Address]
+) -> NodePlan | None:
+    """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
+
+    def read(text: str) -> NodePlan | None:
+        return None if text == "-" else _plan_node(nodes, text, answers, taken, witness=True)
+
+    if wishes.witness:
+        return read(wishes.witness)
+    question = "Name of the witness, a small third machine that votes (- for none)"
+    return answers.ask(question, "wit", read, "--witness")
+
+
+def _plan_node(
+    nodes: Sequence[NodePlan], text: str, answers: Prompter, taken: set[Address], *,
+    witness: bool = False,
+) -> NodePlan:  # fmt: skip
+    """Plan another node from ``name[=addresses]``, and ask for the addresses if none are given.
+
+    The addresses are provisional: the node reports its real ones when it joins.
+    """
+    first, number = nodes[0], len(nodes) + 1
+    name, equals, given = text.partition("=")
+    name = clean_name(name)
+    if name in [node.name for node in nodes]:
+        raise RefusedError(f"there is a node {name} already: each needs a name of its own")
+
+    def read(addresses: str) -> NodePlan:
+        words = addresses.replace(",", " ").split()
+        return node_with_addresses(first, name, number, words, witness=witness)
+
+    if equals:
+        node = read(given)
+    else:
+        node = propose_node(first, name, number, set(taken), witness=witness)
+        proposed = " ".join(str(at.ip) for f in node.places.values() for at in f.addresses)
+        node = answers.ask(f"Addresses of {name}", proposed, read)
+    taken |= {at.ip for found in node.places.values() for at in found.addresses}
+    return node
+
+
+def _plan_vips(
+    first: NodePlan,
+    outside: str | None,
+    wishes: SetupFlags,
+    answers: Prompter,
+    taken: set[Address],
+) -> dict[str, tuple[Address, ...]]:
+    """Return the VIPs by segment, from the --vip flags or by asking."""
+    if wishes.vips:
+        return assign_vips(first, wishes.vips)
+    vips: dict[str, tuple[Address, ...]] = {}
+    for segment, proposed in propose_vips(first, outside, taken).items():
+        what = "a free address for outgoing traffic" if segment == outside else "the hosts' router"
+        vips |= answers.ask(
+            f"VIP on {segment}: {what}",
+            " ".join(map(str, proposed)),
+            lambda text: assign_vips(first, text.replace(",", " ").split()),
+            "--vip",
+        )
+    return vips
+
+
+def _parse_networks(text: str) -> tuple[Network, ...]:
+    """Parse networks that are separated by commas or spaces. Raises RefusedError."""
+    try:
+        return tuple(parse_network(word) for word in text.replace(",", " ").split())
+    except ValueError as error:
+        raise RefusedError(f"{text}: {error}") from None

@@ -1,0 +1,151 @@
+"""The last steps of setup: start hafwd, wait for a healthy cluster, and try a planned move."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from hafw.cli.group import move
+from hafw.cli.scope import find_scope
+from hafw.cli.show.causes import causes
+from hafw.cli.status import collect
+from hafw.conditions import status
+from hafw.conditions.model import FAILURE
+from hafw.errors import HafwError, RefusedError, StateError
+from hafw.instance import running_pid
+from hafw.paths import NodePaths
+from hafw.setup.node_files import CLUSTER, config_directory
+
+POLL_S = 1.0
+REPORT_AFTER_S = 2.0
+"""A problem is printed only once it has lasted this long."""
+SYNCED_S = 20.0
+POLICY_ERROR_S = 20.0
+"""A policy that fails in the same way for this long will not load without help."""
+_POLICY_CODES = (status.POLICY_MISSING.code, status.POLICY_LOADING.code)
+_DEFAULTS = Path("/etc/default/hafw")
+"""The file from which hafwd.service reads the node's name."""
+_BOOTED = Path("/run/systemd/system")
+"""This directory exists if the machine was booted with systemd (sd_booted(3))."""
+
+
+def start_hafwd(node: str, say: Callable[[str], None]) -> None:
+    """Enable and start hafwd with systemd, or else print how to start it, unless it is running."""
+    if running_pid(NodePaths(node), "hafwd") is not None:
+        return
+    if not _BOOTED.is_dir() or _systemctl("cat", "hafwd.service") is not None:
+        program = shutil.which("hafwd") or str(Path(sys.executable).with_name("hafwd"))
+        say(f"start hafwd here: {program} --node {node} --config {config_directory() / CLUSTER}")
+        return
+    if socket.gethostname() != node:
+        _set_unit_node_name(node)
+    for words in (("enable", "hafwd.service"), ("start", "--no-block", "hafwd.service")):
+        if (refusal := _systemctl(*words)) is not None:
+            raise StateError(f"systemctl {' '.join(words)}: {refusal}")
+    say("hafwd is started, now and at each boot (systemctl status hafwd)")
+
+
+def _systemctl(*words: str) -> str | None:
+    """Run systemctl, and return its error message, or None on success."""
+    try:
+        done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+    except OSError as error:
+        return error.strerror or str(error)
+    return None if done.returncode == 0 else done.stderr.strip() or f"exit code {done.returncode}"
+
+
+def _set_unit_node_name(node: str) -> None:
+    """Set HAFW_NODE in /etc/default/hafw, so that the unit does not use the host name."""
+    text = _DEFAULTS.read_text() if _DEFAULTS.exists() else ""
+    line = f"HAFW_NODE={node}"
+    if line not in text.splitlines():
+        text = re.sub(r"(?m)^HAFW_NODE=.*\n?", "", text)
+        _DEFAULTS.write_text(f"{text.rstrip()}\n{line}\n".lstrip())
+
+
+def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:
+    """Wait until the cluster has no failure, and print those that persist.
+
+    Raises RefusedError after `within_s`, or earlier if the policy does not load.
+    """
+    begun = since = time.monotonic()
+    problem, printed = "", ""
+    while True:
+        found, of_policy = _problem(node)
+        if not found:
+            break
+        now = time.monotonic()
+        if found != problem:
+            problem, since = found, now
+        if now - begun > within_s or (of_policy and now - since > POLICY_ERROR_S):
+            raise RefusedError(f"not healthy yet: {problem}. Check again with: hafwctl status")
+        if now - since > REPORT_AFTER_S and problem != printed:
+            say(f"waiting: {problem}")
+            printed = problem
+        time.sleep(POLL_S)
+    say("all nodes are healthy")
+
+
+def _problem(node: str) -> tuple[str, bool]:
+    """Return the first failure, or "" if there is none, and whether it is an error in a policy."""
+    if running_pid(NodePaths(node), "hafwd") is None:
+        return f"hafwd does not run on {node}", False
+    try:
+        document = collect(find_scope(node, config_directory() / CLUSTER))
+    except HafwError as error:
+        return str(error).splitlines()[0], False
+    # Without a policy everything else fails too, and would hide the cause.
+    for row in document["problems"]:
+        if row["code"] in _POLICY_CODES and (cause := row["fields"]["error"]):
+            return f"{row['scope']}: the policy does not load: {cause}", True
+    broken = [row for row in causes(document["problems"]) if row["severity"] == FAILURE]
+    return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
+
+
+def print_warnings(node: str, say: Callable[[str], None]) -> None:
+    """Print the cluster's remaining warnings, such as a route that one gateway lacks."""
+    document = collect(find_scope(node, config_directory() / CLUSTER))
+    for row in causes(document["problems"]):
+        todo = f" ({row['do']})" if row["do"] else ""
+        say(f"warning: {row['scope']}: {row['problem']}{todo}")
+
+
+def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
+    """Move the first group to the next gateway as a test, and print how long that took."""
+    scope = find_scope(node, config_directory() / CLUSTER)
+    rows = collect(scope)["groups"]
+    holder = next((row["node"] for row in rows if row["role"] == "ACTIVE"), None)
+    name, group = next(iter(scope.config().groups.items()))
+    others = [other for other in group.order if other != holder]
+    if holder is None or not others:
+        return
+    if ask and not click.confirm(
+        f"Try a planned move of group {name} from {holder} to {others[0]}?", default=True, err=True
+    ):
+        return
+    begun = time.monotonic()
+    while True:
+        try:
+            ctx.invoke(
+                move, name=name, target=others[0], yes=True, wait_s=SYNCED_S, node=node,
+                config_file=scope.config_file,
+            )  # fmt: skip
+            break
+        except RefusedError:  # On a slow machine a daemon may still be starting.
+            if time.monotonic() - begun > SYNCED_S:
+                raise
+            time.sleep(POLL_S)
+    click.echo(
+        f"the move took {time.monotonic() - begun:.1f} s, including checks and waiting", err=True
+    )
+    with suppress(HafwError):
+        wait_until_healthy(node, SYNCED_S, lambda text: click.echo(text, err=True))

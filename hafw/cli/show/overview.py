@@ -1,0 +1,324 @@
+"""Render the overview of `hafwctl status`: verdict, problems, and a row for each node. Pure.
+
+A node that was not asked is shown from its report, so any node can show the whole cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from hafw.cli.show.causes import causes
+from hafw.cli.show.layout import columns, paragraph
+from hafw.cli.show.shares import newest_shares, share_lines
+from hafw.conditions import hafwd, status, syncd
+from hafw.conditions.catalogue import UNFIT
+from hafw.conditions.model import FAILURE
+from hafw.human import format_ago_s
+from hafw.report.text import drill_lines
+from hafw.status.condition_rows import condition_of, headline
+from hafw.status.model import ProblemRow, ReportRow, StatusDocument
+from hafw.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
+
+HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")
+NAMES_MAX = 3
+CONSEQUENCES_MAX = 4
+"""The most lines about consequences under one root cause."""
+STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
+
+
+def render_overview(document: StatusDocument, *, width: int, now: datetime) -> str:
+    """Render the overview of a status document, wrapped to `width`."""
+    lines = paragraph(first_line(document), width)
+    for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
+        found = root_causes(_holders_first(document), failures=failures)
+        if found:
+            lines += ["", title, *_problem_lines(found, width)]
+    table = [_node_row(document, node, now) for node in _nodes(document)]
+    lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
+    if shares := newest_shares(document):
+        lines += ["", *share_lines(shares, width)]
+    if not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
+        lines += ["", *paragraph(_survival_sentence(document), width)]
+    lines += [
+        f"When {node} may carry groups again: hafwctl node online {node}"
+        for node, state in _offline_nodes(document)
+        if state != "left"
+    ]
+    for line in drill_lines(newest_reports(document), now):
+        lines += paragraph(line, width)
+    for row in document["notes"]:
+        if row.get("code") == syncd.SLOW_CODEC.code:
+            lines += paragraph(f"{row['node']}: {row['note']}", width)
+    if document["notes"]:
+        count = len(document["notes"])
+        lines.append(f"{count} note{'s' if count > 1 else ''}, and all else: hafwctl status -v")
+    return "\n".join(lines) + "\n"
+
+
+def first_line(document: StatusDocument) -> str:
+    """Return the cluster's name and its `summary`."""
+    return f"cluster {document['cluster']}: {summary(document)}"
+
+
+def summary(document: StatusDocument) -> str:
+    """Return the verdict in a few words, and which nodes are kept from carrying groups."""
+    failures = len(root_causes(document["problems"], failures=True))
+    warnings = len(root_causes(document["problems"], failures=False))
+    words = []
+    if failures:
+        words.append(f"{failures} problem{'s' if failures > 1 else ''}")
+    if warnings:
+        works = "" if failures else "works, "
+        words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
+    verdict = _outage(document) + (", ".join(words) or "healthy")
+    return verdict + "".join(f"; {node} is {STATES[at]}" for node, at in _offline_nodes(document))
+
+
+def _outage(document: StatusDocument) -> str:
+    """Return the ``OUTAGE`` prefix of the verdict if no node forwards some group, else "".
+
+    Unfitness is not reported by group. With several groups, an unfit ACTIVE node may still forward
+    some, so it counts as a problem and not as an outage.
+    """
+    groups = {row["group"] for row in document["groups"]}
+    problems = document["problems"]
+    free = sorted(
+        {row["scope"] for row in problems if row.get("code") == status.NO_ACTIVE_NODE.code}
+    )
+    if free:
+        of = "" if groups <= set(free) else f" of {_join_some(free)}"
+        return f"OUTAGE{of}, no node is ACTIVE: "
+    held = _unfit_holders(document)
+    if not held or len(groups) != 1:
+        return ""
+    return f"OUTAGE, {min(groups)} is held by {held[0]}, which cannot forward: "
+
+
+def _unfit_holders(document: StatusDocument) -> list[str]:
+    """Return the names of the ACTIVE nodes that cannot forward."""
+    return sorted(
+        row["of"]
+        for row in newest_reports(document)
+        if row["unfit"] and "ACTIVE" in _roles_now(document, row).values()
+    )
+
+
+def _holders_first(document: StatusDocument) -> list[ProblemRow]:
+    """Return the problems, starting with those that keep an ACTIVE node from forwarding."""
+    held = _unfit_holders(document)
+    return sorted(
+        document["problems"],
+        key=lambda row: not (row["scope"] in held and row.get("code") in UNFIT),
+    )
+
+
+def _roles_now(document: StatusDocument, report: ReportRow) -> dict[str, str | None]:
+    """Return a node's reported role by group, with ``was ACTIVE`` where it has lost the group.
+
+    A node that is cut off loses its groups after its last report.
+    """
+    holders: dict[str, set[str]] = {}
+    for row in document["groups"]:
+        if row["holder"] is not None:
+            holders.setdefault(row["group"], set()).add(row["holder"])
+    node = report["of"]
+    if report["node"] == node:
+        return dict(report["roles"])
+    return {
+        group: "was ACTIVE"
+        if role == "ACTIVE" and node not in holders.get(group, {node})
+        else role
+        for group, role in report["roles"].items()
+    }
+
+
+def _offline_nodes(document: StatusDocument) -> list[tuple[str, str]]:
+    """Return the nodes that are draining, in maintenance or have left, each with its state."""
+    # As the asked nodes know them.
+    states = {row["peer"]: row["state"] for row in document["peers"]}
+    states |= {row["node"]: row["state"] for row in document["nodes"]}
+    return [(node, state) for node, state in sorted(states.items()) if state in STATES]
+
+
+@dataclass(slots=True)
+class RootCause:
+    """A problem as it is shown: once, however many nodes or daemons report it."""
+
+    text: str
+    do: str
+    names_scope: bool
+    """True if the text names the node that has the problem."""
+    scopes: list[str] = field(default_factory=list)
+    consequences: dict[str, list[str]] = field(default_factory=dict)
+    """The texts of the problems that follow from this one, each with its scopes."""
+
+
+def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause]:
+    """Return the root causes that are failures, or those that are warnings."""
+    found: dict[tuple[str, str], RootCause] = {}
+    for problem in causes(problems):
+        condition, scope, do = condition_of(problem), problem["scope"], problem["do"]
+        text = headline(condition)
+        if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:
+            continue
+        fields = problem.get("fields", {})
+        peers = fields.get("peers")
+        names_scope = scope == fields.get("peer") or (isinstance(peers, list) and scope in peers)
+        root = found.setdefault((text, do), RootCause(text, do, names_scope))
+        _add_once(root.scopes, scope)
+        for row in problem["consequences"]:
+            # hafwd's alarm about a daemon that is down repeats the row of that daemon.
+            if row.get("code") != hafwd.CHILD_EXITED.code:
+                scopes = root.consequences.setdefault(headline(condition_of(row)), [])
+                _add_once(scopes, row["scope"])
+    return list(found.values())
+
+
+def _add_once(names: list[str], name: str) -> None:
+    """Append a name to the list unless it is already there."""
+    if name not in names:
+        names.append(name)
+
+
+def _problem_lines(roots: list[RootCause], width: int) -> list[str]:
+    """Return the lines of each root cause, its remedy and its first consequences."""
+    lines = []
+    for root in roots:
+        # "gw2: gw2 lacks ..." would name the node twice.
+        whom = "" if len(root.scopes) == 1 and root.names_scope else f"{_join_some(root.scopes)}: "
+        lines += paragraph(whom + root.text, width, first="  ", rest="    ")
+        if root.do:
+            lines += paragraph(root.do, width, first="    -> ", rest="       ")
+        effects = [f"{_join_some(scopes)}: {text}" for text, scopes in root.consequences.items()]
+        if len(effects) > CONSEQUENCES_MAX:
+            left = len(effects) - CONSEQUENCES_MAX + 1
+            effects[-left:] = [f"{left} more (hafwctl status --json)"]
+        for effect in effects:
+            lines += paragraph(effect, width, first="    consequence: ", rest="      ")
+    return lines
+
+
+def _join_some(names: list[str]) -> str:
+    """Join the first few names with commas, and count the rest."""
+    if len(names) <= NAMES_MAX:
+        return ", ".join(names)
+    return f"{', '.join(names[:NAMES_MAX])} and {len(names) - NAMES_MAX} more"
+
+
+# ---- nodes -------------------------------------------------------------------------------------
+
+
+def _nodes(document: StatusDocument) -> list[str]:
+    """Return the sorted names of all nodes that appear in the document."""
+    asked = [row["node"] for row in document["nodes"]]
+    others = [row["of"] for row in document["reports"]] + [r["peer"] for r in document["peers"]]
+    return sorted({*asked, *others})
+
+
+def _node_row(document: StatusDocument, node: str, now: datetime) -> list[str]:
+    """Return the cells of one node's row in the overview, in the order of `HEADS`."""
+    reachable = {row["alive"] for row in document["peers"] if row["peer"] == node}
+    asked = any(row["node"] == node for row in document["nodes"])
+    report = next((row for row in newest_reports(document) if row["of"] == node), None)
+    if report and reachable == {False} and not asked:
+        # A report without roles comes from a hafwd whose hafw-leased is down. Any other is the
+        # last report of a node that is gone.
+        reported = report["roles"].values()
+        report = report if reported and not any(reported) else None
+    if report and asked and report["node"] != node:
+        report = None  # The node does not answer, and this is only the peers' copy.
+    move = _last_move(document, node, now)
+    if report is None:
+        return [node, _role_without_report(document, node), "-", "-", "-", "-", move]
+    if report["role"] != "gateway":
+        return [node, report["role"] or "unknown", "-", "-", "-", "-", "-"]
+    lag, policy = report["lag_deltas"], report["policy"]
+    roles = _roles_now(document, report).values()
+    # A node that is cut off may be healthy, but it cannot take over.
+    cut_off = reachable == {False} and any(roles) and "ACTIVE" not in roles
+    return [
+        node,
+        _roles(_roles_now(document, report)),
+        "NO" if report["unfit"] or cut_off else "yes" if any(roles) else "-",
+        {True: "yes", False: "NO", None: "-"}[report["synced"] and not cut_off],
+        "-" if lag is None else str(lag),
+        "-" if policy is None else policy[:8],
+        move,
+    ]
+
+
+def _role_without_report(document: StatusDocument, node: str) -> str:
+    """Return the role cell of a node that has no current report. Old releases send none."""
+    own = {r["group"]: r["role"] for r in document["groups"] if r["node"] == node and r["role"]}
+    if own:
+        return _roles({group: role for group, role in own.items() if role != "-"})
+    ages = [row["age_ms"] for row in document["reports"] if row["of"] == node]
+    reachable = any(row["alive"] for row in document["peers"] if row["peer"] == node)
+    known = any(row["peer"] == node for row in document["peers"])
+    if known and not reachable:
+        return "NOT HEARD"
+    if ages:
+        return f"silent for {format_ago_s(min(ages) / 1e3).removesuffix(' ago')}"
+    if reachable:
+        held = sorted({row["group"] for row in document["groups"] if row["holder"] == node})
+        return f"ACTIVE {', '.join(held)}" if held else "no report yet"
+    return "unknown"
+
+
+def _roles(roles: dict[str, str | None]) -> str:
+    """Format a node's roles by group, as a single role if it is the same in all groups."""
+    if not roles:
+        return "no candidate"
+    by_role: dict[str, list[str]] = {}
+    for group, role in roles.items():
+        by_role.setdefault(role or "unknown", []).append(group)
+    if len(by_role) == 1:
+        [role] = by_role
+        return role if len(roles) == 1 else f"{role} for all"
+    return "; ".join(f"{role} {', '.join(by_role[role])}" for role in sorted(by_role))
+
+
+def _last_move(document: StatusDocument, node: str, now: datetime) -> str:
+    """Describe the last move in which a node took part, such as ``took main 3 h ago``."""
+    last = {row["group"]: row for row in sorted(document["moves"], key=lambda row: row["when"])}
+    for group, move in last.items():
+        # hafw-leased knows a new holder at once, and the history a moment later.
+        holders = {row["holder"] for row in document["groups"] if row["group"] == group}
+        holders -= {None, "-"}
+        if holders and move["to"] not in holders and node in (*holders, move["to"]):
+            return f"{'took' if node in holders else 'had'} {group}"
+    moves = [row for row in document["moves"] if node in (row["from"], row["to"])]
+    if not moves:
+        return "-"
+    move = max(moves, key=lambda row: row["when"])
+    verb = "took" if move["to"] == node else "gave" if move["planned"] else "lost"
+    ago = format_ago_s((now - datetime.fromisoformat(move["when"])).total_seconds())
+    return f"{verb} {move['group']} {ago}"
+
+
+def _survival_sentence(document: StatusDocument) -> str:
+    """Return the sentence that says which single losses the cluster would not survive.
+
+    The view of each group's ACTIVE node is used if that node was asked.
+    """
+    active = {(row["node"], row["group"]) for row in document["groups"] if row["role"] == "ACTIVE"}
+    groups = {group for _, group in active}
+    rows = [
+        row
+        for row in document["survival"]
+        if row["group"] not in groups or (row["node"], row["group"]) in active
+    ]
+    if not rows:
+        return "Whether one more loss would be survived is not known: no leased was asked."
+    lost: dict[str, dict[str, None]] = {}
+    for row in rows:
+        if not row["survives"]:
+            what = f"{row['kind']} {row['losing']}"
+            lost.setdefault(row.get("cause", row["why"]), {})[what] = None
+    if not lost:
+        differs = {row["why"] for row in rows if row.get("differs")}
+        more = f" ({'; '.join(sorted(differs))})" if differs else ""
+        return f"The loss of any one node, link or segment would be survived{more}."
+    text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
+    return f"Would NOT survive the loss of {text}"

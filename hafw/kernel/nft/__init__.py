@@ -1,0 +1,1 @@
+"""Read and write nftables rulesets, over netlink and through libnftables."""

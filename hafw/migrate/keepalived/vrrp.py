@@ -1,0 +1,286 @@
+"""Extraction of one node's VRRP instances from its keepalived.conf. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from itertools import pairwise
+
+from hafw.migrate.keepalived.blocks import BlockParser, Statement
+from hafw.migrate.keepalived.left_out import explain_keepalived_statement, explain_tracked_device
+from hafw.migrate.keepalived.preprocessor import preprocess
+from hafw.migrate.keepalived.sources import ConfigSource, LeftOutStatement
+
+Address = IPv4Address | IPv6Address
+
+DEFAULT_DEVICE = "eth0"
+DEFAULT_PRIORITY = 100
+"""keepalived's default interface and priority."""
+
+_TOP_WORDS = frozenset(
+    ("global_defs", "vrrp_instance", "vrrp_sync_group", "vrrp_script", "virtual_server")
+)
+
+
+@dataclass(frozen=True, slots=True)
+class VrrpAddress:
+    """A virtual address from keepalived.conf, with its interface and its position in the file.
+
+    `prefix` is None for a host address (keepalived's default), which says nothing about the
+    network.
+    """
+
+    address: Address
+    prefix: int | None
+    device: str
+    file: str
+    line: int
+
+
+@dataclass(slots=True)
+class VrrpInstance:
+    """A ``vrrp_instance`` as one node has it configured.
+
+    `sources` and `peers` are the nodes' own addresses, as far as the file gives them. `keeps_mac`
+    is True if the VIPs already use the virtual MAC.
+    """
+
+    name: str
+    file: str
+    line: int
+    device: str = DEFAULT_DEVICE
+    vrid: int | None = None
+    priority: int = DEFAULT_PRIORITY
+    is_master: bool | None = None
+    vips: list[VrrpAddress] = field(default_factory=list)
+    sources: list[Address] = field(default_factory=list)
+    peers: list[Address] = field(default_factory=list)
+    keeps_mac: bool = False
+    tracked_devices: list[Statement] = field(default_factory=list)
+    """The `track_interface` lines of the instance and of its sync group."""
+
+
+@dataclass(frozen=True, slots=True)
+class PingScript:
+    """A ``vrrp_script`` that only pings one address."""
+
+    address: Address
+    file: str
+    line: int
+
+
+@dataclass(slots=True)
+class KeepalivedConfig:
+    """The settings from one node's keepalived.conf. `node_id` is its name in ``@name`` lines."""
+
+    file: str
+    node_id: str | None = None
+    router_id: str = ""
+    instances: list[VrrpInstance] = field(default_factory=list)
+    sync_groups: dict[str, list[str]] = field(default_factory=dict)
+    pings: list[PingScript] = field(default_factory=list)
+    """The ping scripts that an instance or a sync group tracks."""
+
+
+def read_vrrp(
+    source: ConfigSource, node_id: str | None, left_out: list[LeftOutStatement]
+) -> KeepalivedConfig:
+    """Parse a keepalived.conf for one node, and append unsupported statements to `left_out`.
+
+    Invalid statements go there too. Raises ConfigError if the file is too large or too deeply
+    nested.
+    """
+    node = KeepalivedConfig(source.file, node_id)
+    blocks = BlockParser(left_out, top_words=_TOP_WORDS)
+    reader = _VrrpReader(node, left_out)
+    for statement in blocks.read(preprocess(source, node_id)):
+        reader.read_statement(statement)
+    reader.resolve_scripts()
+    reader.share_tracked_devices()
+    return node
+
+
+class _VrrpReader:
+    """A reader that fills a `KeepalivedConfig` from the top-level statements of a
+    keepalived.conf."""
+
+    def __init__(self, node: KeepalivedConfig, left_out: list[LeftOutStatement]) -> None:
+        self._node = node
+        self._left_out = left_out
+        self._device = DEFAULT_DEVICE
+        self._scripts: dict[str, Statement] = {}
+        self._tracked: list[Statement] = []
+        self._group_devices: list[tuple[str, Statement]] = []
+
+    def read_statement(self, statement: Statement) -> None:
+        """Process one top-level statement."""
+        match statement.keyword:
+            case "global_defs":
+                self._read_globals(statement)
+            case "vrrp_instance":
+                self._node.instances.append(self._read_instance(statement))
+            case "vrrp_sync_group":
+                self._read_sync_group(statement)
+            case "vrrp_script":
+                self._scripts[statement.value] = statement
+            case _:
+                self._report_unsupported(statement)
+
+    def resolve_scripts(self) -> None:
+        """Keep the tracked ping scripts as possible upstream checks, and report all other scripts.
+
+        Call this after all statements have been read.
+        """
+        tracked = {line.keyword for block in self._tracked for line in block.inner}
+        pings = {name: found for name, s in self._scripts.items() if (found := _parse_ping(s))}
+        self._node.pings += [ping for name, ping in pings.items() if name in tracked]
+        for name, script in self._scripts.items():
+            if name not in pings:
+                self._report_unsupported(script)
+        for block in self._tracked:
+            if any(line.keyword not in pings for line in block.inner):
+                self._report_unsupported(block)
+
+    def share_tracked_devices(self) -> None:
+        """Copy each sync group's tracked interfaces to its instances, once all have been read."""
+        for group, line in self._group_devices:
+            names = self._node.sync_groups[group]
+            members = [instance for instance in self._node.instances if instance.name in names]
+            for instance in members:
+                instance.tracked_devices.append(line)
+            if not members:
+                self._left_out.append(explain_tracked_device(line, is_watched=False))
+
+    def _report_unsupported(self, statement: Statement, *, is_global: bool = False) -> None:
+        """Report a statement that has no equivalent in cluster.yaml."""
+        self._left_out.append(explain_keepalived_statement(statement, is_global=is_global))
+
+    def _report_invalid(
+        self, statement: Statement, what: str, why: str, instead: str = ""
+    ) -> None:
+        """Report a statement whose value is invalid."""
+        self._left_out.append(LeftOutStatement(statement.file, statement.line, what, why, instead))
+
+    def _read_globals(self, block: Statement) -> None:
+        """Read router_id and default_interface from `global_defs`, and report the rest."""
+        for statement in block.inner:
+            if statement.keyword == "router_id":
+                self._node.router_id = statement.value
+            elif statement.keyword == "default_interface" and statement.value:
+                self._device = statement.value
+            else:
+                self._report_unsupported(statement, is_global=True)
+
+    def _read_sync_group(self, block: Statement) -> None:
+        """Record the instances, tracked interfaces and tracked scripts of a `vrrp_sync_group`."""
+        members = self._node.sync_groups.setdefault(block.value, [])
+        for statement in block.inner:
+            if statement.keyword == "group":
+                names = [word for line in statement.inner for word in line.words]
+                members += [*statement.words[1:], *names]
+            elif statement.keyword == "track_interface":
+                self._group_devices += [(block.value, line) for line in _entries(statement)]
+            elif statement.keyword == "track_script":
+                self._tracked.append(statement)
+            else:
+                self._report_unsupported(statement)
+
+    def _read_instance(self, block: Statement) -> VrrpInstance:
+        """Parse a `vrrp_instance` block."""
+        made = VrrpInstance(block.value, block.file, block.line, self._device)
+        devices: dict[str, str] = {}
+        addresses: list[Statement] = []
+        for statement in block.inner:
+            match statement.keyword:
+                case "interface":
+                    made.device = statement.value or made.device
+                case "state":
+                    made.is_master = statement.value.upper() == "MASTER"
+                case "virtual_router_id":
+                    made.vrid = self._read_byte_value(statement, None)
+                case "priority":
+                    made.priority = (
+                        self._read_byte_value(statement, DEFAULT_PRIORITY) or DEFAULT_PRIORITY
+                    )
+                case "use_vmac":
+                    made.keeps_mac = True
+                    devices[statement.value] = ""
+                case "track_script":
+                    self._tracked.append(statement)
+                case "track_interface":
+                    made.tracked_devices += _entries(statement)
+                case "preempt":
+                    pass
+                case "virtual_ipaddress" | "virtual_ipaddress_excluded":
+                    addresses += statement.inner
+                case "unicast_src_ip" | "mcast_src_ip":
+                    made.sources += _parse_address(statement.value)
+                case "unicast_peer":
+                    made.peers += [
+                        a for line in statement.inner for a in _parse_address(line.keyword)
+                    ]
+                case _:
+                    self._report_unsupported(statement)
+        if not any(statement.keyword == "nopreempt" for statement in block.inner):
+            self._report_unsupported(Statement(block.file, block.line, ("preempt",)))
+        # A VIP may name the interface that use_vmac creates.
+        for statement in addresses:
+            made.vips += self._read_vip(statement, made.device, devices)
+        return made
+
+    def _read_byte_value(self, statement: Statement, default: int | None) -> int | None:
+        """Return the statement's value if it is from 1 to 255. Else report it and return
+        `default`.
+        """
+        value = statement.value
+        if value.isascii() and value.isdigit() and 1 <= int(value[:9]) <= 255:
+            return int(value)
+        self._report_invalid(statement, statement.keyword, "is not a number between 1 and 255")
+        return default
+
+    def _read_vip(
+        self, statement: Statement, device: str, made: dict[str, str]
+    ) -> Iterator[VrrpAddress]:
+        """Yield the VIP of one `virtual_ipaddress` line, or report the line as invalid."""
+        words = statement.words
+        found = _parse_address(statement.keyword)
+        if not found:
+            self._report_invalid(statement, "a VIP", "it is not a valid address")
+            return
+        named = next((b for a, b in pairwise(words) if a == "dev"), device)
+        prefix = statement.keyword.partition("/")[2]
+        bits = int(prefix) if prefix.isascii() and prefix.isdigit() and len(prefix) < 4 else 999
+        yield VrrpAddress(
+            found[0],
+            bits if bits < found[0].max_prefixlen else None,
+            device if named in made else named,
+            statement.file,
+            statement.line,
+        )
+
+
+def _entries(block: Statement) -> list[Statement]:
+    """Return the lines of a block, preceded by any words that directly follow its keyword."""
+    inline = [Statement(block.file, block.line, block.words[1:])] if block.value else []
+    return [*inline, *block.inner]
+
+
+def _parse_ping(script: Statement) -> PingScript | None:
+    """Return the ping that a `vrrp_script` runs, or None if the script does anything else."""
+    words = " ".join(w for s in script.inner if s.keyword == "script" for w in s.words[1:]).split()
+    found = [address for word in words for address in _parse_address(word)]
+    is_ping = bool(words) and words[0].rpartition("/")[2] in ("ping", "ping6", "fping")
+    if not is_ping or len(found) != 1 or any(c in word for word in words for c in "|&;$`"):
+        return None
+    return PingScript(found[0], script.file, script.line)
+
+
+def _parse_address(text: str) -> list[Address]:
+    """Parse an address, ignoring its prefix length and zone. The list is empty if it is
+    invalid.
+    """
+    try:
+        return [ip_address(text.partition("/")[0].partition("%")[0])]
+    except ValueError:
+        return []

@@ -1,0 +1,127 @@
+"""Handle the requests of hafwd's API: status, policy commands, moves and sync commands. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import Any, TypeVar, assert_never
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError
+from hafw.messages import ResyncReply, VerifyReply
+from hafw.metrics.exporter import MetricsExporter
+from hafw.node.drill_scheduler import DrillScheduler
+from hafw.node.group_move import move_group
+from hafw.node.local import api
+from hafw.node.local.client import Unavailable
+from hafw.node.own_status import DaemonClients, StatusCollector
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.requests import change_lists, change_policy
+from hafw.node.reporter import ReportExchange
+from hafw.node.runtime.component import PolicyChecked, Publish
+from hafw.policy.store.kernel_sets import live_sets
+from hafw.status.rows import build_tables
+from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
+
+Answer = TypeVar("Answer", VerifyReply, ResyncReply)
+
+
+class ApiHandler:
+    """The object that carries out the requests which `ApiServer` receives from hafwctl."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        status: StatusCollector,
+        daemons: DaemonClients,
+        generations: GenerationManager,
+        reporter: ReportExchange,
+        drills: DrillScheduler,
+        metrics: MetricsExporter,
+        publish: Publish,
+    ) -> None:
+        self._config, self._node, self._status, self._daemons = config, node, status, daemons
+        self._generations, self._reporter, self._drills = generations, reporter, drills
+        self._metrics, self._publish = metrics, publish
+        self._is_gateway = config.nodes[node].role == "gateway"
+
+    async def handle(self, request: api.Request) -> dict[str, Any]:
+        """Carry out one request and return its result. Raises HafwError to refuse it."""
+        config, status, client = self._config, self._status, self._daemons.client
+        match request:
+            case api.Ping():
+                return {"node": self._node, "pid": os.getpid()}
+            case api.Status():
+                return dict(build_tables(config, await status.full_facts()))
+            case api.Metrics():
+                return {"page": await self._metrics.page()}
+            case api.PolicyShow():
+                self._require_gateway()
+                return dict(build_tables(config, await status.full_facts())["policy"][0])
+            case api.PolicyApply(file):
+                self._require_gateway()
+                return await self._apply_locally(file)
+            case api.PolicyChange():
+                self._require_gateway()
+                await self._reporter.receive()
+                return await change_policy(self._generations, request, self._has_generations)
+            case api.SetChange():
+                self._require_gateway()
+                return await change_lists(self._generations, request)
+            case api.LiveSets():
+                return {"sets": await asyncio.to_thread(live_sets)}
+            case api.Move():
+                return await move_group(config, self._node, request)
+            case api.DrillsChanged(ended):
+                return await self._drills.reload(ended)
+            case api.SyncVerify():
+                self._require_syncd()
+                return encode_verify_reply(config, _require_answer(await client.verify_async()))
+            case api.SyncResync():
+                self._require_syncd()
+                return encode_resync_reply(config, _require_answer(await client.resync_async()))
+            case _:
+                assert_never(request)
+
+    def _has_generations(self, gateway: str) -> bool:
+        """Return True if a gateway reports that its release supports policy generations."""
+        reports = (peer.report for peer in self._reporter.peer_reports())
+        return any(one.node == gateway and one.policy and one.policy.shares for one in reports)
+
+    async def _apply_locally(self, file: str) -> dict[str, Any]:
+        """Load a policy file, or the configured one, on this gateway only; describe the result."""
+        policy = self._generations.policy
+        record = await policy.load(Path(file) if file else None, by_hand=True)
+        await self._generations.record_local_load()
+        policy.decided = True
+        self._publish(PolicyChecked())
+        return {
+            "node": self._node,
+            "hash": record.hash,
+            "generation": record.generation,
+            "rules": record.rules,
+            "file": record.file,
+            "seconds": record.seconds,
+            "warnings": list(record.warnings),
+        }
+
+    def _require_syncd(self) -> None:
+        """Raise RefusedError if this node does not run hafw-syncd."""
+        if not self._is_gateway:
+            raise RefusedError(f"{self._node} is a witness: it replicates nothing")
+        if not self._daemons.has_syncd:
+            raise RefusedError(f"hafw-syncd is off on {self._node}: sync.enabled is false")
+
+    def _require_gateway(self) -> None:
+        """Raise RefusedError if this node is a witness."""
+        if not self._is_gateway:
+            raise RefusedError(f"{self._node} is a witness: it has no policy")
+
+
+def _require_answer(answer: Answer | Unavailable) -> Answer:
+    """Return a daemon's answer, or raise RefusedError with the reason why there is none."""
+    if isinstance(answer, Unavailable):
+        raise RefusedError(answer.reason)
+    return answer

@@ -1,0 +1,238 @@
+"""Relay between hafw-leased, which knows nothing of Raft, and hafw-raftd, which must not reach it.
+
+Towards Raft, a node reports the groups that it has taken over, and the probable reason. A takeover
+that the history lacks is proposed again at each poll, until a majority has it. While there is no
+Raft leader, only those takeovers are lost that another one follows before there is a leader again.
+
+Towards hafw-leased, a node passes on the agreed state that ranks the candidates, whenever it
+changes, and saves it in a file for the next hafw-leased. The holder also makes the moves that
+follow from that state (`hafw.node.membership.mover`). The Raft leader's hafwd requests the next
+change of the voter set (`hafw.node.membership.voters`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from functools import lru_cache
+
+import structlog
+
+from cluster.leased.placement_file import placement_of, write_placement
+from cluster.raft.state import (
+    DampedNode,
+    MoveRecord,
+    RecordDamped,
+    RecordMove,
+    State,
+    decode_state,
+)
+from hafw.conditions import Condition, hafwd
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.messages import DampedStatus, LeasedStatus, MoveReply, MoveRequest, Placement, RaftStatus
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.node.local.raft import RaftClient
+from hafw.node.membership.mover import MovePlanner, PlannedMove
+from hafw.node.membership.voters import VoterPlanner
+from hafw.node.runtime.component import (
+    Component,
+)
+from hafw.paths import NodePaths
+
+_state_of = lru_cache(maxsize=1)(decode_state)
+
+
+def unrecorded_takeovers(
+    config: ClusterConfig, leased: LeasedStatus, raft: RaftStatus, *, now_s: float | None = None
+) -> list[RecordMove]:
+    """Return Raft commands for this node's takeovers that the history lacks; none if read-only."""
+    if raft.read_only:
+        return []
+    state = _state_of(raft.state)
+    at_s = time.time() if now_s is None else now_s
+    found = []
+    for group in leased.groups:
+        if not group.active:
+            continue
+        name = next((n for n, g in config.groups.items() if g.index == group.group), None)
+        known = [move for move in state.history if move.group == name]
+        if name is None or any(move.epoch == group.epoch for move in known):
+            continue
+        before = max(
+            (move for move in known if move.epoch < group.epoch),
+            key=lambda move: move.epoch,
+            default=None,
+        )
+        from_id = 0 if before is None else before.to_id
+        why = _takeover_reason(config, leased, from_id)
+        found.append(
+            RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
+        )
+    return found
+
+
+def _takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
+    """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
+    if from_id == 0:
+        return "nobody is known to have held it before"
+    if from_id == leased.node_id:
+        return "claimed anew by its holder"
+    peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
+    name = config.node_name(from_id)
+    if peer is None or not peer.alive:
+        return f"{name} is silent on every link and segment"
+    return f"{name} let it go and is alive"
+
+
+def planned_move(
+    config: ClusterConfig,
+    state: State,
+    reply: MoveReply,
+    *,
+    group: str,
+    target: str,
+    why: str,
+    now_s: float | None = None,
+) -> RecordMove:
+    """Return the Raft command that records a completed planned move in the history."""
+    earlier = [m for m in state.history if m.group == group and m.epoch < reply.epoch]
+    from_id = max(earlier, key=lambda m: m.epoch).to_id if earlier else 0
+    at_s = time.time() if now_s is None else now_s
+    to_id = config.nodes[target].id
+    return RecordMove(
+        MoveRecord(group, reply.epoch, from_id, to_id, round(at_s, 3), why[:120], planned=True)
+    )
+
+
+def newly_damped(
+    config: ClusterConfig,
+    leased: LeasedStatus,
+    before: list[DampedStatus],
+    *,
+    now_s: float | None = None,
+) -> list[RecordDamped]:
+    """Return Raft commands for the nodes damped since `before`, in the groups held here."""
+    known = {(at.group, at.node_id): at.losses for at in before}
+    names = {group.index: name for name, group in config.groups.items()}
+    held = {group.group for group in leased.groups if group.active}
+    at_s = round(time.time() if now_s is None else now_s, 3)
+    return [
+        RecordDamped(DampedNode(names[at.group], at.node_id, at.losses, at_s, at.why[:120]))
+        for at in leased.damped
+        if at.group in held and at.losses > known.get((at.group, at.node_id), 0)
+    ]
+
+
+class RaftRelay(Component):
+    """The component that passes state between hafw-leased and Raft, and makes automatic moves."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        client: LocalClient,
+        raft: RaftClient,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._config, self._node, self._client, self._raft = config, node, client, raft
+        self._log = log
+        self._file = NodePaths(node).standing
+        self._written: Placement | None = None
+        self._file_error = ""
+        self._sent: object = None
+        self._recorded: object = None
+        self.mover = MovePlanner(config, node)
+        self._damped: list[DampedStatus] = []
+        self._voters = VoterPlanner()
+        self.moved = self.refused = 0
+
+    async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
+        """Record takeovers in Raft, send hafw-leased the agreed state, and start due changes."""
+        inputs = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
+        takes = (
+            [] if inputs == self._recorded else unrecorded_takeovers(self._config, leased, raft)
+        )
+        self._recorded = None if takes else inputs
+        for taken in takes:
+            await self._raft.propose_async(taken)  # If this fails, the next poll retries.
+        if not raft.read_only and leased.damped != self._damped:
+            for damped in newly_damped(self._config, leased, self._damped):
+                await self._raft.propose_async(damped)
+            self._damped = leased.damped
+        state = _state_of(raft.state)
+        if not state.members:
+            return  # A cluster that has never had a leader agrees on nothing.
+        if self._sent != (raft.state, leased.session) or not self._file.exists():
+            standing = placement_of(state)
+            delivered = self._client.tell_standing(standing)
+            await asyncio.to_thread(self._save_placement, standing)
+            self._sent = (
+                (raft.state, leased.session) if delivered and not self._file_error else None
+            )
+        await self._change_voters(leased, state, leads=raft.role == "leader" and raft.quorum)
+        for move in self.mover.observe(leased, state, now=time.monotonic()):
+            await self._move(move, state)
+
+    def conditions(self) -> list[Condition]:
+        """Return the moves and voter changes that are stuck, and a failure to save the order."""
+        found = [
+            hafwd.GROUP_CANNOT_LEAVE(group=name, reason=reason)
+            for name, reason in self.mover.stuck.items()
+        ]
+        if self._file_error:
+            found.append(hafwd.PLACEMENT_NOT_SAVED(error=self._file_error))
+        return found + self._voters.conditions(time.monotonic())
+
+    def counters(self) -> dict[str, int]:
+        """Return how many automatic moves were made, and how many refused."""
+        return {"moves_made": self.moved, "moves_refused": self.refused}
+
+    async def _change_voters(self, leased: LeasedStatus, state: State, *, leads: bool) -> None:
+        """Ask hafw-leased for the next change of the voter set, if one is due."""
+        request = self._voters.observe(leased, state, leads=leads, now=time.monotonic())
+        if request is None:
+            return
+        answer = await asyncio.to_thread(self._client.ask_voters, request)
+        reason = answer.reason
+        self._log.info("voters_asked", id=request.id, members=request.members, reason=reason)
+
+    def _save_placement(self, standing: Placement) -> None:
+        """Write the agreed ranking to its file, if it has changed or the file is missing."""
+        if standing == self._written and self._file.exists():
+            return
+        try:
+            write_placement(self._file, standing)
+        except HafwError as error:
+            self._file_error = str(error)
+        else:
+            self._written, self._file_error = standing, ""
+
+    async def _move(self, move: PlannedMove, state: State) -> None:
+        """Ask hafw-leased to hand a group over, and record the result."""
+        if move.target not in self._config.nodes:  # Any member can write names into the state.
+            reason = f"{move.target} is not in this node's cluster.yaml"
+            self.mover.refused(move.group, reason, now=time.monotonic())
+            return
+        group = self._config.groups[move.group]
+        request = MoveRequest(
+            group=group.index, target_id=self._config.nodes[move.target].id, wait_s=0.0
+        )
+        answer = await self._client.move_async(request)
+        facts = {"group": move.group, "target": move.target, "why": move.why}
+        if isinstance(answer, Unavailable) or not answer.moved:
+            self.refused += 1
+            released = not isinstance(answer, Unavailable) and answer.released
+            now = time.monotonic()
+            self.mover.refused(move.group, answer.reason, now=now, released=released)
+            self._log.warning("move_refused", reason=answer.reason, **facts)
+            return
+        self.moved += 1
+        self.mover.done(move.group, now=time.monotonic())
+        self._log.info("moved", **facts)
+        await self._raft.propose_async(
+            planned_move(
+                self._config, state, answer,
+                group=move.group, target=move.target, why=move.why,
+            )
+        )  # fmt: skip

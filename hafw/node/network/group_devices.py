@@ -1,0 +1,107 @@
+"""Attach the gate to a group's devices that hafw did not create, such as tunnels and PPP. Shell.
+
+These devices come and go. Nothing is forwarded from one until the gate's program is attached to
+it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+
+from cluster.gate.open_mark import mark_open
+from hafw.attraction import gated_device_groups
+from hafw.conditions import Condition, hafwd
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.kernel.device_list import is_up
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    Reconciler,
+)
+from hafw.paths import NodePaths
+
+POLL_S = 1.0
+REST_S = 0.05
+"""The shortest pause between two checks, however often devices change."""
+
+
+class GroupDevices(Reconciler):
+    """The component that attaches the gate to a group's tunnels and PPP devices."""
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        paths: NodePaths,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._wanted = gated_device_groups(config, node_name)
+        self._named = {
+            name: device.on(node_name)
+            for name, device in config.devices.items()
+            if device.group is not None
+            and node_name in config.groups[device.group].order
+            and not device.on(node_name).endswith("*")
+        }
+        self._paths, self._log = paths, log
+        self.error = ""
+        """Why the last check failed; empty if it succeeded."""
+        self._missing: dict[str, str] = {}
+        """The configured devices that are missing or down, with the reason."""
+        self._checked = False
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if an interface has appeared, disappeared or changed."""
+        if isinstance(event, InterfacesChanged) and not self._is_done:
+            self.wake()
+
+    @property
+    def _is_done(self) -> bool:
+        """True if no device needs the gate, and that of an earlier configuration is detached."""
+        return self._checked and not self._wanted
+
+    def conditions(self) -> list[Condition]:
+        """Return a failure for each device that is missing or down, or if attaching has failed."""
+        found = [
+            hafwd.GROUP_DEVICE_UNUSABLE(device=name, reason=reason)
+            for name, reason in self._missing.items()
+        ]
+        if self._wanted and self.error:
+            found.append(hafwd.GROUP_DEVICES_CLOSED(error=self.error))
+        return found
+
+    async def reconcile(self) -> NextPass:
+        """Attach the gate to the devices that exist now, and detach it from all others."""
+        await self._check()
+        return WHEN_WOKEN if self._is_done else NextPass(rest_s=REST_S, poll_s=POLL_S)
+
+    async def _check(self) -> None:
+        """Attach the gate to the group's devices, and record which of them are missing or down."""
+        if not (self._paths.bpf / "gate").exists():
+            return  # The node is not prepared yet.
+        self._checked = True
+        try:
+            changed = await asyncio.to_thread(mark_open, self._paths, self._wanted)
+        except (HafwError, OSError) as error:
+            if str(error) != self.error:
+                self._log.error("group_devices_failed", error=str(error))
+            self.error = str(error)
+            return
+        self.error = ""
+        missing = {}
+        for name, device in self._named.items():
+            if not (up := is_up(device)):
+                missing[name] = f"there is no {device}" if up is None else f"{device} is down"
+        if missing != self._missing:
+            self._log.warning("group_devices_missing", devices=missing)
+        self._missing = missing
+        if changed:
+            self._log.info("group_devices_changed", devices=changed)

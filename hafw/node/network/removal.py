@@ -1,0 +1,97 @@
+"""Remove everything that hafw has created in the kernel. Shell::
+
+    python -m hafw.node.network.removal --node gw1 --config /etc/hafw/cluster.yaml
+
+The node's daemons are stopped first, including those that a dead hafwd left behind. Then
+forwarding is switched off, and only then are the rules removed, so that nothing passes unfiltered.
+Where hafw has no rules, as on a witness, forwarding stays as it is. No files are deleted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import select
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from hafw.config.load import load_cluster
+from hafw.errors import HafwError
+from hafw.instance import running_pid
+from hafw.kernel import sysctl
+from hafw.kernel.nft.batch import delete_tables_batch, send_batch
+from hafw.kernel.nft.dump import INET
+from hafw.kernel.nft.synproxy_anchor import SYNPROXY_TABLE
+from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
+from hafw.node.network.setup import teardown_node
+from hafw.node.network.uplinks import update_uplink_routes
+from hafw.paths import NodePaths
+
+STOP_S = 10.0
+"""How long each daemon gets to stop. hafwd stops its main children within half of that."""
+
+
+def stop_daemons(paths: NodePaths) -> Iterator[str]:
+    """Stop the node's daemons in hafwd's order, killing those that hang; yield a line for each."""
+    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled", "acctd"):
+        pid = running_pid(paths, daemon)
+        if pid is None:
+            continue
+        with suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(pid)
+            try:
+                signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+                if not select.select([pidfd], [], [], STOP_S)[0]:
+                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                    select.select([pidfd], [], [], STOP_S)
+            finally:
+                os.close(pidfd)
+        yield f"stopped {daemon} (pid {pid})"
+
+
+def remove_rules() -> Iterator[str]:
+    """Switch forwarding off and delete hafw's nftables tables, yielding a line for each step.
+
+    Nothing is changed if there are no such tables. Raises HafwError.
+    """
+    own = (*OWN_TABLES, SYNPROXY_TABLE)
+    tables = [(INET, table) for table in own if inet_table_exists(table)] + file_tables()
+    if not tables:
+        return
+    sysctl.disable_forwarding()
+    yield "forwarding is off"
+    send_batch(delete_tables_batch(tables))
+    for _, table in tables:
+        yield f"removed the nftables table {table}"
+
+
+def main(argv: list[str] | None = None) -> int:
+    """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
+    parser = argparse.ArgumentParser(prog="hafw.node.network.removal")
+    parser.add_argument("--node", required=True)
+    parser.add_argument("--config", required=True, type=Path)
+    options = parser.parse_args(argv)
+    steps: list[Callable[[], Iterator[str]]] = [
+        lambda: stop_daemons(NodePaths(options.node)),
+        remove_rules,
+        lambda: iter(
+            ["removed the routes of uplinks"] if update_uplink_routes([]).changed else []
+        ),
+        lambda: iter(teardown_node(load_cluster(options.config), options.node)),
+    ]
+    code = 0
+    for step in steps:
+        try:
+            for line in step():
+                sys.stdout.write(f"hafw: {line}\n")
+        except HafwError as error:
+            sys.stderr.write(f"hafw: error: {error}\n")
+            code = 1
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,190 @@
+"""Continue WireGuard tunnels on the node that takes their group over. Shell.
+
+While a group is ACTIVE here, the addresses of its tunnels' peers are read every second
+(`hafw.node.network.endpoints` passes them on). When a group becomes ACTIVE, each tunnel's
+configuration is written back with the last known addresses. That recreates its peers, so that a
+handshake which the BACKUP tried in vain does not delay the next one (REKEY_TIMEOUT, 5 s). Peers
+that had a session are contacted at once. Without `wg` a tunnel cannot be taken over, and an alarm
+says so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import socket
+import time
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+
+import structlog
+
+from cluster.gate.deadlines import GateReader
+from hafw.conditions import Condition, hafwd
+from hafw.config.gated_devices import name_matches
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.kernel.device_list import read_devices
+from hafw.node.network.endpoints import EndpointTable, read_peers, taken_over, with_endpoints
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    NextPass,
+    Reconciler,
+)
+from hafw.paths import NodePaths
+
+GATE_POLL_S = 0.1
+"""How often the gate is polled. This time is added to the outage of a tunnel."""
+PEERS_S = 1.0
+"""How often an ACTIVE node reads the addresses of its peers."""
+MISSING_S = 5.0
+"""How often hafwd checks whether `wg` has been installed."""
+_USERSPACE_SOCKETS = Path("/run/wireguard")
+"""wireguard-go and boringtun make a tun device, and a control socket of its name here."""
+COMMAND_S_MAX = 5.0
+CALLED_MAX = 200
+"""The most peers that one `wg` command contacts."""
+
+
+class TunnelTakeover(Reconciler):
+    """The component that takes WireGuard tunnels over together with their group."""
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        paths: NodePaths,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self.memory = EndpointTable()
+        self._has_wg = False
+        self._without_wg: list[str] = []
+        """The WireGuard devices that cannot be taken over because `wg` is not installed."""
+        self._peers_read_at = 0.0
+        self._paths, self._log = paths, log
+        self._devices = [
+            (name, device.on(node_name), config.groups[device.group].index)
+            for name, device in config.devices.items()
+            if device.group is not None and node_name in config.groups[device.group].order
+        ]
+        self._active: frozenset[int] | None = None
+
+    async def reconcile(self) -> NextPass:
+        """Take over the tunnels of newly ACTIVE groups, and read the peers of the other ones."""
+        if not self._devices:
+            return WHEN_WOKEN
+        self._has_wg = self._has_wg or shutil.which("wg") is not None
+        if not self._has_wg:
+            self._without_wg = await asyncio.to_thread(self._wireguard_devices)
+            return NextPass(poll_s=MISSING_S)
+        active = self._active_groups()
+        taken, self._active = taken_over(self._active, active), active
+        if not active:
+            self.memory.fall_silent()
+        elif taken or time.monotonic() - self._peers_read_at >= PEERS_S:
+            self._peers_read_at = time.monotonic()
+            for name, device, group in await self._list_tunnels():
+                if group in taken:
+                    await self._take_over(name, device)
+                elif group in active:
+                    await self._read_endpoints(name, device)
+        return NextPass(poll_s=GATE_POLL_S)
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if there are WireGuard tunnels but no `wg` to take them over."""
+        if self._has_wg or not self._without_wg:
+            return []
+        return [hafwd.WG_MISSING(interfaces=self._without_wg)]
+
+    def counters(self) -> dict[str, int]:
+        """Return the number of tunnel peers whose address is known."""
+        return {"tunnel_peers_known": self.memory.count}
+
+    def _wireguard_devices(self) -> list[str]:
+        """Return the groups' WireGuard interfaces. Other devices, such as PPP, need no `wg`."""
+        try:
+            present = read_devices()
+        except HafwError:
+            return self._without_wg
+        return sorted(
+            device.name
+            for device in present
+            if any(name_matches(names, device.name) for _, names, _ in self._devices)
+            and (
+                device.kind == "wireguard" or (_USERSPACE_SOCKETS / f"{device.name}.sock").exists()
+            )
+        )
+
+    def _active_groups(self) -> frozenset[int]:
+        """Return the indexes of the tunnels' groups whose gate is open in the kernel."""
+        try:
+            reader = GateReader.open(self._paths)
+        except (HafwError, OSError):
+            return frozenset()
+        try:
+            now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            groups = {group for _, _, group in self._devices}
+            return frozenset(g for g in groups if reader.read(g).announce_ns > now_ns)
+        finally:
+            reader.close()
+
+    async def _list_tunnels(self) -> list[tuple[str, str, int]]:
+        """Return the configured name, interface and group index of each existing WireGuard
+        tunnel.
+        """
+        here = {name for _, name in socket.if_nameindex()}
+        tunnels = here & set((await self._wg("show", "interfaces") or "").split())
+        return [
+            (name, device, group)
+            for name, names, group in self._devices
+            for device in sorted(tunnels)
+            if name_matches(names, device)
+        ]
+
+    async def _read_endpoints(self, name: str, device: str) -> None:
+        """Read the addresses of one tunnel's peers, and store them for the node's report."""
+        endpoints = await self._wg("show", device, "endpoints")
+        handshakes = await self._wg("show", device, "latest-handshakes")
+        if endpoints is not None and handshakes is not None:
+            self.memory.seen(read_peers(name, endpoints, handshakes, time.time()))
+
+    async def _take_over(self, name: str, device: str) -> None:
+        """Rewrite a tunnel's configuration with the last known endpoints, and start handshakes."""
+        configuration = await self._wg("showconf", device)
+        if configuration is None or "[Peer]" not in configuration:
+            return  # Somebody may be configuring it, and writing it back would undo that.
+        wanted, silent = with_endpoints(configuration, self.memory.known(name))
+        await self._wg("setconf", device, "/dev/stdin", given=wanted)
+        for first in range(0, len(silent), CALLED_MAX):
+            # A keepalive that is switched on is sent at once, and needs a handshake.
+            calls = [
+                word
+                for key in silent[first : first + CALLED_MAX]
+                for seconds in ("1", "0")
+                for word in ("peer", key, "persistent-keepalive", seconds)
+            ]
+            await self._wg("set", device, *calls)
+        self._log.info("tunnel_taken_over", device=device, called=len(silent))
+
+    async def _wg(self, *arguments: str, given: str = "") -> str | None:
+        """Run `wg` with `given` as its input; return its output, or None if it fails.
+
+        The output may contain keys, so it is never logged.
+        """
+        process = await asyncio.create_subprocess_exec(
+            "wg", *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        )
+        try:
+            async with asyncio.timeout(COMMAND_S_MAX):
+                output, _ = await process.communicate(given.encode())
+        except TimeoutError:
+            process.kill()
+            await process.wait()
+            output = b""
+        if process.returncode:
+            self._log.warning("wg_failed", command=arguments[0], exit=process.returncode)
+            return None
+        return output.decode(errors="replace")

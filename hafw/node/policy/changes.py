@@ -1,0 +1,241 @@
+"""Apply, confirm and roll back a policy, led by the gateway that got the command. Pure.
+
+Until Raft has agreed, nothing has changed; afterwards every gateway continues by itself. So the
+gateway that leads a change may die at any step, and holds no lock that would have to be broken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from hafw.errors import RefusedError, StateError
+from hafw.node.policy.gateway import GenerationFollower
+from hafw.policy.store.generations import (
+    HISTORY_MAX,
+    CompileSummary,
+    Decision,
+    Generation,
+    OfferDecision,
+    PolicyAnswer,
+    TryPack,
+)
+
+GATHER_S = 6.0
+"""How long a change waits for a daemon that restarts, or for an election."""
+AGREE_S = 10.0
+LOADED_S = 130.0
+POLL_S = 0.1
+UNCHANGED = "(nothing was changed)"
+
+
+class CannotDecideError(RefusedError):
+    """The cluster cannot decide now: the `silent` gateways do not answer, or Raft has no
+    leader.
+    """
+
+    def __init__(self, silent: Sequence[str]) -> None:
+        self.silent = silent
+        self.why, do = "Raft has no leader", "see hafwctl status"
+        if silent:
+            self.why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
+            do = (
+                "is it down, of an earlier release, or has it other keys? To let it follow "
+                f"later: --without {' --without '.join(silent)}"
+            )
+        super().__init__(
+            f"{self.why} {UNCHANGED}: {do}. Here alone: hafwctl policy apply --local FILE"
+        )
+
+
+@dataclass
+class GenerationChange:
+    """One policy command for the whole cluster, with the steps that carry it out.
+
+    `names` are the gateways that should take part, this one included, and `id` is random. With
+    `two_node`, a gateway that cannot reach the other decides alone (ADR 0014). The public methods
+    raise HafwError, and return the facts of the gateways that have done the work.
+    """
+
+    gateway: GenerationFollower
+    names: Sequence[str]
+    id: str
+    at_s: float
+    two_node: bool = False
+    _present: list[str] = field(default_factory=list)
+    _step: int = 0
+    _alone: bool = False
+
+    async def check(self, pack: str) -> dict[str, CompileSummary]:
+        """Have every reachable gateway compile and test a pack, without loading it."""
+        await self._gather(to_decide=False)
+        return await self._ask_all(TryPack(pack))
+
+    async def apply(
+        self,
+        wanted: Generation,
+        own: Generation | None,
+        check_base: Callable[[Decision], Awaitable[None]] | None = None,
+    ) -> dict[str, CompileSummary]:
+        """Test a new generation on all gateways, agree on it, and wait until they have loaded it.
+
+        `own` is a policy that is in force on this gateway alone; it becomes the rollback target.
+        `check_base` is given the newest head that any gateway knows, and raises RefusedError to
+        keep that head.
+        """
+        head = await self._gather()
+        if head.on_trial:
+            raise RefusedError(
+                f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
+                "hafwctl policy confirm, or hafwctl policy rollback"
+            )
+        if check_base:
+            await check_base(head)
+        back = own.pack if own else head.pack
+        if wanted.confirm_s and not back:
+            raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
+        tried = await self._ask_all(TryPack(wanted.pack))
+        history = head.history if head.step else ()
+        same = wanted.pack == head.last.pack and not (head.last.undone or wanted.confirm_s)
+        if not same:
+            number = head.last.number + 1 if head.step else 0
+            if own and back not in (head.pack, wanted.pack):
+                history += (replace(own, number=number, back=head.pack),)
+                number += 1
+            facts = next(iter(tried.values()))
+            made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
+            history += (replace(made, number=max(number, 1), at_s=self.at_s),)
+        decided = await self._decide(history)
+        loaded = await self._wait_until_loaded(decided, may_undo=bool(back) and not same)
+        return {
+            name: replace(tried[name], generation=facts.generation)
+            for name, facts in loaded.items()
+        }
+
+    async def confirm(self) -> dict[str, CompileSummary]:
+        """Make the generation that is on trial permanent."""
+        head = await self._gather()
+        last = head.last
+        if last.undone:
+            raise RefusedError(
+                f"generation {last.number} was undone: {last.undone}. To have it again: "
+                f"hafwctl policy rollback {last.number}"
+            )
+        if not head.on_trial:
+            raise RefusedError("no generation waits for a confirmation")
+        history = (*head.history[:-1], replace(last, confirm_s=0.0))
+        return await self._wait_until_loaded(await self._decide(history), may_undo=False)
+
+    async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, CompileSummary]:
+        """End the trial now, and wait until the previous policy is loaded. This needs no
+        quorum.
+        """
+        undone = self.gateway.head.undo(why, keep_flows=keep_flows)
+        await self.gateway.learn(undone)
+        self._present = list(await self.gateway.exchange(self.names))
+        return await self._wait_until_loaded(undone, may_undo=False)
+
+    async def _gather(self, *, to_decide: bool = True) -> Decision:
+        """Find the gateways that answer, and return the newest head that they know.
+
+        A gateway that is down is left out. Raises NotTogetherError if one that may be forwarding
+        does not answer, or if a decision is needed and Raft has no leader.
+        """
+        gateway, machine = self.gateway, self.gateway.machine
+        until = machine.now() + GATHER_S
+        while True:
+            # Raft first: what it agrees on from now on makes this change fail.
+            if agreed := await machine.agreed():
+                await gateway.learn_agreed(*agreed)
+            self._present = list(await gateway.exchange(self.names))
+            heard = machine.heard()
+            silent = [name for name in self.names if name in heard and name not in self._present]
+            self._alone = self.two_node and not agreed and len(self._present) == 1
+            if not silent and (agreed or self._alone or not to_decide):
+                break
+            if machine.now() >= until:
+                raise CannotDecideError(silent)
+            await machine.sleep(POLL_S)
+        await gateway.end_trial_if_due()
+        # If two gateways have decided alone, the later decision must win.
+        self._step = 1 + max(gateway.head.step, agreed[0] if agreed else int(self.at_s))
+        return gateway.head
+
+    async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:
+        """Send a request to all participating gateways. Raises RefusedError unless all succeed."""
+        answers = await self.gateway.machine.ask(self._present, request)
+        lost = PolicyAnswer("its hafwd stopped answering; try again")
+        if errors := _errors({name: answers.get(name, lost) for name in self._present}):
+            raise RefusedError(f"{errors} {UNCHANGED}")
+        return {name: answer.facts for name, answer in answers.items()}
+
+    async def _decide(self, history: tuple[Generation, ...]) -> Decision:
+        """Offer a new history to the gateways and have Raft choose it; return the decision."""
+        gateway, machine = self.gateway, self.gateway.machine
+        decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
+        await self._ask_all(OfferDecision(decision))
+        if self._alone:
+            await gateway.learn(decision)
+        until = machine.now() + AGREE_S
+        while gateway.head.step < decision.step:
+            if machine.now() >= until:
+                raise StateError(
+                    "it is not known whether Raft has agreed: all gateways will load it, or none. "
+                    "See: hafwctl policy history"
+                )
+            await machine.propose(decision.step, decision.id)
+            if agreed := await machine.agreed():
+                await gateway.learn_agreed(*agreed)
+            await gateway.exchange(self._present)
+            await machine.sleep(POLL_S)
+        head = gateway.head
+        if head.id == decision.id:
+            return decision
+        if (head.pack, head.on_trial) == (decision.pack, decision.on_trial):
+            return head  # The same file, on several gateways at once.
+        raise _overtaken(head)
+
+    async def _wait_until_loaded(
+        self, decision: Decision, *, may_undo: bool
+    ) -> dict[str, CompileSummary]:
+        """Wait until the gateways have loaded a decision; with `may_undo`, undo it if one
+        fails.
+        """
+        gateway, machine = self.gateway, self.gateway.machine
+        until = machine.now() + LOADED_S
+        while True:
+            on_trial = decision.on_trial and gateway.head.rank == decision.rank
+            answers = await gateway.exchange(self._present, restart_trial=on_trial)
+            if gateway.head.pack != decision.pack:
+                raise _overtaken(gateway.head)
+            done = {name: answer.facts for name, answer in answers.items() if answer.followed}
+            errors = _errors(answers)
+            if errors and may_undo and gateway.head == decision:
+                await self.undo(errors[:300])
+                raise RefusedError(f"{errors} (the policy of before is in force again)")
+            if len(done) == len(answers):
+                return done
+            if errors or machine.now() >= until:
+                late = " and ".join(name for name in answers if name not in done)
+                raise StateError(
+                    f"agreed, but not in force on {errors or late}; see hafwctl status"
+                )
+            await machine.sleep(POLL_S)
+
+
+def _errors(answers: dict[str, PolicyAnswer]) -> str:
+    """Join the errors in the answers, each once, with the gateways that reported it."""
+    names: dict[str, list[str]] = {}
+    for name, answer in answers.items():
+        if answer.error:
+            names.setdefault(answer.error, []).append(name)
+    return "\n".join(f"{', '.join(who)}: {error}" for error, who in names.items())
+
+
+def _overtaken(head: Decision) -> RefusedError:
+    """Return the error for a change that another generation, or an undo, has superseded."""
+    last = head.last
+    what = f"was undone: {last.undone}" if last.undone else "has come in between"
+    return RefusedError(f"generation {last.number} of {last.by} {what}; see: hafwctl policy diff")

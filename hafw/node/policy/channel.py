@@ -1,0 +1,206 @@
+"""Encrypted requests between the gateways' hafwd processes, on TCP `raft.port` of the links.
+Shell.
+
+::
+
+    server   "hafP1", 32 random bytes
+    client   32 random bytes, the proof (32), the request
+    server   the answer
+
+Request and answer are each an encrypted length (4 + 16 bytes) and the encrypted text: AES-256-GCM,
+with the nonces 0 to 3. Key and proof are derived from sync.key, which no witness has, raft.key,
+the cluster, the server's id and both random values. So a recording cannot be replayed, and no more
+than 64 bytes are read from a client that lacks a key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, PeerError
+from hafw.keyring import read_key, read_keyring
+from hafw.paths import NodePaths
+
+GREETING = b"hafP1"
+MESSAGE_BYTES_MAX = 128 << 20
+CONNECTIONS_MAX = 64
+"""At the limit, the oldest connection that has not authenticated makes room for a new one."""
+CONNECT_S, GREET_S = 0.4, 3.0
+SERVE_S = 300.0
+SEGMENT_BYTES = 536
+"""The TCP segment size that every IPv4 path carries (RFC 9293, section 3.7.1). A switch with a
+smaller MTU than the interfaces drops larger packets silently, and hafwd does not probe links."""
+_IP_FREEBIND = 15
+_DEAD_MS = 5000
+_BROKEN = (OSError, EOFError, InvalidTag, HafwError)
+
+
+class PolicyChannel:
+    """A gateway's server and client for authenticated requests to and from other gateways.
+
+    `answer` handles each incoming request. The keys are read for every connection, so a rotation
+    needs no notification.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, paths: NodePaths, answer: Callable[[bytes], Awaitable[bytes]]
+    ) -> None:
+        self._config, self._paths, self._answer = config, paths, answer
+        self._links = config.nodes[paths.node].links
+        self._good_link: dict[str, str] = {}
+        self._servers: dict[str, asyncio.Server] = {}
+        self._authenticated = self.refused = 0
+        self._unauthenticated: list[asyncio.StreamWriter] = []
+        """The connections that have not authenticated yet, oldest first."""
+        self.error = ""
+        """Why the server cannot listen; empty if it can."""
+
+    @property
+    def has_keys(self) -> bool:
+        """True if both key files that the channel needs exist."""
+        return self._paths.sync_key.exists() and self._paths.raft_key.exists()
+
+    async def listen(self) -> None:
+        """Start listening on every link that has no listener yet; store a failure in `error`."""
+        self.error = ""
+        for name, link in self._links.items():
+            if name not in self._servers and self.has_keys:
+                address, port = str(link.address.ip), self._config.raft.port
+                try:
+                    bound = _bound(address, port)
+                    self._servers[name] = await asyncio.start_server(self._serve, sock=bound)
+                except OSError as error:
+                    self.error = f"cannot listen on TCP {address}:{port}: {error.strerror}"
+
+    def close(self) -> None:
+        """Stop listening on all links."""
+        for server in self._servers.values():
+            server.close()
+
+    async def ask(self, name: str, request: bytes, timeout_s: float) -> bytes | None:
+        """Send a request to a gateway and return its answer, or None if none comes in time.
+
+        If a link fails the next one is tried, so the request may arrive twice.
+        """
+        theirs = self._config.nodes[name].links
+        links = [link for link in self._links if link in theirs] if self.has_keys else []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for link in sorted(links, key=lambda link: link != self._good_link.get(name)):
+                    with suppress(*_BROKEN):
+                        answer = await self._ask_over(link, name, request)
+                        self._good_link[name] = link
+                        return answer
+        return None
+
+    async def _ask_over(self, link: str, name: str, request: bytes) -> bytes:
+        """Send a request to a gateway over one link, and return the decrypted answer."""
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await asyncio.open_connection(
+                str(self._config.nodes[name].links[link].address.ip),
+                self._config.raft.port,
+                local_addr=(str(self._links[link].address.ip), 0),
+            )
+        with closing(writer):
+            _enable_keepalive(writer)
+            async with asyncio.timeout(GREET_S):
+                greeting = await reader.readexactly(len(GREETING) + 32)
+            own = os.urandom(32)
+            key = read_keyring(self._paths.sync_key).sealing.key
+            proof, cipher = self._derive(key, name, greeting + own)
+            writer.write(own + proof + _seal(cipher, 0, request))
+            return await _read(reader, cipher, 2)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Authenticate an incoming connection, and answer its one request."""
+        try:
+            cipher = await self._admit(reader, writer)
+            self._authenticated += 1
+            try:
+                async with asyncio.timeout(SERVE_S):
+                    answer = await self._answer(await _read(reader, cipher, 0))
+                    writer.write(_seal(cipher, 2, answer))
+                    await writer.drain()
+            finally:
+                self._authenticated -= 1
+        except _BROKEN:
+            self.refused += 1
+        finally:
+            writer.close()
+
+    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+        """Authenticate a new connection. Idle connections cannot keep a gateway out."""
+        waiting = self._unauthenticated
+        if self._authenticated + len(waiting) >= CONNECTIONS_MAX:
+            if not waiting:
+                raise PeerError("busy")
+            waiting.pop(0).transport.abort()
+        waiting.append(writer)
+        try:
+            _enable_keepalive(writer)
+            async with asyncio.timeout(GREET_S):
+                return await self._greet(reader, writer)
+        finally:
+            if writer in waiting:
+                waiting.remove(writer)
+
+    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+        """Run the server's side of the handshake, and return the cipher. Raises PeerError."""
+        greeting = GREETING + os.urandom(32)
+        writer.write(greeting)
+        reply = await reader.readexactly(64)
+        for key in read_keyring(self._paths.sync_key).keys:
+            proof, cipher = self._derive(key.key, self._paths.node, greeting + reply[:32])
+            if hmac.compare_digest(proof, reply[32:]):
+                return cipher
+        raise PeerError("another key")
+
+    def _derive(self, sync_key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
+        """Derive the client's proof and the cipher of one connection from the keys and randoms."""
+        label = f"hafw policy {self._config.cluster_id} {self._config.nodes[server].id}\0"
+        keys = sync_key + read_key(self._paths.raft_key)
+        both = hmac.digest(keys, label.encode() + randoms, "sha512")
+        return both[:32], AESGCM(both[32:])
+
+
+def _seal(cipher: AESGCM, nonce: int, text: bytes) -> bytes:
+    """Encrypt a message as its length followed by its text, with `nonce` and the next one."""
+    length = cipher.encrypt(nonce.to_bytes(12), len(text).to_bytes(4), None)
+    return length + cipher.encrypt((nonce + 1).to_bytes(12), text, None)
+
+
+async def _read(reader: asyncio.StreamReader, cipher: AESGCM, nonce: int) -> bytes:
+    """Read and decrypt one message that `_seal` made with this nonce."""
+    length = int.from_bytes(cipher.decrypt(nonce.to_bytes(12), await reader.readexactly(20), None))
+    if length > MESSAGE_BYTES_MAX:
+        raise PeerError("too long")
+    return cipher.decrypt((nonce + 1).to_bytes(12), await reader.readexactly(length + 16), None)
+
+
+def _bound(address: str, port: int) -> socket.socket:
+    """Return a TCP socket with a small MSS, bound to an address that need not exist yet."""
+    with socket.socket() as made:
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
+        # The SYN,ACK announces the size, so it holds in both directions.
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
+        made.bind((address, port))
+        return made.dup()
+
+
+def _enable_keepalive(writer: asyncio.StreamWriter) -> None:
+    """Enable TCP keepalives, because an answer may take minutes and a power cut sends no reset."""
+    connection = writer.get_extra_info("socket")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)

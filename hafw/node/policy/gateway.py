@@ -1,0 +1,197 @@
+"""How a gateway learns which policy should be in force, and loads it. Pure.
+
+The code waits for nothing but its `GatewayHost`, and may be killed wherever it waits. The *head*
+is the newest decision that a gateway knows, and the *ledger* is its state on disk::
+
+    Try ──► Offer ──► Raft names it, ──► head ──► loaded ──► not confirmed in time: undone
+                      or a gateway tells it
+
+The head only rises in rank, and gateways exchange their heads. So all gateways that can reach each
+other end with the same head, with or without Raft. Raft only decides which offer becomes a head.
+It cannot invent one, because offers come from gateways alone. Undoing a trial needs nobody's
+consent.
+
+Each gateway times a trial on its own clock. The gateway that applies the policy restarts those
+clocks until all have loaded it. If that gateway disappears, the clocks simply run out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from hafw.errors import HafwError, StateError
+from hafw.policy.store.generations import (
+    AnnounceDecision,
+    CompileSummary,
+    Decision,
+    OfferDecision,
+    PolicyAnswer,
+    PolicyLedger,
+    Request,
+    TryPack,
+)
+
+OFFERS_MAX = 8
+"""How many of the newest offers are kept. If Raft names one that nobody has, nothing changes."""
+RETRY_S, RETRY_S_MAX = 2.0, 120.0
+"""The first and the longest back-off after a failed load. It doubles each time."""
+TRIAL_STEP_S = 0.4
+"""A trial is not extended by less, because each extension is written to the disk."""
+
+
+class GatewayHost(Protocol):
+    """The clock, network, disk and policy loader that a `GenerationFollower` uses: hafwd, or a
+    simulation."""
+
+    def now(self) -> float:
+        """Return the seconds since the boot."""
+
+    def heard(self) -> Collection[str]:
+        """Return the other gateways whose heartbeats arrive, and which may therefore be
+        forwarding.
+        """
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
+        """Send a request to these gateways at once, possibly this one too; return the answers."""
+
+    async def agreed(self) -> tuple[int, str] | None:
+        """Return the step and id of the policy that Raft has agreed on; None without a leader."""
+
+    async def propose(self, step: int, id_: str) -> None:
+        """Propose an offer to Raft. It is accepted if its step is the highest, late or never."""
+
+    async def keep(self) -> None:
+        """Write the ledger to disk. Raises StateError if it would not survive a power cut."""
+
+    async def fetch(self, pack: str, *, durably: bool = False) -> None:
+        """Get a policy pack from any gateway that has it, unless it is here. Raises HafwError."""
+
+    async def try_pack(self, pack: str) -> CompileSummary:
+        """Compile and test a policy pack without loading it. Raises HafwError."""
+
+    async def load(self, pack: str) -> None:
+        """Load a policy pack completely or not at all. Raises HafwError."""
+
+
+class GenerationFollower:
+    """One gateway's view of the cluster's policy: it learns the newest decision, and loads it.
+
+    `booted` is True if the machine has rebooted since the ledger was written.
+    """
+
+    def __init__(self, machine: GatewayHost, ledger: PolicyLedger, *, booted: bool) -> None:
+        self.machine, self.ledger = machine, ledger
+        self.error = ""
+        """Why the head could not be loaded; empty if it could."""
+        self._retry_at, self._retry_s = 0.0, RETRY_S
+        if booted:
+            if self.head.on_trial:  # The trial's remaining time is lost.
+                undone = self.head.undo("a gateway booted before it was confirmed")
+                self.ledger = replace(ledger, head=undone)
+            if not ledger.own_file:
+                self.ledger = replace(self.ledger, followed="")
+
+    @property
+    def head(self) -> Decision:
+        """The newest decision on the policy that this gateway knows."""
+        return self.ledger.head
+
+    @property
+    def behind(self) -> bool:
+        """True if the cluster has decided on a policy that this gateway has not loaded yet."""
+        return self.head.step > 0 and self.ledger.followed != self.head.rank
+
+    @property
+    def trial_left_s(self) -> float | None:
+        """The seconds until an unconfirmed policy is undone; None if none is on trial."""
+        return (
+            max(0.0, self.ledger.trial_ends - self.machine.now()) if self.head.on_trial else None
+        )
+
+    async def answer(self, request: AnnounceDecision | TryPack | OfferDecision) -> PolicyAnswer:
+        """Handle a request from a gateway and return the answer. Raises HafwError to refuse it."""
+        match request:
+            case AnnounceDecision(head, restart_trial):
+                await self.learn(head)
+                if restart_trial and head.rank == self.head.rank:
+                    await self._restart_trial()
+                return PolicyAnswer(self.error, self.head, followed=not self.behind)
+            case TryPack(pack):
+                await self.machine.fetch(pack)
+                return PolicyAnswer(facts=await self.machine.try_pack(pack))
+            case OfferDecision(decision):
+                for pack in filter(None, (decision.last.pack, decision.last.back)):
+                    await self.machine.fetch(pack, durably=True)
+                offers = (*self.ledger.offers, decision)[-OFFERS_MAX:]
+                self.ledger = replace(self.ledger, offers=offers)
+                await self.machine.keep()
+                return PolicyAnswer()
+
+    async def learn(self, head: Decision) -> None:
+        """Adopt a decision as the new head if it outranks the current one."""
+        if head.rank > self.head.rank:
+            self.error, self._retry_at, self._retry_s = "", 0.0, RETRY_S
+            await self.note(
+                head=head,
+                offers=tuple(offer for offer in self.ledger.offers if offer.step > head.step),
+                trial_ends=self.machine.now() + head.last.confirm_s,
+            )
+
+    async def learn_agreed(self, step: int, id_: str) -> None:
+        """Adopt the stored offer that Raft has chosen, if this gateway has it."""
+        for offer in self.ledger.offers:
+            if (offer.step, offer.id) == (step, id_):
+                await self.learn(offer)
+
+    async def _restart_trial(self) -> None:
+        """Start the confirmation time of the policy on trial again from now."""
+        ends = self.machine.now() + self.head.last.confirm_s
+        if self.head.on_trial and ends >= self.ledger.trial_ends + TRIAL_STEP_S:
+            await self.note(trial_ends=ends)
+
+    async def exchange(
+        self, names: Collection[str], *, restart_trial: bool = False
+    ) -> dict[str, PolicyAnswer]:
+        """Send this gateway's head to the named gateways, adopt a newer one, and return the
+        answers.
+        """
+        answers = await self.machine.ask(names, AnnounceDecision(self.head, restart_trial))
+        for answer in answers.values():
+            await self.learn(answer.head)
+        return answers
+
+    async def end_trial_if_due(self) -> None:
+        """Undo the policy on trial if its confirmation time has run out."""
+        if self.trial_left_s == 0:
+            await self.learn(self.head.undo(f"not confirmed in {self.head.last.confirm_s:g} s"))
+
+    async def follow(self) -> None:
+        """Load the head's policy if it is not in force and no back-off runs. Not reentrant."""
+        await self.end_trial_if_due()
+        head = self.head
+        if not self.behind or self.machine.now() < self._retry_at:
+            return
+        try:
+            if head.on_trial:  # A rollback must not depend on another gateway.
+                await self.machine.fetch(head.last.back)
+            await self.machine.fetch(head.pack)
+            await self.machine.load(head.pack)
+        except HafwError as error:
+            if head == self.head:
+                self.error, self._retry_at = str(error), self.machine.now() + self._retry_s
+                self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+        else:
+            self.error = ""
+            await self.note(followed=head.rank, own_file=False)
+
+    async def note(self, **fields: object) -> None:
+        """Change these fields of the ledger and save it. A failure to save is ignored."""
+        self.ledger = replace(self.ledger, **fields)
+        with suppress(StateError):
+            await self.machine.keep()

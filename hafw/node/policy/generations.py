@@ -1,0 +1,582 @@
+"""Run the cluster's policy generations and live lists in hafwd, and report on them. Shell.
+
+A gateway that starts asks the others, and loads their policy before hafw-leased runs. A running
+gateway that finds that it has missed a generation takes no group until it has loaded it. Neither
+waits for Raft, and neither holds back the only gateway that could forward.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from cluster.raft.state import SetPolicy, decode_state
+from hafw.conditions import Condition, fitness, hafwd
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, RefusedError, StateError
+from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
+from hafw.node.local.client import Unavailable
+from hafw.node.local.raft import RaftClient
+from hafw.node.policy.channel import PolicyChannel
+from hafw.node.policy.gateway import GenerationFollower
+from hafw.node.policy.live_lists import LiveLists
+from hafw.node.policy.manager import PolicyManager, hash_of_files
+from hafw.node.policy.policy_files import PolicyFiles
+from hafw.node.runtime.component import (
+    ON_TICK,
+    TICK_S,
+    WHEN_WOKEN,
+    Component,
+    DevicesChecked,
+    NextPass,
+    NodeEvent,
+    ReconcileLoop,
+)
+from hafw.paths import NodePaths
+from hafw.policy.loader.client import LOAD_S_MAX
+from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.policy.store.generations import (
+    AnnounceDecision,
+    CompileSummary,
+    Decision,
+    GetPack,
+    OfferDecision,
+    PolicyAnswer,
+    Request,
+    ShareLists,
+    TryPack,
+    content_hash,
+)
+from hafw.untrusted import one_line
+
+ROUND_S = 10.0
+"""How often a gateway is asked that had the same policy and lists as this one."""
+START_S = 3.0
+"""How long a start waits for any other gateway, because links come up late."""
+START_POLL_S = 0.02
+"""How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
+TELL_S, SEND_S = 5.0, 30.0
+FAILING_S = 15.0
+"""A gateway that cannot load what another has loaded gives its groups away after this long."""
+FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
+"""Ending the flows of an undone trial fails while a group has no ACTIVE gateway."""
+
+
+class GenerationManager(Component):
+    """The component that keeps this gateway on the cluster's policy generation and live lists.
+
+    It is the `Machine` of a `GenerationFollower`. `decide` is called when a policy may have come
+    into force. `hold` is called with the groups that this gateway must not carry, and the reasons.
+    """
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        policy: PolicyManager,
+        decide: Callable[[], None],
+        hold: Callable[[dict[int, Condition]], None],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self.config, self.paths, self.policy = config, paths, policy
+        self._decide, self._withhold, self._log = decide, hold, log
+        self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
+        self._peers = [name for name in self.names if name != paths.node]
+        self._raft = RaftClient(paths)
+        self.store = PolicyStore(paths)
+        self.channel = PolicyChannel(config, paths, self._serve)
+        self.lists = LiveLists(config, self.store, policy)
+        self.files = PolicyFiles(paths, policy.config_file, policy.configured)
+        self.gateway = GenerationFollower(self, self.store.ledger(), booted=policy.record is None)
+        own = self.has_local_policy or self.gateway.ledger.own_file
+        if self.gateway.behind or (self.gateway.head.step and not own):
+            policy.begin_with(self.store.path(self.gateway.head.pack))
+        self._leased: LeasedStatus | None = None
+        self._raft_step = 0
+        self._answers: dict[str, PolicyAnswer] = {}
+        """The latest answer of each gateway that answers."""
+        self._offered = self._logged = ""
+        self._no_error_at = self._known_at = self.now()
+        self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
+        self._files_error = self._fallback_tried = self._flush_failed = ""
+        self._refused_reload = ""
+        """The head's rank when a reload last refused to load a stale edit."""
+        self._following = ReconcileLoop(self._follow_head)
+        self._asking = ReconcileLoop(self._ask_peers)
+        self._flushing = ReconcileLoop(self._flush_undone_trial)
+        self._error_logged = ""
+        self._round_at = 0.0
+        self._devices_checked = self._asked = False
+        self.started = False
+        """True once the other gateways were asked, and their generation is loaded or failed."""
+
+    # ---- the machine -------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """Return the seconds since the boot."""
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+    def heard(self) -> list[str]:
+        """Return the names of the other nodes whose heartbeats arrive."""
+        peers = self._leased.peers if self._leased else []
+        return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
+        """Send a request to these gateways at once, possibly this one too; return the answers."""
+        answers = await asyncio.gather(*(self._ask(name, request) for name in names))
+        return {name: answer for name, answer in zip(names, answers, strict=True) if answer}
+
+    async def agreed(self) -> tuple[int, str] | None:
+        """Return the step and id of the policy that Raft has agreed on; None without a quorum."""
+        raft = await self._raft.status_async()
+        if isinstance(raft, Unavailable) or raft.read_only or not raft.quorum:
+            return None
+        state = decode_state(raft.state)
+        if state.policy_generation >> 62:
+            raise StateError("Raft's count of policies is at its end: a member has made it up")
+        return state.policy_generation, state.policy_hash
+
+    async def propose(self, step: int, id_: str) -> None:
+        """Propose to Raft that the offer with this step and id becomes the cluster's policy."""
+        await self._raft.propose_async(SetPolicy(step, id_))
+
+    async def keep(self) -> None:
+        """Write the gateway's ledger to disk, and wake the loops. Raises StateError."""
+        head = self.gateway.head
+        if head.step and head.rank != self._logged:
+            self._logged, last = head.rank, head.last
+            self._log.info(
+                "generation_learnt",
+                number=last.number, by=last.by, on_trial=head.on_trial, undone=last.undone,
+            )  # fmt: skip
+        try:
+            async with self._ledger_lock:
+                await asyncio.to_thread(
+                    self.store.write, LEDGER, encode_with_checksum(self.gateway.ledger)
+                )
+        finally:
+            self._following.wake()
+            self._asking.wake()
+
+    async def fetch(self, pack: str, *, durably: bool = False) -> None:
+        """Get a policy pack from another gateway unless it is here. Raises StateError.
+
+        With `durably`, it is also an error if the pack cannot be written to the disk.
+        """
+        content = await asyncio.to_thread(self.store.pack, pack)
+        if content and (not durably or self.store.on_disk(pack)):
+            return
+        for name in sorted(self._peers, key=lambda name: name not in self.heard()):
+            if content is None and (answer := await self._ask(name, GetPack(pack))):
+                content = answer.content if content_hash(answer.content) == pack else None
+        if content is None:
+            raise StateError("no gateway that answers has the files of this generation")
+        try:
+            to_disk = durably or pack in self._packs()
+            await asyncio.to_thread(self.store.write, pack, content, durably=to_disk)
+        except StateError:
+            if durably:
+                raise
+
+    async def try_pack(self, pack: str) -> CompileSummary:
+        """Compile and test a stored policy pack without loading it. Raises RefusedError."""
+        tried = await self.policy.prepare(self.store.path(pack))
+        return CompileSummary(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
+
+    async def load(self, pack: str) -> None:
+        """Load a stored policy pack, and update the configured files if it is the head's."""
+        loaded = await self.policy.ensure(self.store.path(pack))
+        if loaded:
+            self._log.info("generation_loaded", number=self.facts().cluster_generation)
+        if pack == self.gateway.head.pack:
+            await self._update_files()
+        # At a boot, files that were edited before it must still count as edited.
+        if loaded or self.started or not self.gateway.ledger.file_hash:
+            await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+
+    async def _update_files(self) -> None:
+        """Bring the configured policy files up to date, unless an operator has edited them."""
+        async with self._files_lock:
+            try:
+                current = await asyncio.to_thread(self.files.update, self.gateway.head)
+            except (StateError, OSError, RuntimeError) as error:  # RuntimeError: a symlink loop.
+                self._files_error = str(error)
+                self._log.warning("policy_files_not_updated", error=self._files_error)
+                return
+            self._files_error = ""
+            if current and self._edited():
+                await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+
+    async def _ask(self, name: str, request: Request) -> PolicyAnswer | None:
+        """Send a request to one gateway, which may be this one; return None without a valid
+        answer.
+        """
+        if name == self.paths.node:
+            return await self._answer(request)
+        within_s = {AnnounceDecision: TELL_S, TryPack: LOAD_S_MAX + SEND_S}.get(
+            type(request), SEND_S
+        )
+        encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
+        with suppress(ValueError):
+            answer = msgspec.msgpack.decode(encoded or b"", type=PolicyAnswer)
+            error = "\n".join(map(one_line, answer.error.split("\n")))
+            return msgspec.structs.replace(answer, error=error)
+        return None
+
+    async def _serve(self, encoded: bytes) -> bytes:
+        """Decode another gateway's request, handle it, and return the encoded answer."""
+        try:
+            answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
+        except msgspec.DecodeError as error:
+            answer = PolicyAnswer(f"its release does not understand this: {error}")
+        return msgspec.msgpack.encode(answer)
+
+    async def _answer(self, request: Request) -> PolicyAnswer:
+        """Handle a request for a pack, for the live lists or about the policy's generations."""
+        match request:
+            case GetPack(pack):
+                content = await asyncio.to_thread(self.store.pack, pack)
+                return PolicyAnswer(content=content or b"")
+            case ShareLists(lists, fetch):
+                await self.lists.merge(lists)
+                return PolicyAnswer(
+                    self.lists.error, content=self.lists.encoded() if fetch else b""
+                )
+            case OfferDecision(decision):
+                self._offered = decision.id
+        try:
+            answer = await self.gateway.answer(request)
+        except HafwError as error:
+            return PolicyAnswer(str(error))
+        if isinstance(request, AnnounceDecision) and (record := self.policy.record):
+            facts = CompileSummary(record.hash, record.generation, record.rules, record.seconds)
+            answer = msgspec.structs.replace(answer, facts=facts)
+        return msgspec.structs.replace(answer, lists=self.lists.hash)
+
+    # ---- from hafwd --------------------------------------------------------------------------
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Begin to ask the other gateways once the node's devices have been checked."""
+        if isinstance(event, DevicesChecked) and not self._devices_checked:
+            self._devices_checked = True
+            self._asking.wake()
+
+    async def on_daemons_polled(
+        self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
+    ) -> None:
+        """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
+        self._leased = leased
+        if not isinstance(raft, Unavailable):
+            state = decode_state(raft.state)
+            self._raft_step = state.policy_generation
+            await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
+
+    async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
+        """Choose the policy for SIGHUP and `load` it: an edited file, or else the generation.
+
+        An edited file is loaded on this gateway alone. A file that is merely old, or an edit of an
+        old one, must not replace the cluster's generation.
+        """
+        ledger, file = self.gateway.ledger, self.policy.configured
+        self._refused_reload = ""
+        if ledger.head.step and not ledger.own_file:
+            await self._update_files()
+            edited = self._edited()
+            if edited and await self._is_stale():
+                self._refused_reload = ledger.head.rank
+                self._log.error("stale_policy_file_not_loaded", file=str(file))
+            if self._refused_reload or not edited:
+                file = self.store.path(ledger.head.pack)
+        if await load(file):
+            await self.record_local_load()
+
+    def _edited(self) -> bool:
+        """Return True if the configured policy files have changed since a generation was
+        loaded.
+        """
+        return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
+
+    async def _is_stale(self) -> bool:
+        """Return whether the configured files would revert changes of the generation in force."""
+        found = await asyncio.to_thread(
+            self.files.reverted, self.policy.configured, self.gateway.head
+        )
+        return found is not None and found.refuse
+
+    @property
+    def has_local_policy(self) -> bool:
+        """True if the policy in force was loaded from a local file and is no generation."""
+        record = self.policy.record
+        return record is not None and not self.store.holds(Path(record.file))
+
+    async def record_local_load(self) -> None:
+        """Record that an operator has loaded a local policy, which stays until the next
+        generation.
+        """
+        if self.gateway.head.step and self.has_local_policy:
+            self.gateway.error = self._refused_reload = ""
+            own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
+            await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
+
+    # ---- the tasks ---------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Serve the other gateways, and run the loops that ask, follow and flush, until
+        cancelled.
+        """
+        try:
+            if self.gateway.head.step:
+                await self.gateway.note()
+            await self.channel.listen()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._asking.run())
+                group.create_task(self._flushing.run())
+                await self._following.run()
+        finally:
+            self.channel.close()
+
+    async def _follow_head(self) -> NextPass:
+        """Load the generation that should be in force, and update the live lists in the kernel."""
+        gateway = self.gateway
+        if self.policy.decided:
+            await gateway.follow()
+            error = gateway.error
+            if error not in ("", self._error_logged):
+                self._log.error("generation_not_loaded", error=error)
+            self._error_logged = error
+            if error and not self.policy.in_force:
+                await self._fall_back()
+            if self._flush_due(gateway.head):
+                self._flushing.wake()
+            await self.lists.refresh()
+            if not self.started and self._asked and (error or not gateway.behind):
+                self.started = True
+                self._decide()
+                if gateway.head.step and not (gateway.behind or self.has_local_policy):
+                    await self._update_files()
+        poll_s = TICK_S if self.started else START_POLL_S
+        return NextPass(poll_s=min(gateway.trial_left_s or poll_s, poll_s), on_tick=True)
+
+    async def _fall_back(self) -> None:
+        """Load the configured file at a boot that cannot load the generation, but only if the file
+        equals the generation or was edited on top of it. An older policy may be more open, so
+        the gateway rather does not forward."""
+        head, file = self.gateway.head, self.policy.configured
+        attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
+        if attempt == self._fallback_tried:
+            return
+        self._fallback_tried = attempt
+        is_generation = await asyncio.to_thread(self.files.is_generation, head)
+        if is_generation or (self._edited() and not await self._is_stale()):
+            with suppress(RefusedError):
+                await self.policy.ensure(file)
+                self._log.warning("policy_file_loaded_instead", file=str(file))
+                self._decide()
+
+    def _flush_due(self, head: Decision) -> bool:
+        """Return True if a trial was undone by its timer or an error, and its flows still
+        exist.
+        """
+        last, gateway = head.last, self.gateway
+        expired = last.confirm_s and last.undone and not last.keeps_flows
+        restored = (
+            head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_local_policy
+        )
+        done = head.rank in (gateway.ledger.flushed, self._flush_failed)
+        return bool(expired and restored and last.pack != last.back and self.started and not done)
+
+    async def _flush_undone_trial(self) -> NextPass:
+        """End the flows that only a trial let in, unless an operator rolled the trial back.
+
+        Every gateway does this for the whole cluster, because any of them may fail meanwhile.
+        """
+        head = self.gateway.head
+        for _ in range(FLUSH_TRIES):
+            if not self._flush_due(head):
+                break
+            with suppress(StateError):
+                await self.fetch(head.last.pack)
+            packs = (str(self.store.path(pack)) for pack in (head.last.pack, head.pack))
+            result = await self.policy.run_module("hafw.cli.policy.flush_worker", *packs)
+            if not result.error:
+                flows = result.stdout.decode().strip()
+                self._log.info("trial_flows_ended", number=head.last.number, flows=flows)
+                await self.gateway.note(flushed=head.rank)
+                break
+            self._log.warning("trial_flows_not_ended", error=result.error)
+            await asyncio.sleep(FLUSH_RETRY_S)
+        else:
+            self._flush_failed = head.rank
+        return WHEN_WOKEN
+
+    async def _ask_peers(self) -> NextPass:
+        """Exchange heads and live lists with gateways that may differ, and periodically all."""
+        if not self._devices_checked:
+            return WHEN_WOKEN
+        if self._asked:
+            ask_all = self.now() >= self._round_at
+            if self._in_use:
+                await self._exchange(
+                    [n for n in self._peers if ask_all or not self._is_in_step(n)]
+                )
+            if ask_all:
+                self._round_at = self.now() + ROUND_S
+                await self.channel.listen()
+                await self._maintain_store()
+        else:
+            await self._ask_at_start()
+        self._withhold_groups()
+        return ON_TICK
+
+    async def _ask_at_start(self) -> None:
+        """Ask the other gateways until one answers, for at most `START_S`."""
+        until = self.now() + (START_S if self._in_use and self._peers else 0.0)
+        await self._exchange(self._peers)
+        while not self._answers and self.now() < until:
+            await asyncio.sleep(0.1)
+            await self._exchange(self._peers)
+        self._asked = True
+
+    @property
+    def _in_use(self) -> bool:
+        """True if the cluster has ever had a policy generation, or has entries in live lists."""
+        return bool(self._packs() or self._raft_step or self.lists.hash)
+
+    def _is_in_step(self, name: str) -> bool:
+        """Return True if a gateway is reachable and last had the same head and lists as this
+        one.
+        """
+        answer, head = self._answers.get(name), self.gateway.head
+        settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
+        same = answer and (answer.head.rank, answer.lists) == (head.rank, self.lists.hash)
+        return bool(settled and same)
+
+    async def _exchange(self, names: list[str]) -> None:
+        """Exchange heads with these gateways, and merge the live lists of those that differ."""
+        before = self._answers
+        answers = await self.gateway.exchange(names)
+        self._answers = {name: old for name, old in before.items() if name not in names} | answers
+        self._withhold_groups()
+        for name, answer in answers.items():
+            if answer.lists != self.lists.hash:
+                theirs = await self._ask(name, ShareLists(self.lists.encoded(), fetch=True))
+                if theirs and theirs.content:
+                    await self.lists.merge(theirs.content)
+
+    def _withhold_groups(self) -> None:
+        """Keep this gateway from carrying groups while it lacks a generation that a peer has
+        loaded.
+        """
+        gateway, leased, now = self.gateway, self._leased, self.now()
+        if not gateway.error:
+            self._no_error_at = now
+        if self._raft_step <= gateway.head.step:
+            self._known_at = now
+        unable = {p.node_id for p in leased.peers if not (p.alive and p.able)} if leased else ()
+        better = {
+            name
+            for name, answer in self._answers.items()
+            if answer.followed and answer.head.rank == gateway.head.rank
+            if gateway.behind and self.config.nodes[name].id not in unable
+        }
+        held = {group.group for group in leased.groups if group.active} if leased else ()
+        was_away, failing = gateway.head.id != self._offered, now - self._no_error_at > FAILING_S
+        if gateway.head.step:
+            self._withhold(
+                {
+                    group.index: fitness.POLICY_OUTDATED()
+                    for group in self.config.groups.values()
+                    if self.paths.node in group.order and better.intersection(group.order)
+                    if failing or (was_away and group.index not in held)
+                }
+            )
+
+    def _packs(self) -> set[str]:
+        """Return the names of all packs that the ledger's history and offers refer to."""
+        ledger = self.gateway.ledger
+        known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
+        return {pack for one in known for pack in (one.pack, one.back) if pack}
+
+    async def _maintain_store(self) -> None:
+        """Delete unused packs from the store, and restore a missing ledger and missing packs."""
+        base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
+        await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
+        if not self.gateway.head.step:
+            return
+        if not self.store.path(LEDGER).exists():
+            await self.gateway.note()
+        for pack in sorted(self._packs()):  # Any gateway may be the last one with the history.
+            if self._answers and not self.store.path(pack).exists():
+                with suppress(StateError):
+                    await self.fetch(pack)
+
+    # ---- for status --------------------------------------------------------------------------
+
+    def facts(self) -> PolicyFacts:
+        """Return the policy's state for the status, with its generation, trial and live
+        entries.
+        """
+        facts, left_s = self.policy.facts(), self.gateway.trial_left_s
+        if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
+            number = None if facts.hash is None else loaded.number
+            facts = replace(facts, file=loaded.file, cluster_generation=number)
+        if self.gateway.error and facts.state in ("in force", "failed"):
+            wanted = self.gateway.head.generation_of(self.gateway.head.pack)
+            name = f"generation {wanted.number}" if wanted else "the generation"
+            error = f"{name} cannot be loaded: {self.gateway.error}"
+            if facts.state == "failed":
+                facts = replace(facts, file=str(self.policy.configured), error=error)
+            else:
+                facts = replace(facts, state="kept", error=error)
+        return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
+
+    def conditions(self) -> list[Condition]:
+        """Return what is wrong with the channel, the live lists, the generation or its store."""
+        head, found = self.gateway.head, []
+        if self.channel.error:
+            found.append(hafwd.POLICY_CHANNEL_FAILED(error=self.channel.error))
+        if self.lists.error:
+            found.append(hafwd.LIVE_LISTS_REFUSED(error=self.lists.error))
+        if (left_s := self.gateway.trial_left_s) is not None:
+            found.append(hafwd.POLICY_ON_TRIAL(generation=head.last.number, left_s=left_s))
+        if self._raft_step > head.step and self.now() - self._known_at > ROUND_S:
+            found.append(hafwd.POLICY_GENERATION_LOST())
+        if self._refused_reload == head.rank:
+            found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self.policy.configured)))
+        if self.store.error:
+            found.append(hafwd.POLICY_NOT_STORED(error=self.store.error))
+        return found + [
+            hafwd.POLICY_STORE_DAMAGED(file=str(self.store.path(name)))
+            for name in sorted(self.store.damaged)
+        ]
+
+    def counters(self) -> dict[str, int]:
+        """Return how many connections to the policy channel failed or were refused."""
+        return {"policy_connections_refused": self.channel.refused}
+
+    async def notes(self) -> list[Condition]:
+        """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
+        head, file, notes = self.gateway.head, str(self.policy.configured), []
+        if head.last.undone:
+            notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
+        if head.step and self.has_local_policy:
+            notes.append(hafwd.POLICY_LOCAL())
+        elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
+            notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
+        if self._flush_failed == head.rank:
+            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.last.number))
+        if count := self.lists.blocked:
+            notes.append(hafwd.ADDRESSES_BLOCKED(count=count))
+        return notes

@@ -1,0 +1,167 @@
+"""Keep this gateway's live lists consistent in memory, on the disk and in the kernel. Shell.
+
+A policy load fills its sets from the disk, in its own transaction. So the disk is written first,
+and whatever changes during a load is written to the kernel again after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+import msgspec
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError, RefusedError, StateError
+from hafw.kernel.nft.batch import send_batch
+from hafw.node.policy.manager import PolicyManager
+from hafw.policy.store import kernel_sets
+from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.kernel_sets import StoredLists, now_ms
+from hafw.policy.store.spans import DELETED, Lists, active_spans, merged, stamped_update
+
+SPANS_MAX = 1_000_000
+"""The most address ranges in all lists together, including remembered deletions."""
+HEAVY_SPANS = 1024
+"""Changing longer lists is heavy work (`hafw.node.policy.long_lease`), even by one address,
+because the kernel walks the whole set.
+"""
+CLOCK_STEP_S = 5.0
+COUNT_S = 10.0
+
+
+class LiveLists:
+    """The address lists that `hafwctl set` changes at run time, on one gateway.
+
+    Long lists take a second, so the work is done in threads, one change at a time.
+    """
+
+    def __init__(self, config: ClusterConfig, store: PolicyStore, policy: PolicyManager) -> None:
+        self._config, self._store, self._policy = config, store, policy
+        self._lists = kernel_sets.read_lists(store)
+        self._lock = asyncio.Lock()
+        self._stale = policy.in_force and bool(self._lists)
+        """True if the kernel's sets may differ, for example because the last hafwd died in a
+        change.
+        """
+        self._clock = time.time() - time.monotonic()
+        self._count_at = 0.0
+        self.hash = _hash(self._lists, encode_with_checksum(StoredLists(self._lists)))
+        self.error = ""
+        self.entries = self.blocked = 0
+
+    def encoded(self) -> bytes:
+        """Return all lists as msgpack, for another gateway to merge."""
+        return msgspec.msgpack.encode(self._lists)
+
+    async def stamped(self, wanted: Lists) -> bytes:
+        """Version an operator's change, and encode it for every gateway to `merge`.
+
+        Raises RefusedError if the lists would grow too large.
+        """
+        adds = any(span[2][1] != DELETED for spans in wanted.values() for span in spans)
+        if adds and sum(map(len, (*self._lists.values(), *wanted.values()))) > SPANS_MAX:
+            raise RefusedError(
+                f"the live lists would have more than {SPANS_MAX:,} entries, with those that "
+                "are gone and still remembered. To empty one: hafwctl set del NAME 0.0.0.0/0 ::/0"
+            )
+        return msgspec.msgpack.encode(
+            {
+                name: await asyncio.to_thread(stamped_update, self._lists.get(name, []), spans)
+                for name, spans in wanted.items()
+            }
+        )
+
+    async def merge(self, encoded: bytes) -> None:
+        """Merge encoded lists into this gateway's, and write any change to the disk and the
+        kernel.
+        """
+        async with self._lock:
+            old = self._lists
+            self._lists, self.hash = await asyncio.to_thread(self._merged, encoded)
+            if self._lists != old:
+                await self._write(None if self._stale else old)
+
+    async def refresh(self) -> None:
+        """Rewrite the kernel's sets if they may be stale, and recount the entries now and then."""
+        clock, self._clock = self._clock, time.time() - time.monotonic()
+        # The kernel's timeouts are relative, so they are wrong after a step of the clock.
+        self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
+        due = time.monotonic() >= self._count_at
+        if self._stale and not self._policy.loading and (due or not self.error):
+            async with self._lock:
+                await self._write(None)
+        elif due:
+            self._count()
+
+    def _count(self) -> None:
+        """Recount the current entries of all lists, and those of the block lists."""
+        self._count_at = time.monotonic() + COUNT_S
+        counts = {name: len(active_spans(spans, now_ms())) for name, spans in self._lists.items()}
+        self.entries = sum(counts.values())
+        self.blocked = sum(counts.get(name, 0) for name in kernel_sets.BLOCKED.values())
+
+    def _merged(self, encoded: bytes) -> tuple[Lists, str]:
+        """Merge encoded lists with the current ones and save them; return the result and its
+        hash.
+        """
+        others, now = msgspec.msgpack.decode(encoded, type=Lists), now_ms()
+        lists = {
+            name: spans
+            for name in sorted(self._lists.keys() | others.keys())
+            if (spans := merged(self._lists.get(name, []), others.get(name, []), now))
+        }
+        content = encode_with_checksum(StoredLists(lists))
+        if lists != self._lists:
+            # The store raises an alarm; the addresses are still blocked.
+            with suppress(StateError):
+                self._store.write(LISTS, content)
+        return lists, _hash(lists, content)
+
+    async def _write(self, old: Lists | None, *, refill_all: bool = False) -> None:
+        """Write the lists to the kernel's sets, and retry more thoroughly if that is refused.
+
+        Only the difference from `old` is written; if that is None, the difference from the
+        kernel's elements. With `refill_all`, every set is flushed and filled.
+        """
+        policy = self._policy
+        loading, loads = policy.loading, policy.loads
+        heavy = sum(map(len, (*self._lists.values(), *(old or {}).values()))) > HEAVY_SPANS
+        try:
+            batches = await asyncio.to_thread(list, self._batches(old, refill_all=refill_all))
+            async with policy.own_change(heavy=heavy):
+                for batch in batches:
+                    await asyncio.to_thread(send_batch, batch)
+            self._stale, self.error = loading or loads != policy.loads, ""
+        except KernelError as error:
+            self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
+            if not refill_all:  # An entry has just expired, or somebody has changed the set.
+                await self._write(None, refill_all=old is None)
+        self._count()
+
+    def _batches(self, old: Lists | None, *, refill_all: bool) -> Iterator[bytes]:
+        """Yield the nftables transactions that bring the kernel's sets up to date; see
+        `_write`.
+        """
+        for name in kernel_sets.live_sets():
+            if old is None or old.get(name) != self._lists.get(name):
+                now = now_ms()
+                before, after = (
+                    kernel_sets.effective_spans(self._config, name, lists.get(name, []), now)
+                    for lists in (old or {}, self._lists)
+                )
+                if refill_all:
+                    yield kernel_sets.refill(name, after, now)
+                    continue
+                if old is None:
+                    before = kernel_sets.read_set(name, after, now)
+                yield from kernel_sets.transactions(name, before, after, now)
+
+
+def _hash(lists: Lists, content: bytes) -> str:
+    """Return the checksum at the start of the lists' stored content, or "" if there are no
+    lists.
+    """
+    return content[:16].decode() if lists else ""

@@ -1,0 +1,502 @@
+"""Load, verify and restore the policy on this node, by running the policy worker. Shell.
+
+If a new policy fails to load, the old one stays in force. What was loaded is recorded in
+``RUN/policy.json``, so that a restarted hafwd knows what the kernel has. If the tables are still
+there and neither the policy nor cluster.yaml has changed, nothing is loaded, because restarting
+hafwd on the ACTIVE node must not disturb traffic. The record is in /run, so it never outlives the
+kernel that it describes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+from datetime import UTC, datetime
+from functools import cache
+from glob import glob
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+import hafw.policy
+from hafw.classifier.protocol import ClassifierSpec
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError, RefusedError, StateError
+from hafw.instance import write_atomically
+from hafw.kernel.nft.tables import ruleset_generation
+from hafw.messages import PolicyFacts
+from hafw.node.local.client import LocalClient
+from hafw.node.policy.long_lease import HeavyWorkTracker
+from hafw.node.runtime.worker import WorkerResult, run_worker
+from hafw.paths import NodePaths
+from hafw.policy.loader.client import LOAD_S_MAX, PolicyResult, parse_result, read_batch
+from hafw.policy.loader.kernel_state import send_ruleset
+from hafw.policy.schema.addresses import referenced_files
+from hafw.policy.sources import MAGIC
+from hafw.policy.store.kernel_sets import fill_messages
+
+HEAVY_BYTES = 1 << 18
+"""A smaller ruleset is restored without waiting for a long lease."""
+VERIFY_S_MAX = 60.0
+MODULE_S_MAX = 600.0
+LOAD_WAIT_S_MAX = 5.0
+"""How long an operator's load waits for a running load, before it is refused."""
+
+
+class PolicyRecord(msgspec.Struct, frozen=True):
+    """The record of the policy that was loaded last.
+
+    `source` is a hash of the policy's files, cluster.yaml and the compiler's source code.
+    """
+
+    file: str
+    source: str
+    hash: str
+    rules: int
+    seconds: float
+    generation: int
+    loaded_at: str
+    warnings: tuple[str, ...] = ()
+    # Unset fields are not written, so a policy without hand-off hints has the record of older
+    # releases.
+    least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+
+
+@cache
+def _compiler_hash() -> bytes:
+    """Return a hash of the policy compiler's source, so that a new release reloads the policy."""
+    directory = Path(hafw.policy.__file__).parent
+    digest = hashlib.sha256()
+    for module in sorted(directory.rglob("*.py")):
+        digest.update(hashlib.sha256(module.read_bytes()).digest())
+    return digest.digest()
+
+
+def _record_file(paths: NodePaths) -> Path:
+    return paths.run / "policy.json"
+
+
+def read_policy_record(paths: NodePaths) -> PolicyRecord | None:
+    """Return the record of the loaded policy, or None if there is none since boot or it is
+    invalid.
+    """
+    try:
+        return msgspec.json.decode(_record_file(paths).read_bytes(), type=PolicyRecord)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+class _Failure(msgspec.Struct, frozen=True):
+    """A policy file that failed to load or to pass a check, with the error and its source hash."""
+
+    file: str
+    error: str
+    source: str
+    wanted: bool = True
+    """True if the file should be in force, False if it was only checked."""
+
+
+class PolicyManager:
+    """The state of the policy in this node's kernel, with the operations that change it.
+
+    Only one load or restore runs at a time. `command` starts the policy worker for this node, and
+    `in_kernel` returns whether hafw's tables are loaded. If `cluster` is given, the worker that
+    verifies the tables need not read cluster.yaml.
+    """
+
+    def __init__(
+        self,
+        paths: NodePaths,
+        *,
+        configured: Path,
+        config_file: Path,
+        command: list[str],
+        cpus: frozenset[int],
+        in_kernel: Callable[[], bool],
+        cluster: ClusterConfig | None = None,
+    ) -> None:
+        self._paths = paths
+        self.configured = configured
+        self.config_file = config_file
+        self._command = command
+        self._cpus = cpus
+        self._in_kernel = in_kernel
+        self._cluster = cluster
+        self.record = read_policy_record(paths)
+        self._failure: _Failure | None = None
+        self._present = in_kernel()
+        self._current = configured
+        self._generation_file: Path | None = None
+        if self._present and self.record is not None:
+            self._current = Path(self.record.file)
+        self._load_lock, self._prepare_lock = asyncio.Lock(), asyncio.Lock()
+        self._heavy = HeavyWorkTracker(LocalClient(paths))
+        self._verified_transaction: int | None = None
+        self.changing = False
+        """True while hafwd itself writes to a live list."""
+        self.decided = False
+        """True once it is known whether a policy is in force: a load was tried, or none was
+        needed.
+        """
+        self.loads = 0
+        self.failures = 0
+        self.vanished = 0
+        self.drift = ""
+        """The foreign change to hafw's tables that the last `verify` found; empty if none."""
+        self.foreign: tuple[str, ...] = ()
+        """The base chains that are not hafw's, as the last load or `verify` found them."""
+        self.foreign_drops: tuple[str, ...] = ()
+        """The foreign chains that can drop what the policy accepts."""
+
+    @property
+    def loading(self) -> bool:
+        """True while a policy is being loaded or restored."""
+        return self._load_lock.locked()
+
+    @property
+    def in_force(self) -> bool:
+        """True if the kernel has hafw's tables, which always hold a complete policy."""
+        return self._present
+
+    @property
+    def least_packets(self) -> int | None:
+        """The smallest packet count after which the loaded policy may hand a flow off, or None."""
+        return (self.record.least_packets or None) if self.record else None
+
+    @property
+    def flows_stay(self) -> dict[str, str]:
+        """The balanced groups whose flows the loaded policy keeps on the director, and why."""
+        return (self.record.flows_stay or {}) if self.record else {}
+
+    def classifiers(self) -> tuple[ClassifierSpec, ...] | None:
+        """Return the classifiers of the loaded policy; None if it is not known what is loaded."""
+        return (self.record.classifiers or ()) if self.record else None
+
+    @property
+    def wanted_file(self) -> Path:
+        """The file to load at the start, or after somebody removed the tables.
+
+        It is the one that was last in force, or else the configured one. A restarted hafwd never
+        changes to another policy by itself, not even if the file is gone while the kernel still
+        has its rules.
+        """
+        if self._present or self._current.exists() or self._current == self._generation_file:
+            return self._current
+        return self.configured
+
+    def begin_with(self, file: Path) -> None:
+        """Start with this generation's pack. If the pack is lost, the configured file does not
+        take its place unchecked, because it may be older."""
+        if file.is_file() or not self._present:
+            self._current = self._generation_file = file
+
+    def up_to_date(self) -> bool:
+        """Return True if a policy is in force and its files have not changed since it was
+        loaded.
+        """
+        record = self.record
+        return (
+            self.in_force
+            and record is not None
+            and not self._paths.load_begun.exists()
+            and record.source == self._source_hash(Path(record.file))
+        )
+
+    def check_present(self) -> bool:
+        """Check whether hafw's tables are in the kernel; return False only if they just
+        vanished.
+        """
+        was = self._present
+        self._refresh_present()
+        if was and not self._present:
+            self.vanished += 1
+            return False
+        return True
+
+    async def verify(self, *, if_changed: bool = False) -> None:
+        """Compare the kernel's tables with what was loaded, and store any difference in `drift`.
+
+        If the worker cannot run, `drift` stays as it is. With `if_changed` the comparison is
+        skipped if nftables has had no transaction since the last clean one.
+        """
+        if self.loading or not self._present:
+            return
+        loads, transaction = self.loads, None
+        with suppress(KernelError):
+            transaction = await asyncio.to_thread(ruleset_generation)
+            if if_changed and transaction == self._verified_transaction:
+                return
+        result = await run_worker(
+            [*self._command, "--verify"],
+            timeout_s=VERIFY_S_MAX,
+            cpus=self._cpus,
+            cluster=self._cluster,
+        )
+        report = parse_result(result.stdout)
+        if report is not None and not self.loading and loads == self.loads:
+            self._verified_transaction = transaction if report.ok else None
+            self.drift = "" if report.ok else report.error
+            self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
+
+    def failed_file_changed(self) -> bool:
+        """Return True if the file that failed to load has changed since, and is worth a retry."""
+        failure = self._failure
+        return failure is not None and self._source_hash(Path(failure.file)) != failure.source
+
+    @property
+    def failed_file(self) -> Path | None:
+        """The file whose load failed last, if nothing was loaded since."""
+        return None if self._failure is None else Path(self._failure.file)
+
+    @property
+    def only_checked(self) -> bool:
+        """True if the current failure was found by `check`, and not by an attempt to load."""
+        return self._failure is not None and not self._failure.wanted
+
+    async def load(self, file: Path | None = None, *, by_hand: bool = False) -> PolicyRecord:
+        """Load `file`, or else the configured one, completely or not at all. Raises RefusedError.
+
+        A failure is remembered in `failed_file`, because what should be in force is not. The
+        exception is a load `by_hand` over a policy in force: the operator got the error, and that
+        ends it.
+        """
+        try:
+            async with asyncio.timeout(LOAD_WAIT_S_MAX if by_hand else 0.0):
+                await self._load_lock.acquire()
+        except TimeoutError:
+            raise RefusedError("another policy is being loaded right now; try again") from None
+        try:
+            return await self._load(file or self.configured, by_hand=by_hand)
+        finally:
+            self._load_lock.release()
+
+    async def prepare(self, file: Path) -> PolicyResult:
+        """Compile a file and have the kernel test it, so that loading it later is quick.
+
+        Raises RefusedError.
+        """
+        async with self._prepare_lock:
+            result = await self._run_worker(
+                file, "--check", f"--staged={self._staged_file(self._source_hash(file))}"
+            )
+        return self._require_ok(result)
+
+    async def pack(self, file: Path) -> str:
+        """Store a policy with all files that it names; return the pack's name. Raises
+        RefusedError.
+        """
+        return self._require_ok(await self._run_worker(file, "--pack")).hash
+
+    async def run_module(self, module: str, *arguments: str) -> WorkerResult:
+        """Run a Python module that compiles policies, with a long lease as for a load."""
+        node = ["--node", self._paths.node, "--config", str(self.config_file)]
+        async with self._heavy.piece():
+            return await run_worker(
+                [sys.executable, "-m", module, *node, *arguments],
+                timeout_s=MODULE_S_MAX,
+                cpus=self._cpus,
+            )
+
+    def _require_ok(self, result: WorkerResult) -> PolicyResult:
+        """Return the worker's report, or count a failure and raise RefusedError if it failed."""
+        report = parse_result(result.stdout)
+        if report is None or not report.ok:
+            self.failures += 1
+            raise RefusedError(report.error if report else result.error)
+        return report
+
+    async def ensure(self, file: Path) -> bool:
+        """Load a file once no other load runs; return False if it was in force already.
+
+        Raises RefusedError.
+        """
+        async with self._load_lock:
+            there = self.record is not None and self.record.file == str(file)
+            if there and self.up_to_date() and not self.drift:
+                self._failure, self._current = None, file
+                return False
+            await self._load(file, by_hand=True)
+            return True
+
+    @asynccontextmanager
+    async def own_change(self, *, heavy: bool) -> AsyncIterator[None]:
+        """Mark the block as hafwd's own change to nftables, which needs no verification.
+
+        With `heavy`, leases are kept long meanwhile.
+        """
+        async with self._heavy.piece() if heavy else nullcontext():
+            self.changing = True
+            try:
+                yield
+            finally:
+                self.changing = False
+
+    async def restore(self) -> bool:
+        """Send the last loaded ruleset to the kernel again, without reading or compiling the
+        policy.
+
+        Return False if that ruleset is not available or is refused. A running load finishes first,
+        and if it brings a policy, nothing is left to do.
+        """
+        async with self._load_lock:
+            if self._present and not self.drift:
+                return True
+            batch = await asyncio.to_thread(read_batch, self._paths)
+            if batch is None or self.record is None:
+                return False
+            if self._cluster is not None:
+                batch += await asyncio.to_thread(fill_messages, self._paths, self._cluster, batch)
+            try:
+                async with self._heavy.piece() if len(batch) > HEAVY_BYTES else nullcontext():
+                    await asyncio.to_thread(send_ruleset, batch)
+            except KernelError:
+                return False
+            self._present = True  # `check_present` notices if they are flushed again.
+            self.drift = ""
+            self._current = Path(self.record.file)
+            self._save_record(self.record)
+            return True
+
+    async def check(self) -> None:
+        """Test whether the file in force would still load, and record a failure if it would not.
+
+        Nobody wants it loaded yet, but after the next boot there would be no policy.
+        """
+        file = self._current
+        source = self._source_hash(file)
+        report = parse_result((await self._run_worker(file, "--check")).stdout)
+        if report is not None and not self.loading:
+            error = "" if report.ok else report.error
+            self._failure = _Failure(str(file), error, source, wanted=False) if error else None
+
+    def facts(self) -> PolicyFacts:
+        """Return the policy's state for the status, asking the kernel whether its tables exist
+        now.
+        """
+        record, failure = self.record, self._failure
+        try:
+            present = self._in_kernel()
+        except KernelError:
+            present = self._present
+        state: Literal["in force", "kept", "failed", "gone", "loading"]
+        if self.loading:
+            state = "loading"
+        elif present:
+            state = "kept" if failure else "in force"
+        elif record is not None and failure is None:
+            state = "gone"
+        else:
+            state = "failed"
+        loaded = record if present else None
+        return PolicyFacts(
+            state=state,
+            hash=loaded.hash if loaded else None,
+            generation=loaded.generation if loaded else None,
+            rules=loaded.rules if loaded else None,
+            file=loaded.file if loaded else (failure.file if failure else None),
+            loaded_at=loaded.loaded_at if loaded else None,
+            error=failure.error if failure else self.drift,
+            source=loaded.source if loaded else "",
+        )
+
+    async def _load(self, file: Path, *, by_hand: bool) -> PolicyRecord:
+        """Run the worker that loads a file, and record the result. Raises RefusedError."""
+        source = self._source_hash(file)
+        result = await self._run_worker(file, f"--staged={self._staged_file(source)}")
+        report = parse_result(result.stdout)
+        error = (report.error if report is not None else "") or result.error
+        if not error and (report is None or not report.ok):
+            error = "the policy worker gave no result"
+        was = self._present
+        self._refresh_present()
+        if not error and not self._present:
+            error = "it was loaded, but its tables are not in the kernel now"
+        if error or report is None:
+            self.failures += 1
+            self._present = self._present or was  # `check_present` reports if they are gone.
+            if not (by_hand and self._present):
+                self._failure = _Failure(str(file), error, source)
+            raise RefusedError(f"policy not loaded: {error}")
+        self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
+        self._failure = None
+        self.drift = ""
+        self._current = file
+        record = self._save_record(
+            PolicyRecord(
+                file=str(file),
+                source=source,
+                hash=report.hash,
+                rules=report.rules,
+                seconds=report.seconds,
+                generation=self.record.generation if self.record else 0,
+                loaded_at="",
+                least_packets=report.least_packets,
+                flows_stay=report.flows_stay,
+                classifiers=report.classifiers,
+            )
+        )
+        self._paths.load_begun.unlink(missing_ok=True)
+        return msgspec.structs.replace(record, warnings=report.warnings)
+
+    async def _run_worker(self, file: Path, *options: str) -> WorkerResult:
+        """Run the policy worker on a file with these options, and keep leases long meanwhile."""
+        async with self._heavy.piece():
+            return await run_worker(
+                [*self._command, "--policy", str(file), *options],
+                timeout_s=LOAD_S_MAX,
+                cpus=self._cpus,
+            )
+
+    def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
+        """Count a load, and store its record with the next local generation number and the
+        time.
+        """
+        self.loads += 1
+        self.record = msgspec.structs.replace(
+            loaded,
+            generation=loaded.generation + 1,
+            loaded_at=datetime.now(UTC).isoformat(timespec="seconds"),
+        )
+        with suppress(StateError):  # With a full /run the policy is in force all the same.
+            write_atomically(
+                _record_file(self._paths), msgspec.json.encode(self.record), mode=0o600
+            )
+        return self.record
+
+    def _refresh_present(self) -> None:
+        """Ask the kernel whether hafw's tables exist; keep the last answer if that fails."""
+        with suppress(KernelError):  # The next check follows soon.
+            self._present = self._in_kernel()
+
+    def _staged_file(self, source: str) -> Path:
+        """Return the path of the precompiled ruleset for a source hash."""
+        return self._paths.staged / f"{source}.tried"
+
+    def _source_hash(self, file: Path) -> str:
+        """Return a hash of a policy's files, cluster.yaml and the compiler's source code."""
+        return hash_of_files(file, self.config_file, seed=_compiler_hash())
+
+
+def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:
+    """Return a SHA-256 over a policy file, all files that it names or includes, and `more`."""
+    digest = hashlib.sha256(seed)
+    parts = [policy, *more]
+    for part in parts:
+        try:
+            content = part.read_bytes()
+        except OSError as error:
+            content = f"unreadable: {error.errno}".encode()
+        if part is policy and not content.startswith(MAGIC):
+            parts += [policy.parent / name for name in referenced_files(content)]
+        for pattern in re.findall(rb'include\s+"([^"\0\n]+)"', content):
+            found = sorted(glob(pattern.decode(errors="replace"), root_dir=policy.parent))
+            parts += [file for name in found if (file := policy.parent / name) not in parts]
+        digest.update(hashlib.sha256(content).digest())
+    return digest.hexdigest()

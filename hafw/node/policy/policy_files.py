@@ -1,0 +1,322 @@
+"""The policy files that operators edit, and how they relate to the generations. Shell.
+
+Each gateway records the *base* of a policy file: the generation that the file, with the files
+that it names, was last equal to. Files that still equal their base have no unapplied edit, so
+hafwd may replace them with a newer generation. Edited files are never replaced. Instead, an apply
+compares base, generation in force and edit, as a three-way merge does, and is refused if it would
+revert a change that was made in between.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from difflib import SequenceMatcher
+from pathlib import Path, PurePath
+
+import msgspec
+
+from hafw.durable import fsync_directory
+from hafw.errors import HafwError, StateError
+from hafw.instance import write_atomically
+from hafw.paths import NodePaths
+from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.policy.store.files import BASES, PolicyStore, encode_with_checksum
+from hafw.policy.store.generations import Decision, Generation, content_hash
+
+MAIN = ""
+"""The key of the policy file itself among its texts: copies of it have different names."""
+BASES_MAX = 64
+"""The working copies that were used longest ago are forgotten."""
+DIFF_LINES_MAX = 5000
+"""Larger differences are not compared line by line, and count as a conflict."""
+Texts = Mapping[str, str]
+
+
+class BaseGeneration(msgspec.Struct, frozen=True):
+    """The generation that a policy file was last equal to."""
+
+    number: int
+    pack: str
+    digests: dict[str, str] = {}
+    """The digest of each text, so that edits are recognized after the pack has left the
+    history.
+    """
+    written: bool = False
+    """hafw wrote the files. Otherwise they are the operator's original."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reverted:
+    """A generation whose changes a policy file lacks."""
+
+    generation: Generation
+    refuse: bool
+    """False if the operator may well mean it, so that a warning is enough."""
+
+
+class PolicyFiles:
+    """The policy files of one gateway. `configured` is the one that cluster.yaml names. All
+    methods read files, so hafwd calls them in a thread."""
+
+    def __init__(self, paths: NodePaths, config_file: Path, configured: Path) -> None:
+        self._paths, self._config_file, self.configured = paths, config_file, configured
+        self._store = PolicyStore(paths)
+
+    def base(self, file: Path, head: Decision) -> BaseGeneration | None:
+        """Return the base of `file`, or None if it is not known."""
+        file = file.resolve()
+        base = self._bases().get(str(file))
+        for one in head.history:
+            if base and not base.written and (base.number, base.pack) == (one.number, one.pack):
+                if one.undone:  # The operator's edit counts as unapplied again.
+                    base = BaseGeneration(one.number, one.back)
+            elif base is None or one.number > base.number:
+                applied = not (one.undone or one.confirm_s or one.is_rollback)
+                if applied and _origin(one) == (self._paths.node, file):
+                    base = BaseGeneration(one.number, one.pack)
+        return base
+
+    def is_generation(self, head: Decision) -> bool:
+        """Return whether the configured files equal the generation in force."""
+        base = self.base(self.configured, head)
+        known = base.digests if base and base.pack == head.pack else {}
+        wanted = known or _digests(self._texts(head.pack) or {})
+        return bool(wanted) and _digests(_read(self.configured, wanted)) == wanted
+
+    def update(self, head: Decision) -> bool:
+        """Replace the configured files with the generation in force, unless they were edited.
+        Return whether they equal it afterwards. Raises StateError if they cannot be written."""
+        current, wanted = head.generation_of(head.pack), self._texts(head.pack)
+        if head.on_trial or current is None or wanted is None:
+            return False
+        source = Path(current.file)
+        is_copy = current.file and source != self.configured.resolve()
+        if is_copy and self.base(source, head) and _read(source, wanted) == wanted:
+            self._record(source, current)
+        if _read(self.configured, wanted) == wanted:
+            self._record(self.configured, current)
+            return True
+        if (old := self._unedited(head, wanted)) is None:
+            return False
+        directory, found = self.configured.parent, _read(self.configured, wanted)
+        changed = [n for n in wanted if not is_pattern(n) and found.get(n) != wanted[n]]
+        matches = [n for p in wanted if is_pattern(p) for n in found.get(p, "").splitlines()]
+        removed = [name for name in matches if name not in wanted]
+        for name in (*changed, *removed):
+            if why := self._why_not_writable(head, name, wanted, old):
+                raise StateError(f"{directory / (name or self.configured.name)} {why}")
+        try:
+            for name in sorted(changed, key=lambda name: name == MAIN):
+                file = directory / name if name else self.configured
+                write_file(file, wanted[name], self.configured)
+            for name in removed:
+                (directory / name).unlink(missing_ok=True)
+        except OSError as error:
+            raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+        self.record_written(self.configured, current)
+        return True
+
+    def record_written(self, file: Path, generation: Generation) -> None:
+        """Note that hafw has written `file`, and that edits of it are based on `generation`."""
+        self._record(file, generation, written=True)
+
+    def reverted(self, file: Path, head: Decision, pack: str = "") -> Reverted | None:
+        """Return what an apply of `file` would revert. `pack` is `file` if it is packed."""
+        current, base = head.generation_of(head.pack), self.base(file, head)
+        if not head.step or current is None or pack == head.pack:
+            return None
+        in_force = self._texts(head.pack)
+        edit = self._texts(pack) or _read(file, in_force or {MAIN: ""})
+        is_configured = file.resolve() == self.configured.resolve()
+        if base is None and is_configured:
+            first = head.history[0]
+            base = BaseGeneration(0, first.pack if first.number == 0 else "")
+        if base is None or base.pack == head.pack:
+            # An old copy may have been saved over the file. That looks like any other edit.
+            elsewhere = _origin(current)[0] != self._paths.node and not current.is_rollback
+            before = self._texts(current.back) if elsewhere else None
+            if before and in_force and reverts(before, in_force, edit):
+                return Reverted(current, refuse=False)
+            return None
+        before = self._texts(base.pack)
+        if edit == in_force or (before and in_force and not reverts(before, in_force, edit)):
+            return None
+        if is_configured:
+            return Reverted(current, refuse=True)
+        # Files in one directory that are applied in turn are alternatives, not stale copies.
+        here = (self._paths.node, file.resolve().parent)
+        others = [
+            one
+            for one in head.history
+            if one.number > base.number and not (one.undone or one.is_rollback)
+            if (_origin(one)[0], _origin(one)[1].parent) != here
+            or _origin(one)[1] == self.configured.resolve()
+        ]
+        return Reverted(others[-1] if others else current, bool(others) and pack != base.pack)
+
+    def why_protected(self, file: Path, texts: Texts) -> str:
+        """Return why one of a generation's `texts` must not be written to `file`, or ""."""
+        file, config = file.resolve(), self._config_file.resolve()
+        if file == self.configured.resolve():
+            return ""
+        if not file.is_relative_to(config.parent) and not file.is_relative_to(self._paths.etc):
+            return ""
+        if file == config or file.name == "cluster.yaml":
+            return "is the cluster's configuration"
+        if file.suffix == ".key" or file.is_relative_to(self._paths.etc.resolve()):
+            return "is reserved for keys"
+        with suppress(OSError):
+            settings = re.sub(r"(?m)(^|\s)#.*", "", config.read_text(errors="replace"))
+            before = r"(?<![\w.-])" if file.suffix else "/"  # A bare word may be a segment.
+            if re.search(rf"{before}{re.escape(file.name)}(?![\w.-])", settings):
+                return f"is named in {config.name}"
+        if not any(file.name in text for text in texts.values()):
+            return "is not named by the policy"
+        return ""
+
+    def _unedited(self, head: Decision, wanted: Texts) -> Texts | None:
+        """Return the digests of the configured files' base, or None if the files were edited."""
+        if (base := self.base(self.configured, head)) is None:
+            if not self.configured.exists():
+                return {}
+            same = (old for old in self._history(head) if _read(self.configured, old) == old)
+            return _digests(next(same, {})) or None
+        in_history = any(base.pack in (one.pack, one.back) for one in head.history)
+        if not in_history and base.number >= head.history[0].number:
+            return None  # Two gateways decided alone, and these files are all that is left.
+        old = base.digests or _digests(self._texts(base.pack) or {})
+        found, new = _digests(_read(self.configured, old)), _digests(wanted)
+        found.setdefault(MAIN, new[MAIN])
+        # A file that is new already is left from an update that was interrupted.
+        unedited = all(name in found and found[name] in (old[name], new.get(name)) for name in old)
+        return old if old and unedited else None
+
+    def _why_not_writable(self, head: Decision, name: str, wanted: Texts, old: Texts) -> str:
+        """Return why hafwd must not replace or delete one of the policy's files, or ""."""
+        directory = self.configured.parent.resolve()
+        file = (directory / name if name else self.configured).resolve()
+        if not file.is_relative_to(directory):
+            return f"is outside of {directory}"
+        if name == MAIN:
+            return ""
+        if name in wanted and (why := self.why_protected(file, wanted)):
+            return why
+        if name not in old and file.exists():
+            text = _read(self.configured, {name: ""}).get(name)
+            if text is None or all(texts.get(name) != text for texts in self._history(head)):
+                return "exists and belongs to no generation"
+        return ""
+
+    def _history(self, head: Decision) -> Iterator[Texts]:
+        """Yield the texts of each stored pack in the history, newest first."""
+        packs = dict.fromkeys(one.pack for one in reversed(head.history))
+        return filter(None, map(self._texts, packs))
+
+    def _texts(self, pack: str) -> Texts | None:
+        """Return the files in a stored pack by name, or None if the pack is not available."""
+        with suppress(HafwError):
+            return by_name(unpack((pack and self._store.pack(pack)) or b""))
+        return None
+
+    def _bases(self) -> dict[str, BaseGeneration]:
+        """Return the stored base generation of each known policy file, by its path."""
+        return self._store.read(BASES, dict[str, BaseGeneration]) or {}
+
+    def _record(self, file: Path, generation: Generation, *, written: bool = False) -> None:
+        """Store `generation` as the base of a policy file, and forget the oldest working
+        copies.
+        """
+        bases, name = self._bases(), str(file.resolve())
+        known = bases.get(name)
+        same = known and (known.number, known.pack) == (generation.number, generation.pack)
+        if known and same and (known.written or not written):
+            return
+        digests = _digests(self._texts(generation.pack) or {})
+        bases[name] = BaseGeneration(generation.number, generation.pack, digests, written)
+        copies = sorted(
+            set(bases) - {str(self.configured.resolve())}, key=lambda n: bases[n].number
+        )
+        for oldest in copies[:-BASES_MAX]:
+            del bases[oldest]
+        with suppress(StateError):  # The store keeps it in memory until the disk has room.
+            self._store.write(BASES, encode_with_checksum(bases))
+
+
+def by_name(unpacked: Texts) -> dict[str, str]:
+    """Return the texts of a pack, with the policy file under `MAIN`."""
+    (_, main), *named = unpacked.items()
+    return {MAIN: main, **dict(named)}
+
+
+def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
+    """Return whether `edit` lacks any of the changes that lead from `base` to `in_force`."""
+    for name in {*base, *in_force}:
+        old, now, new = (texts.get(name, "") for texts in (base, in_force, edit))
+        if now in (old, new) or is_pattern(name):
+            continue
+        theirs, ours = _difference(now, old), _difference(now, new)
+        if theirs is None or ours is None or theirs[0] & ours[0] or theirs[1] & ours[1]:
+            return True
+    return False
+
+
+def write_file(file: Path, text: str, policy: Path) -> None:
+    """Replace `file` atomically, keeping its owner and mode. A new file gets those of the `policy`
+    file. Raises OSError or StateError."""
+    file = file.resolve()
+    file.parent.mkdir(parents=True, exist_ok=True)
+    before = next((one.stat() for one in (file, policy) if one.exists()), None)
+    write_atomically(file, text.encode(), mode=0o600)
+    if before is not None:
+        with suppress(PermissionError):
+            shutil.chown(file, before.st_uid, before.st_gid)
+    file.chmod(stat.S_IMODE(before.st_mode) if before else 0o644)
+    fsync_directory(file.parent)
+
+
+def _difference(first: str, second: str) -> tuple[set[int], set[str]] | None:
+    """Return the positions of the lines that only `first` has, and the lines that only `second`
+    has. Return None if they differ too much to tell."""
+    a, b = ([line for line in text.splitlines() if line.strip()] for text in (first, second))
+    start, shorter = 0, min(len(a), len(b))
+    while start < shorter and a[start] == b[start]:
+        start += 1
+    while min(len(a), len(b)) > start and a[-1] == b[-1]:
+        del a[-1], b[-1]
+    if min(len(a), len(b)) - start > DIFF_LINES_MAX:
+        return None
+    only_first: set[int] = set()
+    only_second: set[str] = set()
+    for tag, i, i_end, j, j_end in SequenceMatcher(None, a[start:], b[start:]).get_opcodes():
+        if tag != "equal":
+            only_first.update(range(start + i, start + i_end))
+            only_second.update(b[start + j : start + j_end])
+    return only_first, only_second
+
+
+def _origin(generation: Generation) -> tuple[str, PurePath]:
+    """Return the gateway and the file that a generation was applied from."""
+    return generation.by.rpartition("@")[2], PurePath(generation.file)
+
+
+def _read(file: Path, names: Texts) -> dict[str, str]:
+    """Return those texts of the policy `file` that can be read."""
+    found: dict[str, str] = {}
+    with suppress(HafwError):
+        sources = Sources(file)
+        for name in names:
+            with suppress(HafwError):
+                if is_pattern(name):
+                    sources.matching(name)
+                found[name] = sources.text(name or sources.policy, fallback="latin-1")
+    return found
+
+
+def _digests(texts: Texts) -> dict[str, str]:
+    """Return the digest of each text, by name."""
+    return {name: content_hash(text.encode()) for name, text in texts.items()}

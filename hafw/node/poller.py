@@ -1,0 +1,175 @@
+"""Poll the main daemons on every tick, and send this node's report to the other nodes. Shell.
+
+Building the report costs more than the polls. So it is rebuilt only when something that it depends
+on has changed, and otherwise every `REBUILD_S`. In between, the last report is sent again with new
+traffic figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import structlog
+from msgspec.structs import replace
+
+from hafw.config.model import ClusterConfig
+from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.node.children import Children
+from hafw.node.drill_scheduler import DrillScheduler
+from hafw.node.local.client import Unavailable
+from hafw.node.membership.raft_relay import RaftRelay
+from hafw.node.network.endpoints import EndpointTable, from_holder
+from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.reporter import ReportExchange
+from hafw.node.runtime.component import ON_TICK, LeasedPolled, NextPass, Publish, Reconciler
+from hafw.status.gather import read_traffic
+from hafw.status.problem_tracker import ProblemTracker
+from hafw.status.report import NodeReport
+from hafw.status.rows import assess_node
+from hafw.status.weights import WeightTracker
+
+REPORT_S = 3.5
+"""The time between two reports. Plus one tick, it is below `cluster.raft.reports.SILENT_S`."""
+REBUILD_S = 20.0
+WEIGHTS_PAUSE_S = 0.01
+"""The pause after each group's weights: a Unix socket may queue fewer datagrams than that."""
+
+
+def status_fingerprint(
+    answer: LeasedStatus | SyncdStatus | RaftStatus | Unavailable | None,
+) -> object:
+    """Return a comparable value of those parts of a daemon's status that peers must learn at once.
+
+    The value stays equal while the cluster is at rest. Pure.
+    """
+    match answer:
+        case LeasedStatus():
+            return (
+                answer.pid, answer.alarms, answer.unfit, answer.may_vote, answer.voters,
+                [(at.active, at.holder_id, at.epoch) for at in answer.groups],
+                [(p.alive, [(at.alive, at.returns) for at in p.links]) for p in answer.peers],
+            )  # fmt: skip
+        case SyncdStatus():
+            return (
+                answer.pid, answer.alarms, answer.seals_key, answer.opens_keys,
+                [(at.synced, at.reason, at.stale) for at in answer.groups],
+                [(at.lag_deltas, at.seals_key, at.opens_keys) for at in answer.peers],
+            )  # fmt: skip
+        case RaftStatus():
+            return answer.pid, answer.alarms, answer.digest
+        case None:
+            return None
+    return object()  # Equal to nothing: why a daemon does not answer is examined every time.
+
+
+class DaemonPoller(Reconciler):
+    """The component that polls the main daemons, passes their answers on and sends the report."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        status: StatusCollector,
+        daemons: DaemonClients,
+        children: Children,
+        generations: GenerationManager,
+        relay: RaftRelay,
+        reporter: ReportExchange,
+        drills: DrillScheduler,
+        weights: WeightTracker,
+        endpoints: EndpointTable,
+        publish: Publish,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._config, self._node, self._status = config, node, status
+        self._daemons, self._children, self._generations = daemons, children, generations
+        self._relay, self._reporter, self._drills = relay, reporter, drills
+        self._weights, self._endpoints, self._publish = weights, endpoints, publish
+        self._is_gateway = config.nodes[node].role == "gateway"
+        # Shares of flows and the peers of tunnels must be current in every report.
+        self._always_rebuild = bool(weights.groups) or any(
+            device.group for device in config.devices.values()
+        )
+        self._log, self._problems = log, ProblemTracker()
+        self._report = NodeReport(node)
+        self._built_from: object = None
+        self._send_at = self._rebuild_at = 0.0
+
+    async def reconcile(self) -> NextPass:
+        """Poll the daemons, and send the node's report if it has changed or is due."""
+        begun = time.monotonic()
+        answers = await self._poll()
+        self._daemons.remember(answers, asked_at=begun)
+        await self._reporter.read_host_if_due()
+        inputs = (*map(status_fingerprint, answers), self._own_fingerprint())
+        if self._always_rebuild or inputs != self._built_from or begun >= self._rebuild_at:
+            self._report, problems = assess_node(self._config, self._status.facts_of(*answers))
+            ended, new = self._problems.update(problems)
+            for fields in ended:
+                self._log.info("condition_cleared", **fields)
+            for fields in new:
+                self._log.warning("condition_raised", **fields)
+            # Rebuild on every tick while there is a problem, so that its end is known at once.
+            self._built_from = None if self._report.problem_count else inputs
+            self._rebuild_at = begun + REBUILD_S
+            await self._send(self._report, answers.raft)
+        elif begun >= self._send_at:
+            traffic = read_traffic(self._config, self._node)
+            await self._send(replace(self._report, traffic=traffic), answers.raft)
+        return ON_TICK
+
+    def _own_fingerprint(self) -> object:
+        """Return a comparable value of those parts of hafwd's state that the report shows."""
+        policy = self._generations.policy
+        return (
+            self._status.alarms(), self._reporter.host, [*self._drills.summary],
+            self._generations.gateway.error,
+            policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
+        )  # fmt: skip
+
+    async def _poll(self) -> DaemonAnswers:
+        """Ask each main daemon for its status, and pass the answers to the components."""
+        daemons, children = self._daemons, self._children
+        leased = await daemons.client.ask_leased_async()
+        daemons.leased = None if isinstance(leased, Unavailable) else leased
+        self._publish(LeasedPolled(daemons.leased))
+        raft = await daemons.raft.status_async()
+        if self._is_gateway:
+            await self._generations.on_daemons_polled(daemons.leased, raft)
+        if not isinstance(leased, Unavailable):
+            children.record_answer("leased")
+        if not isinstance(raft, Unavailable):
+            children.record_answer("raftd")
+            if not isinstance(leased, Unavailable):
+                await self._relay.on_daemons_polled(leased, raft)
+        syncd = await daemons.ask_syncd()
+        if isinstance(syncd, SyncdStatus):
+            children.record_answer("syncd")
+        return DaemonAnswers(leased, syncd, raft)
+
+    async def _send(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
+        """Send the report, and update tunnel endpoints and weights from the peers' reports."""
+        self._send_at = time.monotonic() + REPORT_S
+        if not isinstance(raft, Unavailable):
+            await self._reporter.send(replace(report, endpoints=self._endpoints.told()))
+            groups = self._daemons.leased.groups if self._daemons.leased else []
+            holders = {group.group: group.holder_id for group in groups}
+            for peer in self._reporter.peer_reports():
+                sender, endpoints = peer.report.node, peer.report.endpoints
+                self._endpoints.heard(from_holder(self._config, holders, sender, endpoints))
+        if self._weights.groups:
+            await self._update_weights(report, raft)
+
+    async def _update_weights(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
+        """Compute each gateway's share of the balanced groups, and tell hafw-syncd."""
+        weights, policy = self._weights, self._generations.policy
+        if not isinstance(raft, Unavailable):
+            await asyncio.to_thread(weights.learn, raft)
+        if self._daemons.has_syncd:
+            weights.compare(report, self._reporter.peer_reports(), now=time.monotonic())
+            for message in weights.messages(policy.least_packets, policy.flows_stay):
+                self._daemons.client.tell_weights(message)
+                await asyncio.sleep(WEIGHTS_PAUSE_S)

@@ -1,0 +1,127 @@
+"""Compile the `source` and `destination` address lists of a policy. Pure.
+
+Short lists are written inline in their rules. Named and long lists become nftables sets, declared
+once however many rules use them. A live list has a second set for the elements that `hafwctl set`
+adds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from itertools import chain, product
+
+from hafw.policy.compiler.expressions import (
+    Expression,
+    TableWriter,
+    address_in,
+    either,
+    negated,
+    payload,
+)
+from hafw.policy.schema.addresses import AddressList, Entry, list_of, set_elements, union_of
+from hafw.policy.schema.model import Policy, conditions
+
+INLINE_ADDRESSES_MAX = 64
+"""Maximum number of addresses in a list that is written inline in its rules."""
+_TYPES = {4: "ipv4_addr", 6: "ipv6_addr"}
+
+
+class AddressSets:
+    """A builder of the nftables sets and match expressions for the address lists of a policy."""
+
+    def __init__(self, policy: Policy) -> None:
+        self._policy = policy
+        self._live = policy.live_lists
+        self._for_files: list[list[Entry]] = [
+            [name] for name in policy.addresses if f"@list_{name}_" in policy.nft_text.code
+        ]
+        self._known: dict[int, tuple[str, AddressList]] = {}
+        """The set name and contents of each list, keyed by the `id()` of the list in the
+        policy.
+        """
+
+    def is_set(self, entries: Sequence[Entry]) -> bool:
+        """Return True if the list becomes a named set, because it is long or names other lists."""
+        return len(entries) > INLINE_ADDRESSES_MAX or any(
+            isinstance(entry, str) for entry in entries
+        )
+
+    def resolved(self, entries: Sequence[Entry]) -> AddressList:
+        """Return all addresses of a list, including those of the named lists that it refers to."""
+        return self._name_and_addresses(entries)[1]
+
+    def families(self, entries: Sequence[Entry]) -> set[int]:
+        """Return the IP versions for which a list has addresses or a live set."""
+        if not self.is_set(entries):
+            return {entry.version for entry in entries if not isinstance(entry, str)}
+        return {family for family in (4, 6) if self._matches("saddr", entries, family)}
+
+    def only(
+        self, field: str, entries: Sequence[Entry] | None, family: int
+    ) -> list[Expression] | None:
+        """Return the conditions that restrict `field` to the addresses of a list.
+
+        The result is empty if no list is given, and None if the list has no address of the family.
+        """
+        if entries is None:
+            return []
+        match = self.match(field, entries, family)
+        return None if match is None else [match]
+
+    def none_of(
+        self, field: str, entries: Sequence[Entry] | None, family: int
+    ) -> list[Expression]:
+        """Return the conditions that exclude the addresses of a list: ``ip daddr != @list``."""
+        return (
+            [negated(match) for match in self._matches(field, entries, family)] if entries else []
+        )
+
+    def match(self, field: str, entries: Sequence[Entry], family: int) -> Expression | None:
+        """Return ``ip saddr { ... }`` or ``ip saddr @list``, or None if the list has no address of
+        the family.
+        """
+        matches = self._matches(field, entries, family)
+        return either(matches) if matches else None
+
+    def _matches(self, field: str, entries: Sequence[Entry], family: int) -> list[Expression]:
+        """Return the alternative matches for a list: its fixed addresses, then each live set."""
+        if not self.is_set(entries):
+            match = address_in(field, [e for e in entries if not isinstance(e, str)], family)
+            return [match] if match else []
+        name, found = self._name_and_addresses(entries)
+        sets = [name] if found.of(family) else []
+        sets += [f"live_{live}_" for live in self._live if live in entries]
+        return [payload("ip" if family == 4 else "ip6", field, f"@{s}{family}") for s in sets]
+
+    def declare(self, table: TableWriter) -> None:
+        """Add to the table every address set that the policy's rules or nft files refer to."""
+        for live, family in product(self._live, (4, 6)):
+            table.set(f"live_{live}_{family}", _TYPES[family], [], flags=["interval", "timeout"])
+        declared = set()
+        for entries in chain(self._for_files, (e for _, e in conditions(self._policy))):
+            if not self.is_set(entries):
+                continue
+            name, found = self._name_and_addresses(entries)
+            for family in (4, 6) if name not in declared else ():
+                if (ranges := found.of(family)) or entries in self._for_files:
+                    plain = all(first == last for first, last in ranges)
+                    flags = ["constant"] if plain else ["constant", "interval"]
+                    elements = set_elements(ranges, family)
+                    table.set(f"{name}{family}", _TYPES[family], elements, flags=flags)
+            declared.add(name)
+
+    def _name_and_addresses(self, entries: Sequence[Entry]) -> tuple[str, AddressList]:
+        """Return the set name (without the family suffix) and the addresses of a list, cached."""
+        if id(entries) not in self._known:
+            names = sorted({entry for entry in entries if isinstance(entry, str)})
+            plain = [entry for entry in entries if not isinstance(entry, str)]
+            lists = [self._policy.addresses[name] for name in names]
+            found = union_of([*lists, list_of(plain)] if plain else lists)
+            if len(names) == 1 and not plain:
+                name = f"list_{names[0]}_"
+            else:
+                text = " ".join([*names, *sorted(map(str, plain))])
+                name = f"lists_{hashlib.sha256(text.encode()).hexdigest()[:12]}_"
+            self._known[id(entries)] = name, found
+        return self._known[id(entries)]

@@ -1,0 +1,151 @@
+"""The rules of table hafw_policy that run before conntrack: anti-spoofing and notrack. Pure.
+
+Every forwarded packet passes here. The checks are ordered to finish most packets early, and their
+number does not grow with the number of segments. One lookup finds the segment whose network
+contains the source address. The incoming interface then decides:
+
+    the segment's virtual MAC interface    accept: this is forwarded traffic
+    the segment's physical interface       accept, and check for cluster traffic
+    another, to our own address there      accept: a standby is reached via the ACTIVE node
+    any other configured interface         drop as spoofed
+    an undeclared interface                drop, unless the source is routed there
+
+A source outside all segments (the Internet) continues after the one lookup. `fib saddr . iif`
+cannot do this job, because routes use the physical interface while packets arrive on the virtual
+one. Conntrack must never see spoofed packets: a spoofed RST would end an established flow.
+
+Cluster traffic is not tracked (`hafw.policy.compiler.cluster_traffic`), so that a full table
+cannot stop heartbeats. Neither are the probes that syncd sends in a host's name
+(`sync.groups.host_probe`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import groupby
+
+from hafw.flow import HOST_PROBE_MARK
+from hafw.policy.compiler.cluster_traffic import incoming_cluster_matches, outgoing_cluster_matches
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    Expression,
+    TableWriter,
+    address_in,
+    arrives_at,
+    count,
+    goto,
+    iifname,
+    meta,
+    one_of,
+    payload,
+    verdict_by_network,
+)
+from hafw.policy.compiler.gate_marks import (
+    add_gate_mark_rules,
+    add_reverse_path_check,
+    add_tunnel_source_rules,
+)
+from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
+
+COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
+
+_NOTRACK: Expression = {"notrack": None}
+_PEERS = "from_peers"
+_NETWORKS_FEW = 2
+"""Up to this many networks are compared one by one, which is faster than a lookup."""
+_LENGTHS_FEW = 2
+"""Up to this many prefix lengths get one hash lookup each. With more, intervals are faster."""
+
+
+def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
+    """Add the raw chains, which drop spoofed packets and exempt cluster traffic from conntrack."""
+    for name in COUNTERS:
+        table.counter(name)
+    table.base_chain("raw_prerouting", "prerouting", -300)
+    table.base_chain("raw_output", "output", -300)
+    table.chain(_PEERS)
+    table.set("ways", "ifname", _known_devices(site))
+    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"own{family}", ["ifname", of], _own_address_elements(site, family))
+    add_gate_mark_rules(table, site)
+    add_tunnel_source_rules(table, site)
+    networks: dict[Net, str] = {}
+    for segment in site.segments:
+        table.chain(_chain_name(segment))
+        _add_segment_rules(table, site, segment)
+        networks |= dict.fromkeys(site.networks(segment), _chain_name(segment))
+    for family in (4, 6):
+        _add_network_dispatch(
+            table, {net: to for net, to in networks.items() if net.version == family}
+        )
+    for family in (4, 6):
+        if peers := _peers_outside(site, list(networks), family):
+            name, of = f"linked{family}", {4: "ipv4_addr", 6: "ipv6_addr"}[family]
+            table.set(name, of, [str(address) for address in peers])
+            protocol = "ip" if family == 4 else "ip6"
+            table.rule("raw_prerouting", payload(protocol, "saddr", f"@{name}"), goto(_PEERS))
+    for matches in incoming_cluster_matches(site):
+        table.rule(_PEERS, *matches, _NOTRACK)
+    table.rule("raw_output", meta("mark", HOST_PROBE_MARK), _NOTRACK)
+    for matches in outgoing_cluster_matches(site):
+        table.rule("raw_output", *matches, _NOTRACK)
+
+
+def _chain_name(segment: str) -> str:
+    """Return the name of the chain that checks packets with a source in a segment's networks."""
+    return f"from_{segment}_network"
+
+
+def _known_devices(site: GatewayView) -> list[str]:
+    """Return the names of all interfaces of this node's segments and links."""
+    links = {config.device for config in site.node.links.values()}
+    return sorted(links.union(*(_segment_devices(site, segment) for segment in site.segments)))
+
+
+def _own_address_elements(site: GatewayView, family: int) -> list[Expression]:
+    """Return (interface, address) set elements for this node's own segment addresses."""
+    return [
+        {"concat": [port.device, str(address.ip)]}
+        for port in site.node.segments.values()
+        for address in port.addresses
+        if address.version == family
+    ]
+
+
+def _segment_devices(site: GatewayView, segment: str) -> list[str]:
+    """Return the physical and virtual MAC interfaces of a segment."""
+    return [site.device(segment), *site.virtual_devices(segment)]
+
+
+def _add_segment_rules(table: TableWriter, site: GatewayView, segment: str) -> None:
+    """Add the anti-spoofing rules for packets with a source in one segment's networks."""
+    chain = _chain_name(segment)
+    if virtual := sorted(site.virtual_devices(segment)):
+        table.rule(chain, iifname(one_of(virtual)), ACCEPT)
+    table.rule(chain, iifname(site.device(segment)), goto(_PEERS))
+    for family in (4, 6):
+        table.rule(chain, arrives_at(family, f"own{family}"), ACCEPT)
+    table.rule(chain, iifname("@ways"), count("spoofed"), DROP)
+    add_reverse_path_check(table, chain)
+
+
+def _add_network_dispatch(table: TableWriter, chains: Mapping[Net, str]) -> None:
+    """Add the rules that send a packet to the chain for its source network.
+
+    They use comparisons, hash lookups or an interval map, whichever is fastest.
+    """
+    if len(chains) <= _NETWORKS_FEW:
+        for net, chain in chains.items():
+            table.rule("raw_prerouting", address_in("saddr", [net], net.version), goto(chain))
+        return
+    ordered = sorted(chains, key=lambda net: (net.prefixlen, int(net.network_address)))
+    by_length = [list(nets) for _, nets in groupby(ordered, key=lambda net: net.prefixlen)]
+    for nets in by_length if len(by_length) <= _LENGTHS_FEW else [ordered]:
+        table.rule("raw_prerouting", verdict_by_network("saddr", {n: chains[n] for n in nets}))
+
+
+def _peers_outside(site: GatewayView, networks: Sequence[Net], family: int) -> list[Ip]:
+    """Return the peer addresses that lie outside the given segment networks, that is, on links."""
+    found = {a for peers in site.peers() for a in peers.others if a.version == family}
+    return sorted((a for a in found if not any(a in net for net in networks)), key=int)

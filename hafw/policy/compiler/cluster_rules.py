@@ -1,0 +1,189 @@
+"""The rules of table hafw_policy that the cluster needs whatever the policy says. Pure.
+
+=============== ==============================================================================
+first_packets   Drops new flows during a handover, and writes group and node into the ct mark.
+                Its type is nat, so the kernel calls it only for the first packet of a flow.
+forward         Before the policy's rules: selects conntrack events
+                (`hafw.policy.compiler.event_masks`), accepts established flows, and drops packets
+                that are untracked, invalid, or new and not sent to a group.
+to_own_mac      Drops packets of another gateway's flows, even established ones.
+input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
+                VIP go to `hafw.policy.compiler.vip_rules`. A flow that ends here is local: its
+                mark is cleared, so it is never replicated.
+output          Disables events for local flows. Marks flows that SYNPROXY opens for a client
+                with the group of the outgoing interface.
+=============== ==============================================================================
+
+Every drop has a named counter. The rules before conntrack are in `hafw.policy.compiler.antispoof`.
+"""
+
+from __future__ import annotations
+
+from hafw.flow import (
+    GROUP_MASK,
+    GROUP_SHIFT,
+    MARK_MASK,
+    OWNER_MASK,
+    OWNER_SHIFT,
+    USER_MARK_MASK,
+    hafw_mark,
+)
+from hafw.policy.compiler.event_masks import (
+    add_event_mask_chains,
+    disable_local_events,
+    initial_tcp_mask,
+    sctp_tags_jump,
+    tcp_mask_jump,
+)
+from hafw.policy.compiler.expressions import (
+    DROP,
+    TableWriter,
+    count,
+    ct,
+    ct_mark_is,
+    ct_not_confirmed,
+    ct_state,
+    iifname,
+    jump,
+    mark_set,
+    meta,
+    oifname,
+    one_of,
+    payload,
+    source_is_remote,
+)
+from hafw.policy.compiler.gate_marks import GATE_HANDOVER_MARK, drop_if_gate_closed
+from hafw.policy.compiler.gateway_view import GatewayView
+
+FIRST_PACKETS, UNKNOWN_TO_VIP = "first_packets", "unknown_to_vip"
+TO_OWN_MAC = "to_own_mac"
+FIRST_PACKETS_PRIORITY = -190
+COUNTERS = {
+    "handover": "first packets during a planned hand-over",
+    "other_way": "first packets to a node's own MAC where only the virtual MAC is forwarded for",
+    "invalid": "forwarded packets that conntrack finds invalid",
+    "untracked": "packets to be forwarded that are not tracked: no rule knows their flow",
+    "vip_invalid": "packets to a VIP that conntrack finds invalid",
+}
+"""Named counters and what each counts."""
+
+
+def add_cluster_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the chain first_packets and the cluster's own leading rules of input and output."""
+    for name in COUNTERS:
+        table.counter(name)
+    virtual = sorted(at.name for at in site.group_interfaces)
+    table.set("virtual", "ifname", virtual)
+    own = [site.device(segment) for segment in site.segments]
+    links = [config.device for config in site.node.links.values()]
+    table.set("unforwarded", "ifname", sorted({*own, *links} - set(site.marked_devices)))
+    # nf_nat_core.c, nf_nat_inet_fn: once a nat chain has translated, later ones are not called.
+    # This chain must therefore come first; nft allows no priority at or before conntrack (-200).
+    table.base_chain(FIRST_PACKETS, "prerouting", FIRST_PACKETS_PRIORITY, of="nat")
+    _add_first_packet_rules(table, site)
+    _add_input_rules(table, site)
+    _mark_synproxy_flows(table, site)
+    table.rule("output", *disable_local_events())
+
+
+def _add_first_packet_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that drop new flows during a handover and mark other new flows with their
+    group and node.
+    """
+    # A replicated one-way UDP flow is always `new`, but it is confirmed, so it is not dropped.
+    handover = [ct_state("new"), ct_not_confirmed(), meta("mark", GATE_HANDOVER_MARK)]
+    table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
+    for group in site.groups.values():
+        mark = hafw_mark(group.index, site.node.id, site.node.id)
+        devices = sorted(at.name for at in site.group_interfaces if at.group_index == group.index)
+        devices += sorted(
+            name for name, index in site.marked_devices.items() if index == group.index
+        )
+        # Only `new`: an ICMP error is `related` to a live flow and must never rewrite its mark.
+        table.rule(
+            FIRST_PACKETS,
+            ct_state("new"),
+            iifname(one_of(devices)),
+            ct("direction", "original"),
+            ct_mark_is(MARK_MASK, 0),
+            mark_set(USER_MARK_MASK, mark),
+        )
+
+
+def add_early_forward_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the forward rules that every packet passes before established flows are accepted."""
+    drop_if_gate_closed(table, site, "forward")
+    _drop_other_gateways_flows(table, site)
+    add_event_mask_chains(table, *site.required_events)
+    table.rule("forward", *tcp_mask_jump())
+    table.rule("forward", *sctp_tags_jump())
+
+
+def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
+    """Drop packets of another gateway's flows that were sent to this node's own MAC.
+
+    A replica would let them pass as established. The ACTIVE node would then miss a part of the
+    stream, and find the rest outside its TCP windows. Balanced groups are exempt: an owner gets
+    handed-off packets this way, before the flow's mark names it.
+    """
+    groups = [group.index for group in site.cluster.groups.values() if not group.is_balanced]
+    if not groups:
+        return
+    table.chain(TO_OWN_MAC)
+    not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
+    table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))
+    for index in sorted(groups):
+        table.rule(
+            TO_OWN_MAC, ct_mark_is(GROUP_MASK, index << GROUP_SHIFT), count("other_way"), DROP
+        )
+
+
+def add_unknown_flow_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the forward rules that drop untracked, invalid and misdirected new packets."""
+    # Packets that an nft file exempts from tracking go through the policy's rules one by one.
+    way = iifname("@unforwarded") if site.policy.nft_text.says("notrack") else None
+    table.rule("forward", ct_state("untracked"), way, count("untracked"), DROP)
+    # Another gateway replies directly to hosts on its other segments, so this node sees only half
+    # of such a connection. The policy's rules decide about each of those packets.
+    for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
+        elsewhere = payload(protocol, "daddr", gateways, "!=")
+        table.rule("forward", ct_state("invalid"), elsewhere, count("invalid"), DROP)
+    table.rule("forward", iifname("@unforwarded"), ct_state("new"), count("other_way"), DROP)
+    table.rule("forward", *disable_local_events(*site.required_events))
+
+
+def _add_input_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the input rules that guard the VIPs and keep local flows from being replicated."""
+    table.chain(UNKNOWN_TO_VIP)
+    for protocol, vips in (("ip", "@vips4"), ("ip6", "@vips6")):
+        to_vip = payload(protocol, "daddr", vips)
+        drop_if_gate_closed(table, site, "input", to_vip)
+        table.rule("input", to_vip, ct_state("invalid"), jump(UNKNOWN_TO_VIP))
+        way = [iifname("lo", "!="), iifname("@virtual", "!="), iifname("@judged", "!=")]
+        table.rule("input", to_vip, *way, ct_state("new"), count("other_way"), DROP)
+    table.rule(
+        "input", ct_state("new"), ct_mark_is(MARK_MASK, 0, "!="), mark_set(USER_MARK_MASK, 0)
+    )
+    table.rule("input", *disable_local_events())
+
+
+def _mark_synproxy_flows(table: TableWriter, site: GatewayView) -> None:
+    """Add output rules that mark flows opened by SYNPROXY for a client with their group.
+
+    If several groups have VIPs on the outgoing segment, the group is unknown and the flow is not
+    replicated.
+    """
+    for group in site.groups.values():
+        shared = {s for other in site.groups.values() if other is not group for s in other.vips}
+        devices = [site.device(s) for s in group.vips if s not in shared]
+        if devices:
+            mark = hafw_mark(group.index, site.node.id, site.node.id)
+            table.rule(
+                "output",
+                ct_state("new"),
+                ct_mark_is(MARK_MASK, 0),
+                oifname(one_of(sorted(devices))),
+                source_is_remote(),
+                mark_set(USER_MARK_MASK, mark),
+                *initial_tcp_mask(*site.required_events),
+            )

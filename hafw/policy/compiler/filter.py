@@ -1,0 +1,203 @@
+"""The filter chains of table hafw_policy. Pure.
+
+============== ============================================================================
+first_packets  Assigns conntrack helpers (after conntrack, before NAT).
+forward (0)    Policy drop: established flows, the policy's rules, then port forwards.
+input (0)      Policy drop: what a gateway needs, then the rules to `self`.
+output (0)     Policy accept: what a gateway needs, then the rules from `self`.
+============== ============================================================================
+
+These chains begin with the cluster's own rules (`hafw.policy.compiler.cluster_rules`). The chains
+of the sync classes are in `hafw.policy.compiler.sync_classes`.
+
+Most packets belong to established flows. They pass raw_prerouting
+(`hafw.policy.compiler.antispoof`), hafw_state and the first rules of forward. That path is kept
+short: one more base chain, even an empty one, costs about 2 %.
+
+An `invalid` packet to the node itself can still be accepted by a rule, unless it is for a VIP.
+Otherwise the first load would cut every ssh session whose start conntrack had not seen.
+"""
+
+from __future__ import annotations
+
+from hafw.policy.compiler.cluster_rules import (
+    add_cluster_rules,
+    add_early_forward_rules,
+    add_unknown_flow_rules,
+)
+from hafw.policy.compiler.cluster_traffic import (
+    accept_cluster_traffic,
+    add_peer_sets,
+    protect_cluster_ports,
+)
+from hafw.policy.compiler.event_masks import CHAIN as TCP_ENDS
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    Expression,
+    TableWriter,
+    address_in,
+    count,
+    ct_state,
+    goto,
+    iifname,
+    jump,
+    meta,
+    oifname,
+    one_of,
+    payload,
+    payload_bits,
+    tcp_flags,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.handoff_hints import add_hint_chains
+from hafw.policy.compiler.helpers import accept_established, add_helper_rules
+from hafw.policy.compiler.nat import accept_translated
+from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
+from hafw.policy.compiler.sync_classes import add_sync_class_chains
+from hafw.policy.compiler.untracked import add_notrack_rules
+from hafw.policy.compiler.verdict_maps import write_rules
+from hafw.policy.compiler.zones import ROUTED, add_zone_sets, to_gateway
+from hafw.policy.compiler.zones import zone_set as zone_set  # Of the first release.
+from hafw.policy.schema.model import Log
+
+COUNTERS = {
+    "forward_refused": "first packets that no rule accepts, to be forwarded",
+    "input_refused": "packets to the node that no rule accepts",
+    "vip_refused": "packets to a VIP that nothing translates and no rule accepts",
+}
+"""Named counters of the table and what each counts."""
+
+_ND = ["nd-router-solicit", "nd-router-advert", "nd-neighbor-solicit", "nd-neighbor-advert"]
+_MLD = ["mld-listener-query", "mld-listener-report", "mld-listener-done", "mld2-listener-report"]
+_ICMP_ERRORS = ["destination-unreachable", "time-exceeded", "parameter-problem"]
+_ICMPV6_ERRORS = [
+    "destination-unreachable",
+    "packet-too-big",
+    "time-exceeded",
+    "parameter-problem",
+]
+_CLOSED: dict[int, list[tuple[str, int]]] = {
+    4: [("destination-unreachable", 2), ("destination-unreachable", 3)],
+    6: [("destination-unreachable", 4), ("parameter-problem", 1)],
+}
+"""The ICMP types and codes that report a closed port or unknown protocol (RFC 792, RFC 4443)."""
+
+
+def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = True) -> None:
+    """Add the forward, input and output chains with all their sets and rules, in evaluation order.
+
+    With `merged`, runs of similar rules become verdict maps.
+    """
+    for name in COUNTERS:
+        table.counter(name)
+    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"vips{family}", of, [str(vip) for vip in site.all_vips(family)])
+        table.set(f"gateways{family}", of, [str(a) for a in site.other_gateways(family)])
+    add_peer_sets(table, site)
+    site.lists.declare(table)
+    add_zone_sets(table, site)
+    table.base_chain("forward", "forward", 0, policy="drop")
+    table.base_chain("input", "input", 0, policy="drop")
+    table.base_chain("output", "output", 0)
+    add_cluster_rules(table, site)
+    add_helper_rules(table, site)
+    add_early_forward_rules(table, site)
+    if site.policy.clamp_mss:
+        _clamp_mss(table)
+    add_sync_class_chains(table, site)
+    add_hint_chains(table, site)
+    _add_builtin_rules(table, site)
+    _add_routed_input_rules(table, site)
+    write_rules(table, site, merged=merged)
+    accept_translated(table, site)
+    if site.policy.log_refused:
+        _log_refused(table, site, site.policy.log_refused)
+    site.names.declare(table)
+    table.rule("forward", count("forward_refused"))
+    table.rule("input", payload("ip", "daddr", "@vips4"), count("vip_refused"), DROP)
+    table.rule("input", payload("ip6", "daddr", "@vips6"), count("vip_refused"), DROP)
+    for chain in ("input", ROUTED):
+        table.rule(chain, count("input_refused"))
+
+
+def _clamp_mss(table: TableWriter) -> None:
+    """Add the rule that clamps the TCP MSS of forwarded SYN packets to the route's MTU.
+
+    The kernel only ever lowers the value (nft_exthdr.c: nft_exthdr_tcp_set_eval).
+    """
+    size: Expression = {"tcp option": {"name": "maxseg", "field": "size"}}
+    lowered: Expression = {"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}
+    table.rule(TCP_ENDS, tcp_flags(("syn",), (), "!="), lowered, comment="clamp_mss")
+
+
+def _log_refused(table: TableWriter, site: GatewayView, log: Log | bool) -> None:
+    """Append rules that log the packets that no rule accepted, under one shared rate limit."""
+    table.chain("log_refused")
+    table.rule("log_refused", *site.names.logging("log_refused", log_statements(log, "refused")))
+    for chain in ("forward", "input", ROUTED):
+        table.rule(chain, jump("log_refused"), comment="log_refused")
+
+
+def _drop_refusals_from_vips(table: TableWriter) -> None:
+    """Add output rules that drop "port closed" replies (TCP RST, ICMP errors) sent from a VIP.
+
+    The refused packet may belong to a translated flow whose entry is still being replicated.
+    """
+    why = "a VIP does not say that a port is closed"
+    refusal = [
+        tcp_flags(("rst", "ack", "syn", "fin"), ("rst", "ack")),
+        payload_bits("th", 32, 32, 0),
+    ]
+    for family, errors in _CLOSED.items():
+        protocol, icmp = ("ip", "icmp") if family == 4 else ("ip6", "icmpv6")
+        from_vip = payload(protocol, "saddr", f"@vips{family}")
+        # RFC 9293, section 3.10.7.1: only the answer to a packet without ACK has sequence 0.
+        table.rule("output", from_vip, *refusal, DROP, comment=why)
+        for kind, code in errors:
+            error = [payload(icmp, "type", kind), payload(icmp, "code", code)]
+            table.rule("output", from_vip, *error, DROP, comment=why)
+
+
+def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the built-in rules that precede the policy's: established flows, loopback, cluster
+    traffic, essential ICMP and `ssh_from`.
+    """
+    _drop_refusals_from_vips(table)
+    accept_established(table, site, "forward")
+    add_notrack_rules(table, site)
+    add_synproxy_ack_rules(table, site)
+    add_unknown_flow_rules(table, site)
+    table.rule("input", iifname("lo"), ACCEPT)
+    table.rule("output", oifname("lo"), ACCEPT)
+    accept_established(table, site, "input")
+    table.rule("output", ct_state("established", "related"), ACCEPT)
+    table.rule("output", ct_state("untracked"), ACCEPT, comment="hafw's own, and ND")
+    accept_cluster_traffic(table, site)
+    hop = payload("ip6", "hoplimit", 255)
+    table.rule("input", hop, payload("icmpv6", "type", one_of(_ND)), ACCEPT)
+    table.rule("input", payload("icmpv6", "type", one_of(_MLD)), ACCEPT)
+    # Errors about hafw's own untracked packets are not `related`; snapshots need them for PMTU.
+    table.rule("input", payload("icmp", "type", one_of(_ICMP_ERRORS)), ACCEPT)
+    table.rule("input", payload("icmpv6", "type", one_of(_ICMPV6_ERRORS)), ACCEPT)
+    table.rule("input", meta("l4proto", "igmp"), ACCEPT)
+    for family in (4, 6):
+        if sources := site.lists.match("saddr", site.policy.ssh_from, family):
+            not_vip = payload("ip" if family == 4 else "ip6", "daddr", f"@vips{family}", "!=")
+            ssh = payload("tcp", "dport", 22)
+            table.rule("input", sources, not_vip, ssh, ACCEPT, comment="ssh_from")
+            table.rule("forward", sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
+    protect_cluster_ports(table, site)
+
+
+def _add_routed_input_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the input rules that send packets from another segment's networks to chain input_routed.
+
+    Such packets reach a standby through the ACTIVE node, so only their source tells their zone.
+    """
+    table.chain(ROUTED)
+    for segment in site.segments:
+        others = [net for s in site.segments if s != segment for net in site.networks(s)]
+        for family in (4, 6):
+            if sources := address_in("saddr", others, family):
+                table.rule("input", iifname(site.device(segment)), sources, goto(ROUTED))

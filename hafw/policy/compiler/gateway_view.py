@@ -1,0 +1,249 @@
+"""The compiler's view of a cluster from one gateway: interfaces, VIPs, peers, networks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+
+from hafw.attraction import gated_device_groups, node_methods
+from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
+from hafw.config.segments import segment_paths
+from hafw.errors import RefusedError
+from hafw.policy.compiler.address_sets import AddressSets
+from hafw.policy.compiler.rule_names import RuleNumbers
+from hafw.policy.schema.model import Policy, Service
+from hafw.policy.schema.services import BUILT_IN
+
+Ip = IPv4Address | IPv6Address
+Net = IPv4Network | IPv6Network
+
+
+@dataclass(frozen=True, slots=True)
+class InterfacePeers:
+    """This node's addresses on one interface, and those of the cluster peers reachable there."""
+
+    device: str
+    own: tuple[Ip, ...]
+    others: tuple[Ip, ...]
+
+
+class GatewayView:
+    """The policy and cluster configuration as seen from one gateway, with lookups for the
+    compiler.
+
+    A "place" is a segment or an entry of `devices`. Raises RefusedError if the node is unknown or
+    is not a gateway.
+    """
+
+    def __init__(self, policy: Policy, cluster: ClusterConfig, node_name: str) -> None:
+        if node_name not in cluster.nodes:
+            known = ", ".join(cluster.nodes)
+            raise RefusedError(f"no node is named {node_name}; the cluster has {known}")
+        self.name = node_name
+        self.node: NodeConfig = cluster.nodes[node_name]
+        if self.node.role != "gateway":
+            raise RefusedError(f"{node_name} is a {self.node.role}: only gateways have a policy")
+        self.cluster = cluster
+        self.policy = policy
+        self.groups: dict[str, GroupConfig] = {
+            name: group for name, group in cluster.groups.items() if node_name in group.order
+        }
+        self._methods = node_methods(cluster, node_name)
+        self.ingress = {name: at.ingress(self.node) for name, at in self._methods.items()}
+        """Where each group's packets arrive, by group name and segment."""
+        self.group_interfaces = [
+            interface for at in self._methods.values() for interface in at.interfaces(self.node)
+        ]
+        """The interfaces that hafwd creates for this node's groups."""
+        self._services: dict[str, Service] = {}
+        self.lists = AddressSets(policy)
+        self.names = RuleNumbers(policy, cluster)
+        self.required_events = (
+            ("destroy",) if cluster.accounting and cluster.accounting.flows else ()
+        )
+        """The conntrack events that every forwarded flow must report."""
+        self.marked_devices: dict[str, int] = gated_device_groups(cluster, node_name)
+        """The interfaces on which the gate only marks packets, each with the index of its
+        group.
+        """
+
+    @property
+    def segments(self) -> list[str]:
+        """The names of this node's segments."""
+        return list(self.node.segments)
+
+    def device(self, segment: str) -> str:
+        """Return the name of this node's physical interface on a segment."""
+        return self.node.segments[segment].device
+
+    def virtual_devices(self, segment: str) -> list[str]:
+        """Return the groups' interfaces on a segment, where packets to be forwarded arrive."""
+        return [at.name for at in self.group_interfaces if at.segment == segment]
+
+    def ingress_devices(self, places: Iterable[str]) -> list[str]:
+        """Return the interfaces on which packets from these places arrive to be forwarded for a
+        group.
+        """
+        found = set()
+        for place in places:
+            if place in self.node.segments:
+                found |= {
+                    *self.virtual_devices(place),
+                    *({self.device(place)} & set(self.marked_devices)),
+                }
+            elif self.has(place) and self.egress_device(place) in self.marked_devices:
+                found.add(self.egress_device(place))
+        return sorted(found)
+
+    def has(self, place: str) -> bool:
+        """Return True if the name is a segment of this node or an entry of `devices`."""
+        return place in self.node.segments or place in self.cluster.devices
+
+    def egress_device(self, place: str) -> str:
+        """Return the outgoing interface for a segment or an entry of `devices`, which may end in
+        ``*``.
+        """
+        if place in self.node.segments:
+            return self.device(place)
+        return self.cluster.devices[place].on(self.name)
+
+    def forwarded_families(self, place: str, group: str) -> set[int]:
+        """Return the IP versions that a group forwards for a segment or an entry of `devices`."""
+        if place in self.cluster.devices:
+            return {4, 6} if self.cluster.devices[place].group == group else set()
+        if place in self.ingress[group] and self.ingress[group][place].next_hop:
+            return {4, 6}
+        return {vip.version for vip in self.groups[group].vips.get(place, [])}
+
+    def segment_of(self, address: Ip) -> str | None:
+        """Return the segment whose networks contain an address, or None."""
+        for segment in self.segments:
+            if any(address in network for network in self.networks(segment)):
+                return segment
+        return None
+
+    def zone_segments(self, zone: str) -> list[str]:
+        """Return the segments of a zone that this node has. The zone `any` has all of them."""
+        if zone == "any":
+            return self.segments
+        return [s for s in self.policy.zones[zone] if s in self.node.segments]
+
+    def service(self, name: str) -> Service:
+        """Return the service of this name from the policy, or else the built-in one."""
+        if name not in self._services:
+            own = self.policy.services.get(name)
+            self._services[name] = own or Service.model_validate(BUILT_IN[name])
+        return self._services[name]
+
+    def zone_places(self, zone: str) -> list[str]:
+        """Return a zone's segments followed by its entries of `devices`. The zone `any` has
+        all.
+        """
+        devices = self.cluster.devices
+        named = [d for d in devices if zone == "any" or d in self.policy.zones[zone]]
+        return [*self.zone_segments(zone), *named]
+
+    def incoming(self, zone: str) -> list[str]:
+        """Return the interfaces on which packets from a zone arrive, physical and virtual."""
+        virtual = [d for s in self.zone_segments(zone) for d in self.virtual_devices(s)]
+        return [*self.outgoing(zone), *virtual]
+
+    def outgoing(self, zone: str) -> list[str]:
+        """Return the interfaces through which packets to a zone leave."""
+        return [self.egress_device(place) for place in self.zone_places(zone)]
+
+    def vips(self, group: GroupConfig, segment: str, family: int) -> list[Ip]:
+        """Return a group's VIPs of one IP version on a segment."""
+        return [vip for vip in group.vips.get(segment, []) if vip.version == family]
+
+    def vips_on(self, segments: Iterable[str]) -> list[Ip]:
+        """Return the VIPs on these segments, including those of groups that this node is not
+        in.
+        """
+        groups = self.cluster.groups.values()
+        return [vip for group in groups for s in segments for vip in group.vips.get(s, [])]
+
+    @cached_property
+    def group_of_vip(self) -> dict[Ip, str]:
+        """A mapping from every VIP of the cluster to the name of its group."""
+        return {
+            vip: name
+            for name, group in self.cluster.groups.items()
+            for vips in group.vips.values()
+            for vip in vips
+        }
+
+    def all_vips(self, family: int) -> list[Ip]:
+        """Return the VIPs and implicit addresses of one IP version in this node's groups."""
+        found: list[Ip] = [
+            vip
+            for group in self.groups.values()
+            for segment in group.vips
+            for vip in self.vips(group, segment, family)
+        ]
+        for method in self._methods.values():
+            found += [at for at in method.implicit_addresses() if at.version == family]
+        return sorted(set(found), key=int)
+
+    def networks(self, segment: str) -> list[Net]:
+        """Return the networks of a segment, except link-local ones."""
+        return [
+            address.network
+            for address in self.node.segments[segment].addresses
+            if not address.ip.is_link_local
+        ]
+
+    def other_gateways(self, family: int) -> list[Ip]:
+        """Return the other gateways' own segment addresses of one IP version."""
+        return sorted(
+            (
+                address.ip
+                for name, node in self.cluster.nodes.items()
+                if name != self.name
+                for port in node.segments.values()
+                for address in port.addresses
+                if address.version == family and not address.ip.is_link_local
+            ),
+            key=int,
+        )
+
+    def replicas(self) -> list[InterfacePeers]:
+        """Return the other gateways on each link, with which this node replicates."""
+        return self._link_peers(frozenset({"gateway"}))
+
+    def fallback_peers(self) -> list[InterfacePeers]:
+        """Return the other gateways on each segment that carries replication while the links are
+        down.
+        """
+        return [
+            InterfacePeers(way.device, (way.own,), tuple(way.peers.values()))
+            for way in segment_paths(self.cluster, self.name)
+        ]
+
+    def peers(self) -> list[InterfacePeers]:
+        """Return the heartbeat peers on each interface: links first, then segments."""
+        found = self._link_peers(frozenset({"gateway", "witness"}))
+        for segment, port in self.node.segments.items():
+            own = [address.ip for address in port.addresses]
+            others_on = [
+                address.ip
+                for name, node in self.cluster.nodes.items()
+                if name != self.name and segment in node.segments
+                for address in node.segments[segment].addresses
+            ]
+            found.append(InterfacePeers(port.device, tuple(own), tuple(others_on)))
+        return found
+
+    def _link_peers(self, roles: frozenset[str]) -> list[InterfacePeers]:
+        """Return the other nodes with one of these roles on each of this node's links."""
+        found: list[InterfacePeers] = []
+        for link, config in self.node.links.items():
+            others = [
+                node.links[link].address.ip
+                for name, node in self.cluster.nodes.items()
+                if name != self.name and link in node.links and node.role in roles
+            ]
+            found.append(InterfacePeers(config.device, (config.address.ip,), tuple(others)))
+        return found

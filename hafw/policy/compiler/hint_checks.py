@@ -1,0 +1,41 @@
+"""Check a policy's `owner`, `handoff` and `ask` keys against the cluster configuration. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hafw.classifier.protocol import DIRECTOR
+from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.handoff_hints import queue_number, rule_hint
+from hafw.policy.schema.model import Dnat, Policy
+
+
+def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors, each with its path, for invalid hand-off hints and colliding classifier
+    queues.
+    """
+    vips = {vip for g in cluster.groups.values() for vips in g.vips.values() for vip in vips}
+    for path, rule in policy.wishing:
+        try:
+            rule_hint(rule, cluster)
+        except ValueError as error:
+            yield f"{path}.{error}"
+        if isinstance(rule, Dnat) and all(target.address in vips for target in rule.to):
+            yield f"{path}.to: a VIP is the node itself, whose flows have no owner or handoff"
+    named: dict[int, str] = {}
+    for name in policy.classifiers:
+        if (other := named.setdefault(queue_number(name), name)) != name:
+            yield f"classifiers.{name}: this name gives the same queue as {other}; take another"
+
+
+def hint_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield warnings about hand-off hints and classifiers that have no effect."""
+    balanced = {name for g in cluster.groups.values() if g.is_balanced for name in g.order}
+    for path, rule in policy.wishing:
+        if not balanced:
+            yield f"{path}: owner and handoff do nothing: no group has balance: syn-owner"
+            break
+        if rule.owner not in (None, DIRECTOR, *balanced):
+            yield f"{path}.owner: {rule.owner} gets no flow: none of its groups is balanced"
+    for name in sorted(policy.classifiers.keys() - policy.asked.keys()):
+        yield f"classifiers.{name} does nothing: no rule has ask: {name}"

@@ -1,0 +1,163 @@
+"""The rules of table hafw_policy for `marks` and for choosing the uplink of a flow. Pure.
+
+=================== ========================================================================
+marks (-90)         Prerouting, after DNAT. The first packet sets the flow's mark and uplink
+                    (`hafw.policy.schema.marks`); every packet copies them from the ct mark.
+mark_flow, marks_N  The entries of `marks`.
+take_NAME           Assigns this uplink to the flow, unless the uplink is down.
+uplinks_output      Routes local replies, and local packets from an uplink's addresses.
+uplinks_done        Postrouting. Clears the uplink from the packet mark; otherwise a tunnel
+                    would route its outer packet by it.
+=================== ========================================================================
+
+The ruleset does not know which uplinks are down or which networks are internal. It asks the
+routing tables, which hafwd maintains from the sets uplinks4 and uplinks6
+(`hafw.node.network.uplinks`).
+
+Chain first_packets has already handled the gate's handover mark. A packet that the gate has not
+let in is left unchanged.
+"""
+
+from __future__ import annotations
+
+from hafw.flow import USER_MARK_MASK
+from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    Expression,
+    TableWriter,
+    address_in,
+    count,
+    ct_mark_is,
+    ct_not_confirmed,
+    ct_state,
+    family_is,
+    goto,
+    iifname,
+    jump,
+    mark_set,
+    meta,
+    meta_mark_is,
+    oifname,
+    one_of,
+)
+from hafw.policy.compiler.gate_marks import SHUT_MARK
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.matches import rule_matches
+from hafw.policy.compiler.nat import by_weight, rule_comment
+from hafw.policy.compiler.zones import by_zones
+from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
+
+_ALL = 0xFFFFFFFF
+_CT_UPLINK_MASK = UPLINK_ID_MAX << UPLINK_SHIFT
+_PACKET_MARK: Expression = {"meta": {"key": "mark"}}
+
+
+def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the chains for `marks` and `uplinks`.
+
+    Every packet passes these chains, so they are omitted if the policy uses neither key.
+    """
+    policy = site.policy
+    uplinks = [name for name, uplink in policy.uplinks.items() if site.has(uplink.segment)]
+    if not (policy.marks or uplinks):
+        return
+    table.base_chain("marks", "prerouting", -90)
+    table.chain("mark_flow")
+    table.rule("marks", meta("mark", SHUT_MARK), ACCEPT)
+    table.rule("marks", ct_state("new"), ct_not_confirmed(), jump("mark_flow"))
+    for mark in sorted({item.mark for item in policy.marks if item.mark}):
+        table.rule(
+            "marks", ct_mark_is(site.names.mark_mask, mark), _set_packet_mark(USER_MARK_MASK, mark)
+        )
+    if uplinks:
+        table.base_chain("uplinks_output", "output", -90, of="route")
+        table.base_chain("uplinks_done", "postrouting", -200)
+        _add_router_sets(table, site, uplinks)
+    for name in uplinks:
+        _add_uplink_rules(table, site, name)
+    for number, item in enumerate(policy.marks):
+        chain, comment = f"marks_{number}", rule_comment(f"marks.{number}", item.comment)
+        table.chain(chain)
+        for _, matches in rule_matches(site, item):
+            ingress = by_zones(site, item.from_, "in")
+            table.rule("mark_flow", *ingress, *matches, count(), goto(chain), comment=comment)
+        if item.mark:
+            table.rule(chain, mark_set(_ALL ^ site.names.mark_mask, item.mark), comment=comment)
+        for conditions, name in _uplink_choices(item):
+            if name in uplinks:
+                undecided = ct_mark_is(_CT_UPLINK_MASK, 0)
+                table.rule(chain, undecided, *conditions, jump(f"take_{name}"), comment=comment)
+
+
+def _set_packet_mark(bits: int, value: int) -> Expression:
+    """Return a statement that writes `value` into the given bits of the packet mark."""
+    kept = {"&": [_PACKET_MARK, _ALL ^ bits]}
+    return {"mangle": {"key": _PACKET_MARK, "value": {"|": [kept, value]} if value else kept}}
+
+
+def _uplink_choices(item: Mark) -> list[tuple[list[Expression], str]]:
+    """Return the uplinks of a `marks` entry with their conditions, in the order to try them.
+
+    The uplink chosen by weight comes first, then those after it, then all unconditionally. The
+    order in the YAML mapping is ignored, as it is in the policy's hash.
+    """
+    ordered = sorted((item.uplink or {}).items(), key=lambda share: (-share[1], share[0]))
+    shares = [(name, weight) for name, weight in ordered if weight]
+    weighted = [
+        ([family_is(family), *conditions], name)
+        for family in ((4, 6) if len(shares) > 1 else ())
+        for conditions, name in by_weight(shares, family, sticky=item.sticky)
+    ]
+    return [*weighted, *(([], name) for name, _ in ordered)]
+
+
+def _add_router_sets(table: TableWriter, site: GatewayView, uplinks: list[str]) -> None:
+    """Add the sets uplinks4 and uplinks6, from which hafwd reads each uplink's id, interface and
+    router.
+
+    Keeping them in the ruleset means that they always match the loaded policy.
+    """
+    for family, none in ((4, "0.0.0.0"), (6, "::")):
+        rows = []
+        for name in uplinks:
+            uplink = site.policy.uplinks[name]
+            way = [uplink_id(site.policy, name), site.egress_device(uplink.segment)]
+            routers = [str(a) for a in uplink.via if a.version == family] if uplink.via else [none]
+            rows += [{"concat": [*way, router]} for router in routers]
+        table.set(f"uplinks{family}", ["mark", "ifname", f"ipv{family}_addr"], rows)
+
+
+def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
+    """Add the rules that assign flows to one uplink and route their packets through it."""
+
+    def rule(chain: str, *parts: Expression) -> None:
+        """Add a rule with this uplink's name as its comment."""
+        table.rule(chain, *parts, comment=f"uplinks.{name}")
+
+    number, place = uplink_id(site.policy, name), site.policy.uplinks[name].segment
+    device, mark = site.egress_device(place), uplink_mark(number)
+    devices = [device, *site.virtual_devices(place)]
+    take = mark_set(_ALL ^ _CT_UPLINK_MASK, number << UPLINK_SHIFT)
+    taken = ct_mark_is(site.names.uplink_mask, number << UPLINK_SHIFT)
+    steer, unsteer = _set_packet_mark(UPLINK_BITS, mark), _set_packet_mark(UPLINK_BITS, 0)
+
+    table.chain(f"take_{name}")
+    way = {"fib": {"result": "oifname", "flags": ["daddr", "mark"]}}
+    routed = {"match": {"op": "==", "left": way, "right": device}}
+    rule(f"take_{name}", _set_packet_mark(UPLINK_BITS, mark | UPLINK_ASKED), routed, count(), take)
+    rule(f"take_{name}", unsteer)
+    rule("marks", taken, iifname(one_of(devices), "!="), steer)
+    rule("uplinks_output", taken, steer, ACCEPT)
+    rule("uplinks_done", meta_mark_is(UPLINK_BITS, mark), unsteer)
+
+    # With two routers on one segment, there is no way to tell which one a packet came from.
+    if name == min(n for n, other in site.policy.uplinks.items() if other.segment == place):
+        rule("mark_flow", iifname(one_of(devices)), take)
+        own = site.node.segments[place].addresses if place in site.node.segments else []
+        addresses = [
+            a for a in (*site.vips_on([place]), *(a.ip for a in own)) if not a.is_link_local
+        ]
+        for family in (4, 6):
+            if source := address_in("saddr", addresses, family):
+                rule("uplinks_output", source, oifname(one_of([*devices, "lo"]), "!="), steer)

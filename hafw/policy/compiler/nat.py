@@ -1,0 +1,447 @@
+"""The NAT rules of table hafw_policy. Pure.
+
+Both nat chains always exist, even if empty. The kernel registers the NAT hooks with the first nat
+chain of a namespace, and without them it would not translate replicated flows.
+
+A source is translated to the VIP of the group through which the flow arrived, so that the reply
+returns to the same virtual MAC. The group is read from the ct mark. A flow without a group is
+local and is not translated.
+
+A flow that SYNPROXY opens for a client has no incoming interface. Its zone is derived from its
+source address, which works only for the zone's directly connected networks.
+
+A host that reaches a server on its own segment through a VIP (hairpin NAT) appears there as that
+segment's VIP. Otherwise the server would reply directly, from the wrong address.
+
+Targets are chosen by a hash with a fixed seed, and the kernel's hash for `persistent` has no seed.
+All gateways therefore choose alike, even for a flow that was not replicated in time.
+
+Each rule is first expanded to `SourcePart` and `DestinationPart` values, which
+`hafw.policy.compiler.nat_coverage` compares with what the rule asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import product
+from typing import Any, TypeVar
+
+from hafw.flow import GROUP_MASK, GROUP_SHIFT
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    Expression,
+    TableWriter,
+    address_in,
+    count,
+    ct,
+    ct_mark_is,
+    ct_status_has,
+    destination_not_local,
+    family_is,
+    iifname,
+    in_set,
+    meta,
+    negated,
+    oifname,
+    one_of,
+    payload,
+    ports_in,
+)
+from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
+from hafw.policy.compiler.handoff_hints import hint_jump
+from hafw.policy.compiler.matches import rule_matches
+from hafw.policy.compiler.sync_classes import accept_as
+from hafw.policy.compiler.zones import zone_set
+from hafw.policy.schema.addresses import list_of, set_elements
+from hafw.policy.schema.fields import TargetAddress
+from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat
+
+_SEED = 0x68616677
+"""Without a seed each kernel picks a random one. Changing it would move every sticky source."""
+_ICMP = {4: 1, 6: 58}
+_Chosen = TypeVar("_Chosen")
+
+
+@dataclass(frozen=True, slots=True)
+class SourcePart:
+    """One case of a source NAT rule: the new source address for flows of one zone, group, outgoing
+    segment (or device) and IP version.
+    """
+
+    zone: str
+    group: str
+    segment: str
+    family: int
+    address: Pool
+
+
+@dataclass(frozen=True, slots=True)
+class DestinationPart:
+    """One case of a destination NAT rule: the target for packets from some segments to some VIPs.
+
+    `vips` is empty if the rule matches other destinations.
+    """
+
+    segments: tuple[str, ...]
+    vips: tuple[Ip, ...]
+    target: TargetAddress
+    drawn: list[Expression]
+    """The hash conditions that select this target, if the rule has several."""
+
+
+def add_nat_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the NAT chains with all DNAT, netmap, SNAT and hairpin rules of the policy."""
+    table.base_chain("nat_prerouting", "prerouting", -100, of="nat")
+    table.base_chain("nat_postrouting", "postrouting", 100, of="nat")
+    # Every gateway has the VIPs configured, so it would reject a packet with a VIP as source.
+    for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
+        to_gateway = payload(protocol, "daddr", gateways)
+        table.rule("nat_postrouting", to_gateway, ACCEPT, comment="to a gateway as it is")
+    for path, rule in site.policy.nat.destinations:
+        _add_dnat_rules(table, site, rule, rule_comment(path, rule.comment))
+    for family in (4, 6):
+        _add_netmap_rules(table, site, family)
+    for path, snat in site.policy.nat.sources:
+        _add_snat_rules(table, site, snat, rule_comment(path, snat.comment))
+    _add_hairpin_rules(table, site)
+
+
+def rule_comment(path: str, comment: str | None) -> str:
+    """Return an nft rule comment: the policy path, followed by the user's comment if any."""
+    return f"{path}: {comment}" if comment else path
+
+
+def _protocol(family: int) -> str:
+    """Return nft's header name for an IP version: ip or ip6."""
+    return "ip" if family == 4 else "ip6"
+
+
+def by_weight(
+    shares: Sequence[tuple[_Chosen, int]], family: int, *, sticky: bool
+) -> Iterator[tuple[list[Expression], _Chosen]]:
+    """Yield each choice with hash conditions that give it its weighted share of flows.
+
+    The conditions must be tried in order. With `sticky`, only the source address is hashed.
+    """
+    fields = ((_protocol(family), "saddr"), (_protocol(family), "daddr"), ("th", "sport"))
+    keys = [{"payload": {"protocol": header, "field": field}} for header, field in fields]
+    total, below = sum(weight for _, weight in shares), 0
+    bucket = {
+        "jhash": {"mod": total, "seed": _SEED, "expr": keys[0] if sticky else {"concat": keys}}
+    }
+    for chosen, weight in shares:
+        below += weight
+        drawn = {"match": {"op": "<", "left": bucket, "right": below}}
+        yield [drawn] if below < total else [], chosen
+
+
+def destination_parts(site: GatewayView, rule: Dnat | Redirect) -> Iterator[DestinationPart]:
+    """Yield the cases of a DNAT or redirect rule on this gateway, one per target.
+
+    A VIP on one segment can be reached from the other segments too.
+    """
+    segments = tuple(
+        place for place in rule.on if site.has(place) and site.ingress_devices([place])
+    )
+    for family in dict.fromkeys(target.address.version for target in rule.to if segments):
+        vips: list[Ip] = []
+        if isinstance(rule, Dnat) and rule.destination:
+            if family not in site.lists.families(rule.destination):
+                continue
+            vips = [v for v in site.all_vips(family) if v in site.lists.resolved(rule.destination)]
+        elif isinstance(rule, Dnat):
+            vips = [vip for vip in rule.vip or site.vips_on(rule.on) if vip.version == family]
+            if not vips:
+                continue
+        for drawn, target in by_weight(rule.shares(family), family, sticky=rule.sticky):
+            yield DestinationPart(segments, tuple(vips), target, drawn)
+
+
+def _add_dnat_rules(
+    table: TableWriter, site: GatewayView, rule: Dnat | Redirect, comment: str
+) -> None:
+    """Add the nat_prerouting rules for one DNAT or redirect rule."""
+    for part in destination_parts(site, rule):
+        family = part.target.address.version
+        sources = _source_matches(site, rule, family)
+        if sources is None:
+            continue
+        arguments: dict[str, object] = {
+            "family": _protocol(family),
+            "addr": str(part.target.address),
+        }
+        if part.target.port is not None:
+            arguments["port"] = part.target.port
+        for protocol in rule.protocol:
+            matches = [
+                iifname(one_of(site.ingress_devices(part.segments))),
+                *sources,
+                *_destination_matches(site, rule, part),
+                _service_match(protocol, rule.ports, family),
+                *part.drawn,
+            ]
+            # The hint is written here, because in chain forward another rule may accept the flow.
+            if isinstance(rule, Dnat) and (hint := hint_jump(site, rule)):
+                table.rule("nat_prerouting", *matches, hint, comment=comment)
+            table.rule("nat_prerouting", *matches, count(), {"dnat": arguments}, comment=comment)
+
+
+def _source_matches(
+    site: GatewayView, rule: Dnat | Redirect, family: int
+) -> list[Expression] | None:
+    """Return a DNAT rule's source conditions, or None if no source of the family can match."""
+    only = site.lists.only("saddr", rule.source, family)
+    return None if only is None else only + site.lists.none_of("saddr", rule.except_source, family)
+
+
+def _service_match(
+    protocol: str, ports: list[tuple[int, int]] | None, family: int
+) -> Expression | None:
+    """Return the match for a protocol and its destination ports, or None for any protocol."""
+    if ports:
+        return ports_in(protocol, "dport", ports)
+    if protocol == "any":
+        return None
+    return meta("l4proto", _ICMP[family] if protocol == "icmp" else protocol)
+
+
+def _destination_matches(
+    site: GatewayView, rule: Dnat | Redirect, part: DestinationPart
+) -> list[Expression | None]:
+    """Return a DNAT or redirect rule's destination conditions, which never match a gateway's own
+    address.
+    """
+    family = part.target.address.version
+    no_gateway = payload(_protocol(family), "daddr", f"@gateways{family}", "!=")
+    if isinstance(rule, Redirect):
+        servers = address_in("saddr", [target.address for target in rule.to], family)
+        excepted = site.lists.none_of("daddr", rule.except_destination, family)
+        return [destination_not_local(), no_gateway, servers and negated(servers), *excepted]
+    if rule.destination:
+        ports = site.node.segments.values()
+        own = address_in("daddr", [a.ip for port in ports for a in port.addresses], family)
+        listed = site.lists.match("daddr", rule.destination, family)
+        return [listed, no_gateway, own and negated(own)]
+    return [address_in("daddr", part.vips, family)]
+
+
+def _add_netmap_rules(table: TableWriter, site: GatewayView, family: int) -> None:
+    """Add the 1:1 prefix translation (netmap) rules of one IP version, for both directions.
+
+    Mapped hosts reach and see each other by their outside addresses (hairpinning, RFC 6296),
+    except with mappings that are limited to certain destinations.
+    """
+    maps = [(path, rule) for path, rule in site.policy.nat.maps if rule.inside.version == family]
+    public = [rule for _, rule in maps if rule.destination is None]
+    for side in ("inside", "outside") if public else ():
+        ranges = list_of(getattr(rule, side) for rule in public).of(family)
+        elements = set_elements(ranges, family)
+        table.set(f"mapped_{side}{family}", f"ipv{family}_addr", elements, flags=["interval"])
+    mapped = payload(_protocol(family), "saddr", f"@mapped_inside{family}")
+    first = {"ct": {"key": f"{_protocol(family)} daddr", "dir": "original"}}
+    hairpinned = in_set(first, f"mapped_outside{family}")
+    for path, rule in maps:
+        ways: list[tuple[str, list[Expression]]] = []
+        for place in filter(site.has, rule.on):
+            ingress, egress = (
+                _remote_matches(site, rule, "saddr"),
+                _remote_matches(site, rule, "daddr"),
+            )
+            if (
+                ingress is not None
+                and egress is not None
+                and (devices := site.ingress_devices([place]))
+            ):
+                ways.append(("dnat", [iifname(one_of(devices)), *ingress]))
+                ways.append(("snat", [oifname(site.egress_device(place)), *egress]))
+        if rule.destination is None:
+            ways += [("dnat", [mapped]), ("snat", [hairpinned])]
+        group = site.group_of_vip.get(rule.outside[0])
+        index = site.cluster.groups[group].index if group else 0
+        group_match = ct_mark_is(GROUP_MASK, index << GROUP_SHIFT, "==" if group else "!=")
+        inward = [address_in("daddr", [rule.outside], family)]
+        outward = [address_in("saddr", [rule.inside], family), group_match]
+        for kind, way in ways:
+            chain, hosts, new = (
+                ("nat_prerouting", inward, rule.inside)
+                if kind == "dnat"
+                else ("nat_postrouting", outward, rule.outside)
+            )
+            comment = rule_comment(path, rule.comment)
+            table.rule(
+                chain, *hosts, *way, count(), {kind: _prefix_arguments(new)}, comment=comment
+            )
+
+
+def _remote_matches(site: GatewayView, rule: Netmap, field: str) -> list[Expression] | None:
+    """Return the conditions on the remote address of a netmap rule, or None if none can match."""
+    family = rule.inside.version
+    only = site.lists.only(field, rule.destination, family)
+    excepted = site.lists.none_of(field, rule.except_destination, family)
+    return None if only is None else only + excepted
+
+
+def _prefix_arguments(network: Net) -> dict[str, Any]:
+    """Return the NAT arguments for ``ip prefix to NETWORK``, which keeps the host bits."""
+    arguments: dict[str, Any] = {"family": _protocol(network.version), "addr": str(network[0])}
+    if network.num_addresses > 1:
+        prefix = {"prefix": {"addr": arguments["addr"], "len": network.prefixlen}}
+        arguments |= {"addr": prefix, "flags": "netmap", "type_flags": "prefix"}
+    return arguments
+
+
+def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add SNAT rules for hosts that reach a server on their own segment through a port forward.
+
+    These follow the policy's own SNAT rules. Hosts elsewhere keep their address, because their
+    replies pass through the gateway anyway.
+    """
+    wanted = {
+        (segment, part.target.address.version)
+        for _, rule in site.policy.nat.destinations
+        for part in destination_parts(site, rule)
+        for segment in part.segments
+        if segment in site.node.segments
+        and site.segment_of(part.target.address) in (segment, None)
+    }
+    for name, group in site.groups.items():
+        for segment, family in sorted(wanted):
+            vips = site.vips(group, segment, family)
+            neighbours = address_in("saddr", site.networks(segment), family)
+            if vips and neighbours:
+                table.rule(
+                    "nat_postrouting",
+                    iifname(site.ingress[name][segment].interface),
+                    oifname(site.device(segment)),
+                    ct_status_has("dnat"),
+                    neighbours,
+                    count(),
+                    {"snat": {"family": _protocol(family), "addr": str(vips[0])}},
+                    comment=f"hairpin: {segment}, {name}",
+                )
+
+
+def source_parts(site: GatewayView, rule: Masquerade) -> Iterator[SourcePart]:
+    """Yield the cases of a masquerade or SNAT rule on this gateway.
+
+    A VIP is used only for flows of its own group, and only for zones that the group serves.
+    """
+    for zone in rule.from_:
+        for name in site.groups:
+            if not any(site.forwarded_families(place, name) for place in site.zone_places(zone)):
+                continue
+            for way in rule.to:
+                for segment in site.zone_places(way):
+                    for address in _source_pools(site, rule, name, segment):
+                        yield SourcePart(zone, name, segment, address.version, address)
+
+
+def _source_pools(site: GatewayView, rule: Masquerade, group: str, segment: str) -> Iterator[Pool]:
+    """Yield the address pools to which a rule translates a group's flows leaving by a segment."""
+    for family in (4, 6):
+        of = site.groups[group]
+        # A device outside any segment has no VIP, and any VIP of its group may be routed there.
+        segments = of.vips if segment in site.cluster.devices else [segment]
+        vips = [vip for at in segments for vip in site.vips(of, at, family)]
+        if isinstance(rule, Snat):
+            for pool in rule.address:
+                routed = pool.first not in site.group_of_vip
+                if pool.version == family and (routed or pool.first in vips):
+                    yield pool
+        elif segment not in site.cluster.devices and vips:
+            yield Pool(vips[0], vips[0])
+
+
+def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, comment: str) -> None:
+    """Add the nat_postrouting rules for one masquerade or SNAT rule."""
+    conditions = list(rule_matches(site, rule))
+    for part in source_parts(site, rule):
+        of_family = family_is(part.family)
+        index = site.groups[part.group].index
+        for ingress, (family, matches), (protocols, arguments) in product(
+            _zone_matches(site, part.zone, part.family),
+            conditions,
+            _snat_variants(part.address, rule.ports),
+        ):
+            if family in (None, part.family):
+                table.rule(
+                    "nat_postrouting",
+                    *ingress,
+                    oifname(site.egress_device(part.segment)),
+                    of_family,
+                    ct_mark_is(GROUP_MASK, index << GROUP_SHIFT),
+                    *(match for match in matches if match != of_family),
+                    protocols,
+                    count(),
+                    {"snat": arguments},
+                    comment=comment,
+                )
+
+
+def _snat_variants(
+    pool: Pool, ports: tuple[int, int] | None
+) -> Iterator[tuple[Expression | None, dict[str, Any]]]:
+    """Yield the protocol condition and arguments of each `snat` statement for a pool.
+
+    The port range applies only to protocols with ports; the others get just the address.
+    """
+    arguments: dict[str, Any] = {"family": _protocol(pool.version), "addr": str(pool.first)}
+    if pool.size > 1:
+        arguments |= {"addr": {"range": [str(pool.first), str(pool.last)]}, "flags": "persistent"}
+    if ports:
+        numbered = meta("l4proto", one_of(["tcp", "udp", "sctp", _ICMP[pool.version]]))
+        yield (
+            numbered,
+            arguments | {"port": {"range": [*ports]} if ports[0] < ports[1] else ports[0]},
+        )
+    yield None, arguments
+
+
+def _zone_matches(site: GatewayView, zone: str, family: int) -> Iterator[list[Expression]]:
+    """Yield alternative conditions for packets from a zone: by interface, or by source address for
+    flows opened by SYNPROXY.
+    """
+    yield [iifname(f"@{zone_set(zone, 'in')}")]
+    networks = [n for segment in site.zone_segments(zone) for n in site.networks(segment)]
+    if hosts := address_in("saddr", networks, family):
+        yield [meta("iif", 0), hosts]
+
+
+def accept_translated(table: TableWriter, site: GatewayView) -> None:
+    """Add the filter rules that accept the flows of every DNAT and redirect rule."""
+    for path, dnat in site.policy.nat.destinations:
+        _accept_translated(table, site, path, dnat)
+
+
+def _accept_translated(
+    table: TableWriter, site: GatewayView, path: str, dnat: Dnat | Redirect
+) -> None:
+    """Add the filter rules that accept the flows translated by one DNAT or redirect rule.
+
+    They follow the policy's rules, which may thus drop some sources first. A target that is a VIP
+    is a service on the node itself.
+    """
+    name = dnat.comment or path
+    for part in destination_parts(site, dnat):
+        target = part.target
+        family = target.address.version
+        to_self = target.address in site.all_vips(family)
+        sources = _source_matches(site, dnat, family)
+        if sources is None:
+            continue
+        ports = dnat.ports if target.port is None else [(target.port, target.port)]
+        # nf_nat_core.c, nf_nat_setup_info: a flow with unchanged address and port lacks `dnat`.
+        unchanged = target.address in part.vips and ports == dnat.ports
+        for protocol in dnat.protocol:
+            table.rule(
+                "input" if to_self else "forward",
+                iifname(one_of(site.ingress_devices(part.segments))),
+                None if unchanged else ct("status", "dnat", "in"),
+                *sources,
+                address_in("daddr", [target.address], family),
+                _service_match(protocol, ports, family),
+                count(),
+                ACCEPT if to_self else site.names.accepting(table, name, accept_as(dnat.sync)),
+                comment=rule_comment(path, dnat.comment),
+            )

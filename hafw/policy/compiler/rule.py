@@ -1,0 +1,304 @@
+"""Compile one rule of a policy to nft rules in table hafw_policy. Pure.
+
+A policy rule can become a dozen nft rules, one per chain, family and protocol, and a limit would
+get a separate bucket in each. Everything beyond the verdict is therefore written once, in chains
+that all those rules jump to:
+
+=============== ==============================================================================
+rules_N         `except_services`, then conditions given as JSON
+rules_N_words   conditions in nft syntax; left empty here and filled by `hafw.policy.nft_files`
+rules_N_limit   `limit`, which counts only packets that meet all other conditions
+rules_N_then    per-source limits, log, jump, helper, synproxy, the verdict
+=============== ==============================================================================
+
+A chain that the rule does not need is left out.
+"""
+
+from __future__ import annotations
+
+from itertools import product
+
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    LOG_PREFIX_BYTES_MAX,
+    RETURN,
+    Expression,
+    TableWriter,
+    count,
+    ct_mark_is,
+    ct_not_confirmed,
+    ct_state,
+    ct_status_lacks,
+    jump,
+    meta,
+    payload,
+    source_is_remote,
+    syn,
+    tcp_flags,
+    truncate_utf8,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.handoff_hints import accept_verdict
+from hafw.policy.compiler.helpers import assign_helper
+from hafw.policy.compiler.matches import TRANSPORTS, rule_matches, service_matches
+from hafw.policy.compiler.zones import ROUTED, rule_placements
+from hafw.policy.schema.fields import Rate
+from hafw.policy.schema.model import Log, Rule, Synproxy
+
+SOURCES_MAX = 65_536
+"""Maximum number of sources tracked at one time by a per-source limit, per IP version."""
+_REJECT_TCP: Expression = {"reject": {"type": "tcp reset"}}
+_REJECT: Expression = {"reject": {"type": "icmpx", "expr": "admin-prohibited"}}
+
+
+def comment_of(number: int, rule: Rule) -> str:
+    """Return the nft comment for a policy rule: ``rules.N``, followed by the user's comment."""
+    return f"rules.{number}: {rule.comment}" if rule.comment else f"rules.{number}"
+
+
+def write_rule(table: TableWriter, site: GatewayView, number: int, rule: Rule) -> None:
+    """Add the nft rules and chains for one policy rule to the table."""
+    comment = comment_of(number, rule)
+    shared = _add_shared_chains(table, site, rule, f"rules_{number}", comment)
+    marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
+    conditions = list(rule_matches(site, rule))
+    for chain, way, only in rule_placements(site, rule):
+        for family, matches in conditions:
+            if only is not None and family not in (None, only):
+                continue
+            if shared is not None:
+                table.rule(chain, *way, *matches, *marked, shared, comment=comment)
+                continue
+            expressions = [*way, *matches, *marked, *_json_conditions(rule)]
+            if rule.action == "reject" and chain == "input":
+                _no_reject_to_vips(table, chain, family or only, expressions, rule, comment)
+            _add_verdict(table, site, chain, expressions, rule, comment)
+
+
+def _json_conditions(rule: Rule) -> list[Expression]:
+    """Return the extra conditions of a rule's `nft` key that are given as JSON."""
+    return [snippet for snippet in rule.nft if isinstance(snippet, dict)]
+
+
+def nft_text_conditions(number: int, rule: Rule) -> tuple[str, str, str] | None:
+    """Return (chain, text, next chain) for a rule's conditions in nft syntax, or None if it has
+    none.
+    """
+    if words := " ".join(snippet for snippet in rule.nft if isinstance(snippet, str)):
+        return (
+            f"rules_{number}_words",
+            words,
+            f"rules_{number}_{'limit' if rule.limit else 'then'}",
+        )
+    return None
+
+
+def _add_shared_chains(
+    table: TableWriter, site: GatewayView, rule: Rule, name: str, comment: str
+) -> Expression | None:
+    """Add the chains that all nft rules of a policy rule share, and return the jump to them.
+
+    Returns None if the rule needs none. A reject with its own conditions needs them, because nft
+    refuses a TCP reset in a rule that matches UDP.
+    """
+    conditions = _json_conditions(rule)
+    has_nft_text = len(conditions) < len(rule.nft)
+    by_source = rule.limit_per_source or rule.connections_per_source
+    acts = by_source or rule.log or rule.jump or rule.helper or rule.synproxy
+    several = acts or has_nft_text or rule.limit or (conditions and rule.action == "reject")
+    if not (several or rule.except_services or any("limit" in each for each in conditions)):
+        return None
+    table.chain(chain := name)
+    for _, matches in service_matches(site, rule.except_services or ()):
+        table.rule(chain, *matches, RETURN, comment=comment)
+    if several and (rule.nft or rule.limit):
+        steps = ["words"] * has_nft_text + ["limit"] * bool(rule.limit) + ["then"]
+        for step in steps:
+            table.chain(f"{name}_{step}")
+        table.rule(name, *conditions, jump(f"{name}_{steps[0]}"), comment=comment)
+        chain, conditions = f"{name}_then", []
+        if rule.limit:
+            table.rule(f"{name}_limit", _limit(rule.limit), jump(chain), comment=comment)
+    _add_actions(table, site, chain, rule, comment)
+    if rule.action == "reject":
+        _no_reject_to_vips(table, chain, None, conditions, rule, comment)
+    _add_verdict(table, site, chain, conditions, rule, comment)
+    return jump(name)
+
+
+def add_reject_chain(table: TableWriter, site: GatewayView, name: str) -> None:
+    """Add a chain that rejects every packet, for verdict maps, which cannot hold a `reject`."""
+    rule = Rule.model_validate({"action": "reject"})
+    table.chain(name)
+    _no_reject_to_vips(table, name, None, [], rule, "")
+    _add_verdict(table, site, name, [], rule, "")
+
+
+def _add_actions(
+    table: TableWriter, site: GatewayView, chain: str, rule: Rule, comment: str
+) -> None:
+    """Add the actions that precede a rule's verdict: per-source limits, log, jump, helper,
+    synproxy.
+    """
+    if rate := rule.limit_per_source:
+        _add_per_source_limit(
+            table, chain, "sources", _limit(rate, inv=True), rate.seconds, comment
+        )
+    if most := rule.connections_per_source:
+        _add_per_source_limit(
+            table, chain, "open", {"ct count": {"val": most, "inv": True}}, None, comment
+        )
+    if rule.log:
+        name = rule.comment or comment
+        table.rule(
+            chain, *site.names.logging(name, log_statements(rule.log, name)), comment=comment
+        )
+    if rule.jump:
+        table.users_chain(rule.jump)
+        table.rule(chain, jump(rule.jump), comment=comment)
+    if rule.helper:
+        assign_helper(table, chain, rule.helper, comment)
+    if rule.synproxy:
+        # The SYN has passed the rules like any other. It ends here, so its entry is never
+        # confirmed.
+        first = [syn(), ct_not_confirmed(), ct_status_lacks("dnat")]
+        table.rule(chain, *first, count(), _synproxy(rule), comment=comment)
+
+
+def _limit(rate: Rate, **more: int) -> Expression:
+    """Return the nft `limit` statement for a rate; `more` overrides or adds arguments."""
+    return {"limit": {"rate": rate.count, "per": rate.per, "burst": rate.count, **more}}
+
+
+def log_statements(log: Log | bool, what: str) -> list[Expression]:
+    """Return a rate limit and a `log` statement. The prefix defaults to ``hafw WHAT``."""
+    how = log if isinstance(log, Log) else Log()
+    prefix = truncate_utf8(how.prefix or f"hafw {what}", LOG_PREFIX_BYTES_MAX - 1).removesuffix(
+        " "
+    )
+    where = how.model_dump(include={"level", "group"}, exclude_none=True)
+    return [_limit(how.rate, burst=2 * how.rate.count), {"log": {"prefix": f"{prefix} ", **where}}]
+
+
+def _synproxy(rule: Rule) -> Expression:
+    """Return the nft `synproxy` statement with a rule's settings."""
+    settings = rule.synproxy if isinstance(rule.synproxy, Synproxy) else Synproxy()
+    return {"synproxy": {**settings.model_dump(), "flags": ["timestamp", "sack-perm"]}}
+
+
+def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that pass a client's final handshake ACK to SYNPROXY.
+
+    Conntrack finds that ACK invalid, so call this before adding the rule that drops invalid
+    packets. The cookie proves that the SYN was accepted. The gateway then sends a SYN in the
+    client's name.
+    """
+    rules = [(number, rule) for number, rule in enumerate(site.policy.rules) if rule.synproxy]
+    third = [ct_state("invalid"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
+    for number, rule in rules:
+        for (chain, way, _), (_, matches) in product(
+            rule_placements(site, rule), rule_matches(site, rule)
+        ):
+            if _protocol_of(matches) in (None, "tcp"):
+                table.rule(
+                    chain, *third, *way, *matches, _synproxy(rule), comment=f"rules.{number}"
+                )
+    if rules:
+        table.rule(
+            "output", meta("l4proto", "tcp"), source_is_remote(), ACCEPT, comment="synproxy"
+        )
+
+
+def _add_per_source_limit(
+    table: TableWriter,
+    chain: str,
+    kind: str,
+    too_many: Expression,
+    kept_s: int | None,
+    comment: str,
+) -> None:
+    """Add rules and dynamic sets that drop packets from any source exceeding the limit `too_many`.
+
+    A source's bucket is reset when its element expires. While the set is full, sources that are
+    not in it are not limited.
+    """
+    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        source: Expression = {
+            "payload": {"protocol": "ip" if family == 4 else "ip6", "field": "saddr"}
+        }
+        if family == 6:  # A host has a whole /64 to choose from.
+            source = {"&": [source, "ffff:ffff:ffff:ffff::"]}
+        name = f"{chain}_{kind}{family}"
+        table.set(name, of, [], flags=["timeout"] if kept_s else [], size=SOURCES_MAX)
+        counted = {
+            "op": "update" if kept_s else "add",
+            "elem": {"elem": {"val": source, "timeout": kept_s}} if kept_s else source,
+            "set": f"@{name}",
+            "stmt": [too_many],
+        }
+        table.rule(chain, {"set": counted}, count(), DROP, comment=comment)
+
+
+def _no_reject_to_vips(
+    table: TableWriter,
+    chain: str,
+    family: int | None,
+    matches: list[Expression],
+    rule: Rule,
+    comment: str,
+) -> None:
+    """Add rules that silently drop, instead of rejecting, matching packets addressed to a VIP.
+
+    A VIP must not refuse a flow whose entry is still being replicated.
+    """
+    counter = count() if rule.counter else None
+    for number, protocol in ((4, "ip"), (6, "ip6")):
+        if family in (None, number):
+            to_vip = payload(protocol, "daddr", f"@vips{number}")
+            table.rule(chain, *matches, to_vip, counter, DROP, comment=comment)
+
+
+def _add_verdict(
+    table: TableWriter,
+    site: GatewayView,
+    chain: str,
+    matches: list[Expression],
+    rule: Rule,
+    comment: str,
+) -> None:
+    """Add the nft rules that apply a rule's action (accept, continue, drop or reject) to the
+    matches.
+    """
+    counter = count() if rule.counter else None
+    if rule.action == "accept":
+        # Local flows skip the sync class chains, which would only accept them.
+        verdict = ACCEPT
+        if chain not in ("input", ROUTED, "output"):
+            verdict = site.names.accepting(table, rule.comment or comment, accept_verdict(rule))
+        table.rule(chain, *matches, counter, verdict, comment=comment)
+    elif rule.action == "continue":
+        table.rule(chain, *matches, counter, {"continue": None}, comment=comment)
+    elif rule.action == "drop":
+        table.rule(chain, *matches, counter, DROP, comment=comment)
+    else:
+        protocol = _protocol_of(matches)
+        if protocol in (None, "tcp"):
+            tcp = meta("l4proto", "tcp") if protocol is None else None
+            table.rule(chain, *matches, tcp, counter, _REJECT_TCP, comment=comment)
+        if protocol != "tcp":
+            table.rule(chain, *matches, counter, _REJECT, comment=comment)
+
+
+def _protocol_of(matches: list[Expression]) -> str | None:
+    """Return the transport protocol that the matches imply ("other" for a non-TCP `l4proto`), or
+    None.
+    """
+    for part in matches:
+        left = part.get("match", {}).get("left", {})
+        name = left.get("payload", {}).get("protocol")
+        if name in (*TRANSPORTS, "icmp", "icmpv6"):
+            return str(name)
+        if left.get("meta", {}).get("key") == "l4proto":
+            return "tcp" if part["match"]["right"] == "tcp" else "other"
+    return None

@@ -1,0 +1,74 @@
+"""The rules of table hafw_policy for `notrack`: forwarding without conntrack entries. Pure.
+
+Without state, replies are matched by swapping sources and destinations; a SYN is not accepted as a
+reply. The decision is made before routing, so a fib lookup finds the outgoing interface.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    RETURN,
+    TableWriter,
+    count,
+    ct_state,
+    destination_not_local,
+    iifname,
+    jump,
+    routed_by,
+    syn,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.matches import rule_matches
+from hafw.policy.compiler.zones import by_zones
+
+CHAIN = "untracked"
+_SWAPPED = {"saddr": "daddr", "daddr": "saddr", "sport": "dport", "dport": "sport"}
+
+
+def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that exempt `notrack` traffic from conntrack and accept it in both directions.
+
+    Call it before adding the forward rule that drops untracked packets.
+    """
+    if not site.policy.notrack:
+        return
+    table.base_chain(CHAIN, "prerouting", -290)
+    table.rule(CHAIN, iifname("@unforwarded"), ACCEPT)
+    for chain, verdict in (("untrack_answer", {"notrack": None}), ("accept_answer", ACCEPT)):
+        table.chain(chain)
+        table.rule(chain, syn(), RETURN)
+        table.rule(chain, verdict)
+    for number, item in enumerate(site.policy.notrack):
+        comment = f"notrack.{number}" + (f": {item.comment}" if item.comment else "")
+        for _, request in rule_matches(site, item):
+            for ingress, egress, matches, untrack, accept in (
+                (item.from_, item.to, request, {"notrack": None}, ACCEPT),
+                (
+                    item.to,
+                    item.from_,
+                    _swapped(request),
+                    jump("untrack_answer"),
+                    jump("accept_answer"),
+                ),
+            ):
+                (way_in,), (way_out,) = (
+                    by_zones(site, ingress, "in"),
+                    by_zones(site, egress, "out"),
+                )
+                for device in sorted({d for zone in egress for d in site.outgoing(zone)}):
+                    routed = [destination_not_local(), routed_by(device)]
+                    table.rule(CHAIN, way_in, *matches, *routed, untrack, comment=comment)
+                ways = [ct_state("untracked"), way_in, way_out]
+                table.rule("forward", *ways, *matches, count(), accept, comment=comment)
+
+
+def _swapped(part: Any) -> Any:
+    """Return a copy of nft expressions with source and destination addresses and ports swapped."""
+    if isinstance(part, list):
+        return [_swapped(each) for each in part]
+    if isinstance(part, dict):
+        return {k: _SWAPPED.get(v, v) if k == "field" else _swapped(v) for k, v in part.items()}
+    return part

@@ -1,0 +1,93 @@
+"""Warn of rules in nft files that work on a single router but not in a cluster. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+
+from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.schema.model import Policy
+from hafw.policy.schema.nft_text import Line
+
+NO_VIP = "where there is no VIP"
+"""The comment that marks a deliberate `masquerade` after the rules for all segments with a VIP."""
+
+
+def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield warnings about the policy's nft files, such as `masquerade`, wrong interface names and
+    unused chains.
+    """
+    files = policy.nft_text
+    site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
+    segments = "|".join(("any", *policy.zones, *site.segments)).replace("-", "_")
+    kinds = {
+        rf"\biifname[\s!={{]*\$(?:{segments})_out\b": "forwarded packets come in by other devices "
+        "than they leave by; write $..._in",
+        r"\bct\s+mark\s+(?:[!=]=\s*|eq\s+|ne\s+|v?map\s*)?[\d{$@]": "hafw's bits are in the ct "
+        "mark, too; compare ct mark & 0xffff",
+    }
+    for line in files.lines if files.says("masquerade") else ():
+        if _masquerades_on_a_segment(line, cluster):
+            yield (
+                f"{line.file}:{line.number}: masquerade takes the device's own address, which is "
+                "lost in a failover; on a segment write snat ip to $SEGMENT_vip4"
+            )
+            break
+    for pattern, words in kinds.items():
+        if found := files.find(pattern):
+            yield f"{found[0].file}:{found[0].number}: {words}"
+    uncommented = [(line, line.text.partition("#")[0]) for line in files.lines]
+    links = [link.device for link in site.node.links.values()]
+    known = ["lo", *links, *site.incoming("any")]
+    for line, words in uncommented:
+        for name in re.findall(r'\b[io]ifname\s+(?:!=\s*)?"([^"*]+)"', words):
+            if not any(fnmatchcase(name, device) for device in known):
+                known.append(name)
+                yield f"{line.file}:{line.number}: cluster.yaml gives {site.name} no device {name}"
+    yield from _unused_chains(policy)
+    for segment in filter(site.virtual_devices, site.segments):
+        device, virtual = site.device(segment), site.virtual_devices(segment)[0]
+        defined = re.compile(rf"define\s+(\w+)\s*=(?!.*{virtual}).*\b{re.escape(device)}\b")
+        names = [
+            re.escape(device),
+            *(m[1] for _, words in uncommented if (m := defined.search(words))),
+        ]
+        incoming = re.compile(
+            rf'\biif(?:name)?\s+(?:!=\s*|vmap\s*)?(?:{{[^}}]*)?["$]?\b(?:{"|".join(names)})(?![\w.])'
+        )
+        for line, words in uncommented:
+            if incoming.search(words) and virtual not in words:
+                yield (
+                    f"{line.file}:{line.number}: forwarded traffic and traffic to a VIP comes in "
+                    f"by {virtual}, not {device}; write iifname ${segment}_in"
+                )
+                break
+
+
+def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
+    """Return True if a line may masquerade on a segment, where it should use SNAT to the VIP.
+
+    A tunnel or bridge from `devices` has no VIP, so masquerading there is fine.
+    """
+    if not re.search(r"\bmasquerade\b", line.code) or f'comment "{NO_VIP}"' in line.text:
+        return False
+    ways = re.findall(r"\boifname\s+(\{[^}]*\}|[^\s!]+)", line.text.partition("#")[0])
+    devices = {f"${name.replace('-', '_')}_out" for name in cluster.devices}
+    devices |= {each.device for each in cluster.devices.values()}
+    return not any({*re.findall(r'[^\s{},"]+', way)} <= devices for way in ways)
+
+
+def _unused_chains(policy: Policy) -> Iterator[str]:
+    """Yield a warning for each non-empty chain in the nft files that has no hook and is never
+    jumped to.
+    """
+    files = policy.nft_text
+    called = {*re.findall(r"\b(?:jump|goto)\s+([\w./-]+)", files.code)}
+    called |= {rule.jump for rule in policy.rules} if files.lines else set()
+    for found in re.finditer(r"\bchain\s+([\w./-]+)\s*{([^{}]*)", files.code):
+        if found[1] not in called and found[2].strip() and "hook" not in found[2].split():
+            line = files.lines[files.code.count("\n", 0, found.start())]
+            yield f"{line.file}:{line.number}: chain {found[1]} has no hook and no jump to it"
+        called.add(found[1])

@@ -1,0 +1,141 @@
+"""Check whether a block list covers addresses that the cluster depends on. Pure.
+
+Public block lists often contain the private and other special networks, and with them the LAN.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
+from operator import itemgetter
+from typing import NamedTuple
+
+from hafw.config.model import ClusterConfig
+from hafw.human import first_few
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
+from hafw.policy.schema.model import Policy, Rule
+
+Network = IPv4Network | IPv6Network
+
+
+class OwnNetwork(NamedTuple):
+    """A network or address of the cluster that a block list must not cut off."""
+
+    network: Network
+    what: str
+    """A description, such as "segment lan"."""
+    segment: str = ""
+    """The segment that the network lies on or behind, if known."""
+
+    def __str__(self) -> str:
+        is_host = self.network.num_addresses == 1
+        return f"{self.what} ({self.network.network_address if is_host else self.network})"
+
+
+def own_host(address: IPv4Address | IPv6Address, what: str, segment: str = "") -> OwnNetwork:
+    """Return an `OwnNetwork` for a single address."""
+    return OwnNetwork(ip_network(address.packed), what, segment)
+
+
+def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
+    """List what cluster.yaml names: segments, links, next hops and the nodes' addresses."""
+    networks, routers, nodes = [], [], []
+    for name, node in cluster.nodes.items():
+        interfaces = [
+            (a, f"segment {s}", s) for s, p in node.segments.items() for a in p.addresses
+        ]
+        interfaces += [(link.address, f"link {key}", "") for key, link in node.links.items()]
+        for address, what, segment in interfaces:
+            networks.append(OwnNetwork(address.network, what, segment))
+            nodes.append(own_host(address.ip, f"node {name}", segment))
+    for group in cluster.groups.values():
+        routers += [own_host(u.address, "upstream check", s) for s, u in group.upstream.items()]
+        routers += [own_host(route.via, "next hop") for route in group.routes if route.via]
+    return list(dict.fromkeys([*networks, *routers, *nodes]))
+
+
+def _overlap(addresses: AddressList, network: Network) -> int:
+    """Return how many addresses of the network are in the list."""
+    first, last = int(network.network_address), int(network.broadcast_address)
+    ranges, count = addresses.of(network.version), 0
+    for place in range(bisect_left(ranges, first, key=itemgetter(1)), len(ranges)):
+        low, high = ranges[place]
+        if low > last:
+            break
+        count += min(high, last) - max(low, first) + 1
+    return count
+
+
+def cut_off(
+    own: Iterable[OwnNetwork], added: AddressList, present: AddressList | None = None
+) -> list[OwnNetwork]:
+    """Return the cluster's networks that adding addresses to a block list would cut off.
+
+    A network counts if `added` touches it and, together with `present`, covers more than half of
+    it. Single hosts may thus be blocked, but a list cannot pass by omitting a few addresses.
+    Anything inside a network of the result is not listed again.
+    """
+    touched = [one for one in own if _overlap(added, one.network)]
+    whole = union_of([added, present]) if touched and present else added
+    found: list[OwnNetwork] = []
+    for one in touched:
+        is_named = any(one.network[0] in f.network and one.network[-1] in f.network for f in found)
+        if not is_named and 2 * _overlap(whole, one.network) > one.network.num_addresses:
+            found.append(one)
+    return found
+
+
+def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield warnings about doubtful lines in list files, and rules whose block list covers a
+    segment.
+
+    A file that contains only the cluster's own networks is assumed to be deliberate.
+    """
+    files = {name: listed for name, listed in policy.addresses.items() if listed.file}
+    if not files:
+        return
+    for listed in files.values():
+        yield from listed.warnings
+    own = own_networks(cluster)
+    own += [
+        own_host(router, f"router of uplink {name}", uplink.segment)
+        for name, uplink in policy.uplinks.items()
+        for router in uplink.via or ()
+    ]
+    local = list_of(one.network for one in own)
+    feeds = {n: f for n, f in files.items() if cut_off(own, f) and f.without(local).count}
+    site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
+    for number, rule in enumerate(policy.rules) if feeds else ():
+        for key, zones, entries, excepted in _blocking_ends(rule):
+            places = {
+                place for zone in zones if zone != "self" for place in site.zone_places(zone)
+            }
+            near = [one for one in own if one.segment in places]
+            for name in (entry for entry in entries if isinstance(entry, str) and entry in feeds):
+                if lost := cut_off(near, feeds[name].without(_resolved(policy, excepted))):
+                    yield (
+                        f"rules.{number}: list {name} ({feeds[name].file}) covers "
+                        f"{first_few(lost)}, which this rule then refuses; "
+                        f"name what is to pass in except_{key}"
+                    )
+
+
+def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], list[Entry]]]:
+    """Yield (key, zones, addresses, exceptions) if a rule blocks by source or destination
+    alone.
+    """
+    is_partial = rule.services or rule.source_ports or rule.mark or rule.limit or rule.nft
+    if rule.action not in ("drop", "reject") or is_partial:
+        return
+    if rule.source and not rule.destination:
+        yield "source", rule.from_, rule.source, rule.except_source or []
+    if rule.destination and not rule.source:
+        yield "destination", rule.to, rule.destination, rule.except_destination or []
+
+
+def _resolved(policy: Policy, entries: list[Entry]) -> AddressList:
+    """Return all addresses of a rule's list, including those of the named lists in it."""
+    named = [policy.addresses[entry] for entry in entries if isinstance(entry, str)]
+    return union_of([*named, list_of(entry for entry in entries if not isinstance(entry, str))])

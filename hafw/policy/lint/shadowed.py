@@ -1,0 +1,175 @@
+"""Warn of rules that are shadowed: an earlier rule matches all of their traffic. Pure.
+
+The first match decides. A block list after "accept all" therefore blocks nobody, and a second port
+forward for the same port has no effect. A rule is reported only if its action differs from the
+earlier one's. Shadowing by several rules together is not detected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import product
+
+from hafw.config.model import ClusterConfig
+from hafw.policy.schema.model import Dnat, Policy, Redirect, Snat
+
+STEPS_MAX = 300_000
+"""Maximum number of pairs compared, about half a second's work. Later findings are omitted."""
+
+Part = frozenset[object] | None
+"""The values that one key of a rule matches, or None for all values."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RuleSummary:
+    """The match conditions and action of a filter, NAT or mark rule, in a form that can be
+    compared.
+
+    Only rules indexed under one of `index_keys` can shadow this one. The first key is its own.
+    """
+
+    path: str
+    parts: tuple[Part, ...]
+    index_keys: tuple[Hashable, ...]
+    action: Hashable
+    has_more: bool
+    """True if the rule has conditions that are not in `parts`."""
+    ports: str = ""
+    """The protocol and ports of a DNAT rule, as text for the warning."""
+
+    def covers(self, other: _RuleSummary) -> bool:
+        """Return True if this rule's conditions match everything that the other rule's match."""
+        return all(
+            mine is None or (its is not None and its <= mine)
+            for mine, its in zip(self.parts, other.parts, strict=True)
+        )
+
+
+def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield a warning for each filter, NAT or mark rule that an earlier one shadows."""
+    for summaries in (_rules(policy), _snat_rules(policy, cluster), _marks(policy)):
+        for late, first in _shadowed(summaries):
+            yield (
+                f"{late.path} does nothing: {first.path} comes first and matches all of its "
+                "traffic"
+            )
+    for late, first in _shadowed(_dnat_rules(policy, cluster)):
+        yield f"{late.path} does nothing for {late.ports}: {first.path} comes first"
+
+
+def _shadowed(summaries: Iterable[_RuleSummary]) -> Iterator[tuple[_RuleSummary, _RuleSummary]]:
+    """Yield each shadowed rule together with the earlier rule that acts differently instead."""
+    before: dict[Hashable, list[_RuleSummary]] = {}
+    steps = iter(range(STEPS_MAX))
+    for item in summaries:
+        earlier = (one for key in item.index_keys for one in before.get(key, ()))
+        taken = (one for one, _ in zip(earlier, steps, strict=False) if one.covers(item))
+        if first := next(taken, None):
+            if first.action != item.action:
+                yield item, first
+        elif not item.has_more:
+            before.setdefault(item.index_keys[0], []).append(item)
+
+
+def _part(entries: Iterable[object] | None) -> Part:
+    """Return the values of a rule's key as a set, or None if the key is not given."""
+    return None if entries is None else frozenset(entries)
+
+
+def _zones(policy: Policy, names: Sequence[str]) -> Part:
+    """Return zone names as a set, adding all of the policy's zones if `any` is among them."""
+    return frozenset([*names, *(policy.zones if "any" in names else ())])
+
+
+def _index_keys(
+    source: Iterable[object] | None, destination: Iterable[object] | None
+) -> tuple[Hashable, ...]:
+    """Return the index keys of the rules that could shadow these addresses: the same ones, or
+    none.
+    """
+    return tuple(
+        product(dict.fromkeys((_part(source), None)), dict.fromkeys((_part(destination), None)))
+    )
+
+
+def _rules(policy: Policy) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each filter rule."""
+    for number, rule in enumerate(policy.rules):
+        accepts = rule.action == "accept"
+        yield _RuleSummary(
+            f"rules.{number}",
+            (_zones(policy, rule.from_), _zones(policy, rule.to), _part(rule.services)),
+            _index_keys(rule.source, rule.destination),
+            (accepts, rule.sync, str(rule.limit_per_source), rule.owner, rule.handoff, rule.ask),
+            has_more=rule.is_narrowed,
+        )
+
+
+def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each masquerade and SNAT rule."""
+    vips = {
+        vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
+    }
+    for path, rule in policy.nat.sources:
+        new = rule.address if isinstance(rule, Snat) else []
+        # A VIP translates only its own group's flows. Other flows reach the later rules.
+        one_group = len(cluster.groups) > 1 and not vips.isdisjoint(pool.first for pool in new)
+        yield _RuleSummary(
+            path,
+            (
+                _zones(policy, rule.from_),
+                _zones(policy, rule.to),
+                frozenset({address.version for address in new} or {4, 6}),
+                _part(rule.services),
+            ),
+            _index_keys(rule.source, rule.destination),
+            (*new, rule.ports),
+            has_more=one_group or _has_more(rule),
+        )
+
+
+def _marks(policy: Policy) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each entry of `marks`."""
+    for number, item in enumerate(policy.marks):
+        yield _RuleSummary(
+            f"marks.{number}",
+            (_zones(policy, item.from_), _part(item.services)),
+            _index_keys(item.source, item.destination),
+            (item.mark, str(item.uplink)),
+            has_more=_has_more(item),
+        )
+
+
+def _has_more(rule: object) -> bool:
+    """Return True if a rule has address exceptions or source ports."""
+    keys = ("except_source", "except_destination", "source_ports")
+    return any(getattr(rule, key, None) for key in keys)
+
+
+def _dnat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
+    """Yield a comparable summary of each DNAT and redirect rule, per protocol and port range."""
+    for path, rule in policy.nat.destinations:
+        for protocol, (first, last) in product(rule.protocol, rule.ports or [(0, 0)]):
+            ports = str(first) if first == last else f"{first}-{last}"
+            yield _RuleSummary(
+                path,
+                (frozenset(rule.on), _matched_destinations(rule, cluster), _part(rule.source)),
+                tuple(
+                    (type(rule), *k) for k in ((protocol, ports), (protocol, "0"), ("any", "0"))
+                ),
+                tuple(rule.to),
+                has_more=_has_more(rule),
+                ports=f"{protocol} port {ports}" if first else f"protocol {protocol}",
+            )
+
+
+def _matched_destinations(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part:
+    """Return the destinations that a DNAT rule matches, or the IP versions of a redirect."""
+    families = {target.address.version for target in rule.to}
+    if isinstance(rule, Redirect):
+        return frozenset(families)
+    if rule.destination:
+        return frozenset(product(families, rule.destination))
+    vips = [v for g in cluster.groups.values() for on in rule.on for v in g.vips.get(on, [])]
+    return frozenset(vip for vip in rule.vip or vips if vip.version in families)

@@ -1,0 +1,160 @@
+"""The client side of the policy worker: run it, parse its result, read its records. Shell.
+
+The kernel applies a transaction completely or not at all. A worker that is killed at the timeout
+therefore leaves either the old rules or the new ones, never a mixture.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from hafw.classifier.protocol import ClassifierSpec
+from hafw.instance import write_atomically
+from hafw.paths import NodePaths
+
+LOAD_S_MAX = 120.0
+
+
+class PolicyResult(msgspec.Struct, frozen=True):
+    """The result of a policy check or load, which the worker prints as one line of JSON.
+
+    `hash` identifies the policy and is the same on every node. `ruleset` identifies this node's
+    compilation, and is in the name of the marker chain. `foreign` describes base chains that other
+    programs own, or says why they cannot be listed. `foreign_drops` are those that can drop what
+    the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
+    """
+
+    ok: bool
+    error: str = ""
+    hash: str = ""
+    ruleset: str = ""
+    rules: int = 0
+    seconds: float = 0.0
+    file: str = ""
+    foreign: tuple[str, ...] = ()
+    foreign_drops: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+
+
+class RulesetRecord(msgspec.Struct, frozen=True):
+    """The record of the ruleset that the worker loaded last, stored in ``RUN/ruleset.json``.
+
+    `kernel` is a hash of the tables as read back from the kernel, and `hashed` names the method.
+    The method "" is libnftables' listing, which depends on the library's version.
+    """
+
+    file: str
+    hash: str
+    ruleset: str
+    kernel: str
+    rules: int
+    loaded_at: str
+    hashed: str = ""
+
+
+HASH_METHOD = "netlink 1"
+
+
+def ruleset_file(paths: NodePaths) -> Path:
+    """Return the path of the record of the last loaded ruleset."""
+    return paths.run / "ruleset.json"
+
+
+def read_ruleset(paths: NodePaths) -> RulesetRecord | None:
+    """Return the record of the last loaded ruleset, or None if it is missing or unreadable."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode(ruleset_file(paths).read_bytes(), type=RulesetRecord)
+    return None
+
+
+def write_ruleset(paths: NodePaths, ruleset: RulesetRecord) -> None:
+    """Write the record of the last loaded ruleset to the run directory. Raises StateError."""
+    write_atomically(ruleset_file(paths), msgspec.json.encode(ruleset), mode=0o600)
+
+
+def write_batch(paths: NodePaths, ruleset: str, batch: bytes) -> None:
+    """Save the netlink transaction of a loaded ruleset, so that it can be replayed. Raises
+    StateError.
+    """
+    write_atomically(_batch_file(paths), _checksum(ruleset, batch) + batch, mode=0o600)
+
+
+def read_batch(paths: NodePaths) -> bytes | None:
+    """Return the saved netlink transaction of the last loaded ruleset, or None if missing or
+    damaged.
+    """
+    ruleset = read_ruleset(paths)
+    with suppress(OSError):
+        content = _batch_file(paths).read_bytes()
+        if ruleset is not None and content[:32] == _checksum(ruleset.ruleset, content[32:]):
+            return content[32:] or None
+    return None
+
+
+def _batch_file(paths: NodePaths) -> Path:
+    """Return the path of the saved netlink transaction."""
+    return paths.run / "ruleset.batch"
+
+
+def _checksum(ruleset: str, batch: bytes) -> bytes:
+    """Return a checksum that ties a saved transaction to its ruleset hash."""
+    return hashlib.sha256(ruleset.encode() + batch).digest()
+
+
+def worker_command(
+    config_file: Path,
+    node: str,
+    policy_file: Path | None = None,
+    *,
+    check: bool = False,
+    verify: bool = False,
+) -> list[str]:
+    """Return the command line that runs the policy worker to load, check or verify a policy."""
+    command = [sys.executable, "-m", "hafw.policy.loader.worker", "--node", node]
+    command += ["--config", str(config_file)]
+    if policy_file is not None:
+        command += ["--policy", str(policy_file)]
+    return command + ["--check"] * check + ["--verify"] * verify
+
+
+def parse_result(stdout: bytes) -> PolicyResult | None:
+    """Parse the last line of the policy worker's output; return None if it is not a result."""
+    lines = stdout.strip().splitlines()
+    with suppress(msgspec.MsgspecError):
+        return msgspec.json.decode(lines[-1], type=PolicyResult) if lines else None
+    return None
+
+
+def apply_policy(
+    config_file: Path,
+    node: str,
+    policy_file: Path | None = None,
+    *,
+    check: bool = False,
+    verify: bool = False,
+    timeout_s: float = LOAD_S_MAX,
+) -> PolicyResult:
+    """Run the policy worker in the caller's network namespace, and wait for its result.
+
+    A refused policy or a timeout does not raise: `ok` is then false, and `error` says why.
+    """
+    command = worker_command(config_file, node, policy_file, check=check, verify=verify)
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=timeout_s, check=False)
+    except subprocess.TimeoutExpired:
+        return PolicyResult(ok=False, error=f"the policy worker took more than {timeout_s:g} s")
+    result = parse_result(done.stdout)
+    if result is not None:
+        return result
+    errors = done.stderr.decode(errors="replace").strip().splitlines()
+    reason = errors[-1] if errors else f"exit code {done.returncode}"
+    return PolicyResult(ok=False, error=f"the policy worker gave no result: {reason}")

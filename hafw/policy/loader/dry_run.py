@@ -1,0 +1,189 @@
+"""Dry-run a policy by loading it into an empty network namespace. Shell.
+
+`hafwctl check` does this for the parts in nft syntax or JSON, with ``unshare -Urn python -m
+hafw.policy.loader.dry_run``, which needs no root. Not every machine allows such namespaces, and a
+laptop may lack a gateway's interfaces, so the check can be inconclusive.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from hafw.config.document import Document, locate
+from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError, ConfigProblem, HafwError
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.kernel.nft.dump import TableContents, read_tables
+from hafw.kernel.nft.libnftables import Nftables, NftError
+from hafw.kernel.nft.queue import write_queues
+from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.handoff_hints import classifier_queues
+from hafw.policy.compiler.names import POLICY_TABLE, TABLES
+from hafw.policy.nft_files import guards, load
+from hafw.policy.schema.model import Nat, Policy
+
+DRY_RUN_S_MAX = 20.0
+_LOCAL_ERRORS = ("Interface does not exist", "Message too long", "Operation not permitted")
+"""nft errors caused by this machine, for rules that root on a gateway may well be able to load."""
+
+
+@dataclass(frozen=True, slots=True)
+class DryRun:
+    """A test load of one gateway's policy into an empty network namespace."""
+
+    source: Document
+    policy: Policy
+    cluster: ClusterConfig
+    node: str
+    numbers: list[int] | None = None
+    """The original index of each rule, if `policy` has only some of the source's rules."""
+
+    def run(self, document: dict[str, Any]) -> TableContents:
+        """Load the compiled policy and its nft files into an empty namespace, and return the
+        tables.
+
+        Raises ConfigError naming the part of the policy that nft refuses, or NftError if there is
+        none.
+        """
+        with empty_namespace() as scratch:
+            # A context created inside loads there, but still resolves interface names out here.
+            with entered(scratch):
+                nft = Nftables()
+            with nft:
+                try:
+                    # One transaction: nft 1.0.6 fails on limits in a set from an earlier one.
+                    nft.json_cmd(document)
+                except NftError as error:
+                    raise self._locate_error(nft, error) from None
+                with entered(scratch):
+                    write_queues(
+                        POLICY_TABLE,
+                        classifier_queues(self.policy) if self.numbers is None else {},
+                    )
+                    if not load.uses_nft_syntax(self.policy):
+                        return read_tables(TABLES)
+                site = GatewayView(self.policy, self.cluster, self.node)
+                return load.load_nft_files(nft, scratch, site, self._rule_error)
+
+    def _rule_error(self, number: int, key: str, message: str) -> ConfigError:
+        """Return a ConfigError located at a key of one rule in the policy file."""
+        path = "rules", self.numbers[number] if self.numbers else number, key
+        return ConfigError(self.source.file, [locate(self.source, path, message, None)])
+
+    def _locate_error(self, nft: Nftables, error: NftError) -> HafwError:
+        """Return an error located at the part of the policy that nft refuses, or `error` if none
+        is found.
+        """
+        path = find_culprit(self.policy, lambda part: self._refused(nft, part))
+        if path is None:
+            return error
+        parts = tuple(int(p) if p.isdigit() else p for p in path.split("."))
+        message = f"nft refuses this: {error.message}"
+        if self.numbers is not None:
+            return (
+                self._rule_error(int(parts[1]), "nft", message) if parts[0] == "rules" else error
+            )
+        return ConfigError(self.source.file, [locate(self.source, parts, message, None)])
+
+    def _refused(self, nft: Nftables, policy: Policy) -> bool:
+        """Return True if nft refuses the compiled policy in a dry run."""
+        try:
+            nft.json_cmd(compile_policy(policy, self.cluster, self.node), dry_run=True)
+        except NftError:
+            return True
+        return False
+
+
+def check_nft_syntax(source: Document, policy: Policy, cluster: ClusterConfig) -> bool:
+    """Have nft check the policy's nft files and conditions, in a subprocess with its own
+    namespace.
+
+    Returns True if they are valid, False if the check is inconclusive, and raises ConfigError if
+    not.
+    """
+    numbers = [number for number, rule in enumerate(policy.rules) if rule.nft or rule.jump]
+    if not (numbers or policy.nft):
+        return True
+    guards.check_text(policy.nft_text)
+    rules = [policy.rules[number] for number in numbers]
+    tried = policy.model_copy(update={"rules": rules, "nat": Nat(), "helpers": {}, "marks": []})
+    node = next(name for name, node in cluster.nodes.items() if node.role == "gateway")
+    as_root = ["unshare", "-Urn"] if os.geteuid() else []
+    with suppress(OSError, subprocess.SubprocessError, msgspec.MsgspecError):
+        done = subprocess.run(
+            [*as_root, sys.executable, "-P", "-m", "hafw.policy.loader.dry_run"],
+            input=pickle.dumps(DryRun(source, tried, cluster, node, numbers)),
+            capture_output=True,
+            timeout=DRY_RUN_S_MAX,
+            check=True,
+        )
+        if not done.stdout:
+            return True
+        file, found = msgspec.json.decode(done.stdout, type=tuple[str, list[ConfigProblem]])
+        if problems := [
+            problem for problem in found if not problem.message.endswith(_LOCAL_ERRORS)
+        ]:
+            raise ConfigError(file, problems)
+    return False
+
+
+def find_culprit(policy: Policy, refused: Callable[[Policy], bool]) -> str | None:
+    """Find by bisection the part of a policy that nft refuses, and return its dotted path.
+
+    nft's JSON errors have no position. Each step tries half as many parts, so the search costs
+    about one full dry run. Returns None if no part is refused by itself, or if even the empty
+    policy is.
+    """
+    if refused(_only(policy, set())):
+        return None
+    parts = _parts(policy)
+    while len(parts) > 1:
+        half = parts[: len(parts) // 2]
+        parts = half if refused(_only(policy, set(half))) else parts[len(half) :]
+    return parts[0] if parts and refused(_only(policy, set(parts))) else None
+
+
+def _parts(policy: Policy) -> list[str]:
+    """Return the dotted paths of all helpers, rules, NAT rules and marks of a policy."""
+    return [
+        *(f"helpers.{name}" for name in policy.helpers),
+        *(f"rules.{number}" for number in range(len(policy.rules))),
+        *(f"nat.{key}.{number}" for key, items in policy.nat for number in range(len(items))),
+        *(f"marks.{number}" for number in range(len(policy.marks))),
+    ]
+
+
+def _only(policy: Policy, parts: set[str]) -> Policy:
+    """Return a copy of the policy that has only the given helpers, rules, NAT rules and marks."""
+
+    def kept(path: str, items: list[Any]) -> list[Any]:
+        """Return the items of a policy section whose paths are among the chosen parts."""
+        return [item for number, item in enumerate(items) if f"{path}.{number}" in parts]
+
+    nat = policy.nat.model_copy(update={k: kept(f"nat.{k}", items) for k, items in policy.nat})
+    helpers = {n: ports for n, ports in policy.helpers.items() if f"helpers.{n}" in parts}
+    changes = {"rules": kept("rules", policy.rules), "nat": nat, "helpers": helpers}
+    return policy.model_copy(update=changes | {"marks": kept("marks", policy.marks)})
+
+
+def main() -> None:
+    """Run the pickled dry run from standard input, and print any problems as JSON."""
+    trial = pickle.load(sys.stdin.buffer)
+    try:
+        trial.run(compile_policy(trial.policy, trial.cluster, trial.node))
+    except ConfigError as error:
+        sys.stdout.buffer.write(msgspec.json.encode((error.file, error.problems)))
+
+
+if __name__ == "__main__":
+    main()

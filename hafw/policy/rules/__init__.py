@@ -1,1 +1,0 @@
-"""The part of the policy compiler that builds the filter chains from the policy's rules."""

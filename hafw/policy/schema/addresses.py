@@ -1,0 +1,318 @@
+"""Named address lists of policy.yaml, written inline or in a file of their own. Pure.
+
+A list can have hundreds of thousands of entries, so it is kept as ranges of integers rather than
+as network objects. It becomes one nft set. `hafw.policy.schema.list_files` reads the files.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
+from itertools import groupby
+from typing import Annotated, Any
+
+from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
+
+from hafw.config.fields import NAME_PATTERN, parse_network
+
+RESERVED_LIST_NAMES = ("any", "all")
+"""Reserved list names, because people write them to mean every address."""
+PROBLEMS_MAX = 20
+"""Maximum number of problems reported for one list, which may not be a list file at all."""
+
+_COMMENT = re.compile("[#;].*")
+_NAME = re.compile(NAME_PATTERN)
+Range = tuple[int, int]
+Entry = IPv4Network | IPv6Network | str
+"""An entry of `source` or `destination`: a network, or the name of a list."""
+_FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
+_BITS = {4: 32, 6: 128}
+
+
+@dataclass(frozen=True, slots=True)
+class AddressList:
+    """A set of IPv4 and IPv6 addresses, stored as sorted ranges that do not overlap."""
+
+    ipv4: tuple[Range, ...] = ()
+    ipv6: tuple[Range, ...] = ()
+    live: bool = False
+    """True if `hafwctl set` can add to the list at run time."""
+    file: str = field(default="", compare=False)
+    """The list file that it was read from, if any."""
+    warnings: tuple[str, ...] = field(default=(), compare=False)
+    """Warnings about doubtful lines in that file."""
+
+    @property
+    def count(self) -> int:
+        """The number of ranges in the list."""
+        return len(self.ipv4) + len(self.ipv6)
+
+    def without(self, other: AddressList) -> AddressList:
+        """Return the addresses that are not in the other list."""
+        ipv4, ipv6 = (tuple(_subtract(self.of(f), other.of(f))) for f in (4, 6))
+        return AddressList(ipv4, ipv6)
+
+    def of(self, family: int) -> tuple[Range, ...]:
+        """Return the ranges of one IP version."""
+        return self.ipv4 if family == 4 else self.ipv6
+
+    def __contains__(self, address: IPv4Address | IPv6Address) -> bool:
+        ranges, number = self.of(address.version), int(address)
+        place = bisect_right(ranges, number, key=lambda ends: ends[0])
+        return place > 0 and number <= ranges[place - 1][1]
+
+    def texts(self) -> list[str]:
+        """Return the list as address, network and range strings in policy.yaml syntax."""
+        return [
+            str(element) if isinstance(element, str) else _text(element)
+            for family in (4, 6)
+            for element in set_elements(self.of(family), family)
+        ]
+
+
+def _text(element: dict[str, Any]) -> str:
+    """Format an nft JSON prefix or range element as ``ADDRESS/LENGTH`` or ``FIRST-LAST``."""
+    if "range" in element:
+        return "-".join(element["range"])
+    return f"{element['prefix']['addr']}/{element['prefix']['len']}"
+
+
+def parse_range(text: str) -> tuple[int, Range]:
+    """Parse an address, network or range into (family, (first, last)) as integers.
+
+    Raises ValueError with the correct syntax.
+    """
+    address, slash, length = text.partition("/")
+    family = 6 if ":" in address else 4
+    try:
+        first = int.from_bytes(socket.inet_pton(_FAMILY[family], address))
+        if not slash:
+            return family, (first, first)
+        host_bits = _BITS[family] - int(length) if length.isdecimal() else -1
+        if host_bits >= 0 and first & ((1 << host_bits) - 1) == 0:
+            return family, (first, first | ((1 << host_bits) - 1))
+    except (OSError, ValueError):
+        pass
+    low, dash, high = text.partition("-")
+    if dash:
+        if "-" in high or "/" in text or high.strip().isdecimal():
+            raise ValueError("a range is two addresses: 192.0.2.10-192.0.2.19")
+        (family, (first, _)), (other, (last, _)) = (
+            parse_range(low.strip()),
+            parse_range(high.strip()),
+        )
+        if family != other or first > last:
+            raise ValueError("a range goes from a lower to a higher address of one family")
+        return family, (first, last)
+    network = parse_network(text)
+    return network.version, (int(network.network_address), int(network.broadcast_address))
+
+
+def _merged(ranges: list[Range]) -> tuple[Range, ...]:
+    """Sort ranges and join those that overlap or touch.
+
+    A list of only single addresses is not joined, because a hash set is faster than intervals.
+    """
+    if all(first == last for first, last in ranges):
+        return tuple(ends for ends, _ in groupby(sorted(ranges)))
+    merged: list[Range] = []
+    for first, last in sorted(ranges):
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
+        else:
+            merged.append((first, last))
+    return tuple(merged)
+
+
+def from_ranges(ranges: dict[int, list[Range]]) -> AddressList:
+    """Build an address list from ranges by IP version, which may overlap and be in any order."""
+    return AddressList(_merged(ranges[4]), _merged(ranges[6]))
+
+
+def _subtract(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Range]:
+    """Yield the parts of sorted ranges that are not covered by the sorted `holes`."""
+    place = 0
+    for first, last in ranges:
+        while place < len(holes) and holes[place][0] <= last:
+            low, high = holes[place]
+            if first < low:
+                yield first, low - 1
+            first = max(first, high + 1)
+            if high > last:
+                break  # This hole may reach into the next range.
+            place += 1
+        if first <= last:
+            yield first, last
+
+
+def union_of(lists: Iterable[AddressList]) -> AddressList:
+    """Return the union of address lists."""
+    found = list(lists)
+    if len(found) == 1:
+        return found[0]
+    ipv4, ipv6 = (_merged([r for one in found for r in one.of(f)]) for f in (4, 6))
+    return AddressList(ipv4, ipv6)
+
+
+def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:
+    """Build an address list from networks."""
+    ranges: dict[int, list[Range]] = {4: [], 6: []}
+    for network in networks:
+        ends = int(network.network_address), int(network.broadcast_address)
+        ranges[network.version].append(ends)
+    return from_ranges(ranges)
+
+
+@lru_cache(maxsize=16)
+def set_elements(ranges: tuple[Range, ...], family: int) -> list[Any]:
+    """Convert ranges to libnftables JSON set elements. Cached, since every gateway's ruleset needs
+    them.
+    """
+    return [_element(first, last, family) for first, last in ranges]
+
+
+def address_text(number: int, family: int) -> str:
+    """Format an integer as an IPv4 or IPv6 address."""
+    return socket.inet_ntop(_FAMILY[family], number.to_bytes(_BITS[family] // 8))
+
+
+def _element(first: int, last: int, family: int) -> Any:
+    """Return a range as an nft JSON set element: a single address, a prefix or a range."""
+    low = address_text(first, family)
+    if first == last:
+        return low
+    host_bits = (last - first).bit_length()
+    if last - first + 1 == 1 << host_bits and first & (last - first) == 0:
+        return {"prefix": {"addr": low, "len": _BITS[family] - host_bits}}
+    return {"range": [low, address_text(last, family)]}
+
+
+def read_lines(text: str) -> tuple[AddressList, list[tuple[int, str, str]]]:
+    """Parse one address, network or range per line; return the list and the bad lines.
+
+    Each bad line is (number, entry, reason). Further columns are not allowed; for files from
+    people or feeds, use `hafw.policy.schema.list_files.read_list`.
+    """
+    ranges: dict[int, list[Range]] = {4: [], 6: []}
+    problems: list[tuple[int, str, str]] = []
+    for number, line in enumerate(text.splitlines(), 1):
+        entry = (_COMMENT.sub("", line) if "#" in line or ";" in line else line).strip()
+        if not entry:
+            continue
+        try:
+            family, ends = parse_range(entry)
+            ranges[family].append(ends)
+        except ValueError as error:
+            problems.append((number, entry, str(error)))
+            if len(problems) == PROBLEMS_MAX:
+                break
+    return from_ranges(ranges), problems
+
+
+def referenced_files(text: bytes) -> list[str]:
+    """Return the names of the files that a policy seems to refer to, without parsing its YAML.
+
+    The result may have extra names, which is harmless when watching for changes.
+    """
+    pattern = rb"""\bfile["']?\s*:\s*(?:"([^"\n]+)"|'([^'\n]+)'|([^\s,}#"']+))"""
+    named = [b"".join(found) for found in re.findall(pattern, text)]
+    for listed in re.findall(rb"""(?m)^nft:(.*(?:\n[ #-].*)*)""", text)[-1:]:
+        named += re.findall(rb"""[^][\s,"'{}]{2,}""", listed)[:100]
+    return [name.decode(errors="replace") for name in named]
+
+
+def _parse_list(value: Any) -> AddressList:
+    """Validate a value under `addresses` and return it as an address list. Raises ValueError."""
+    if isinstance(value, AddressList):
+        return value
+    if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
+        return AddressList(live=value["live"])
+    if value is None or isinstance(value, dict):
+        raise ValueError("must be a list of addresses, or {file: NAME}, {live: true} or both")
+    ranges: dict[int, list[Range]] = {4: [], 6: []}
+    problems = []
+    for place, entry in enumerate(value if isinstance(value, list) else [value]):
+        try:
+            family, ends = parse_range(entry if isinstance(entry, str) else "")
+            ranges[family].append(ends)
+        except ValueError as error:
+            problems.append(f"{place}: {error}" if isinstance(value, list) else str(error))
+            if len(problems) == PROBLEMS_MAX:
+                break
+    if problems:
+        raise ValueError("\n".join(problems))
+    return from_ranges(ranges)
+
+
+NamedAddresses = Annotated[
+    AddressList,
+    PlainValidator(_parse_list),
+    PlainSerializer(AddressList.texts),
+    WithJsonSchema(
+        {
+            "format": "addresses",
+            "anyOf": [
+                {"type": "array", "items": {"type": "string", "format": "network"}},
+                {
+                    "title": "AddressFile",
+                    "description": "Addresses in a separate file: one address, network or range "
+                    "(192.0.2.10-192.0.2.19) per line. Further columns are ignored, and `#` "
+                    "and `;` begin a comment.",
+                    "type": "object",
+                    "properties": {
+                        "file": {
+                            "type": "string",
+                            "description": "The file's name, relative to policy.yaml.",
+                        },
+                        "live": {
+                            "type": "boolean",
+                            "default": False,
+                            "description": "Allow `hafwctl set` to add to the list at run time.",
+                        },
+                    },
+                    "minProperties": 1,
+                    "additionalProperties": False,
+                },
+            ],
+        }
+    ),
+]
+
+
+def _parse_entry(value: Any) -> Entry | list[Entry]:
+    """Validate an entry of `source` or `destination`. A range becomes a list of networks."""
+    return _entry(value) if isinstance(value, str) else parse_network(value)
+
+
+@lru_cache(maxsize=4096)
+def _entry(text: str) -> Entry | list[Entry]:
+    """Parse text as a list name, a network, or a range (returned as networks)."""
+    if _NAME.match(text) and text not in RESERVED_LIST_NAMES:
+        return text  # Whether the list exists is checked later, with the whole policy.
+    family, (first, last) = parse_range(text)
+    if "-" in text:
+        kind: Any = IPv4Address if family == 4 else IPv6Address
+        return list(summarize_address_range(kind(first), kind(last)))
+    length = _BITS[family] - (last - first).bit_length()
+    return IPv4Network((first, length)) if family == 4 else IPv6Network((first, length))
+
+
+def flattened(entries: list[Any]) -> list[Entry]:
+    """Flatten the networks of ranges into the list of entries.
+
+    This runs after each entry is validated, so that errors give the positions in the file.
+    """
+    return [one for entry in entries for one in (entry if type(entry) is list else (entry,))]
+
+
+AddressEntry = Annotated[
+    Entry,
+    PlainValidator(_parse_entry),
+    PlainSerializer(str),
+    WithJsonSchema({"type": "string", "format": "entry"}),
+]

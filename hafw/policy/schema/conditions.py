@@ -1,0 +1,131 @@
+"""The match conditions that rules, NAT rules and marks share in policy.yaml."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from difflib import get_close_matches
+from functools import cached_property
+from typing import Annotated, Any, Literal, Protocol, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from hafw.config.fields import (
+    COMMENT_PATTERN,
+    Address,
+    Model,
+    Name,
+    SegmentName,
+    raise_problems,
+    without_scope,
+)
+from hafw.policy.schema.addresses import AddressEntry, flattened
+from hafw.policy.schema.fields import (
+    IcmpType,
+    Icmpv6Type,
+    IfGiven,
+    IpProtocol,
+    OneOrMany,
+    OneOrMore,
+    PortRange,
+    ServiceName,
+)
+
+Comment = Annotated[str, Field(pattern=COMMENT_PATTERN)]
+SyncClass = Literal["always", "delayed", "never"]
+Names = Annotated[list[Name], *OneOrMore]
+Segments = Annotated[list[SegmentName], *OneOrMore]
+Addresses = Annotated[
+    list[AddressEntry], *OneOrMany, Field(min_length=1), AfterValidator(flattened)
+]
+Ports = Annotated[list[PortRange], *OneOrMore]
+AnyPorts = Annotated[list[PortRange], *OneOrMany]
+Services = Annotated[list[ServiceName], *OneOrMore]
+OneAddress = Annotated[Address, AfterValidator(without_scope)]
+Only = Annotated[Addresses | None, *IfGiven]
+OnlyServices = Annotated[Services | None, *IfGiven]
+OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiven]
+
+
+class _Versioned(Protocol):
+    """Any address or network that has an IP version."""
+
+    @property
+    def version(self) -> int: ...
+
+
+def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
+    """Return the IP versions that a list of addresses can match.
+
+    Both are possible if there is no list, or if it names another list, whose contents may change.
+    """
+    found = {0} if networks is None else {getattr(each, "version", 0) for each in networks}
+    return {4, 6} if 0 in found else found
+
+
+def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
+    """Return the error text for an unknown name, suggesting a close match or listing the known
+    names.
+    """
+    if kind == "service" and name in ("any", "all"):
+        return f"{path}: no service is named {name}; take the key out for all of them"
+    close = get_close_matches(name, known, n=1, cutoff=0.6)
+    words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
+    return f"{path}: no {kind} is named {name}; {words}"
+
+
+class Service(Model):
+    """A service: ports, ICMP types or IP protocols. A packet belongs to it if any key matches."""
+
+    tcp: AnyPorts = Field(default=[], description="Destination ports.")
+    udp: AnyPorts = Field(default=[], description="Destination ports.")
+    sctp: AnyPorts = Field(default=[], description="Destination ports.")
+    icmp: Annotated[list[IcmpType], *OneOrMany] = Field(
+        default=[], description="ICMP types by their nft names (echo-request); `any` matches all."
+    )
+    icmpv6: Annotated[list[Icmpv6Type], *OneOrMany] = Field(
+        default=[], description="ICMPv6 types by their nft names; `any` matches all."
+    )
+    protocols: Annotated[list[IpProtocol], *OneOrMany] = Field(
+        default=[], description="Whole IP protocols, by name or number."
+    )
+
+    @cached_property
+    def given(self) -> list[str]:
+        """The names of the service's keys that are not empty."""
+        return [name for name in type(self).model_fields if getattr(self, name)]
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        """Refuse a service in which no key is given."""
+        if not self.given:
+            raise_problems(
+                ["a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"]
+            )
+        return self
+
+
+def optional_field(description: str, default: Any = None) -> Any:
+    """Declare a field that is omitted from serialization while it is empty.
+
+    Use it for keys added after the first release. A policy that does not use the key keeps its
+    hash, so that nodes of different releases can compare policies.
+    """
+    return Field(default, description=description, exclude_if=operator.not_)
+
+
+class Conditions(Model):
+    """Conditions on addresses and services. A packet must meet all that are given."""
+
+    source: Only = Field(
+        None, description="Source addresses, networks, ranges and list names, IPv4 or IPv6."
+    )
+    except_source: Only = optional_field("Addresses to exclude.")
+    destination: Only = Field(
+        None, description="Destination addresses, written as for `source` and matched after DNAT."
+    )
+    except_destination: Only = optional_field("Addresses to exclude.")
+    services: OnlyServices = Field(None, description="Services to match; all if omitted.")
+    source_ports: Annotated[Ports | None, *IfGiven] = optional_field(
+        "Source ports; for TCP, UDP and SCTP only."
+    )

@@ -1,0 +1,167 @@
+"""The `marks` and `uplinks` sections of policy.yaml, and their consistency checks.
+
+Both are stored in the user's half of a flow's ct mark, and are replicated with it. With uplinks,
+bits 14 to 8 hold the uplink's id and bits 7 to 0 the mark. Otherwise all 16 bits hold the mark.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
+
+from pydantic import BeforeValidator, Field
+
+from hafw.config.fields import Model, Name, SegmentName
+from hafw.flow import HANDOVER_MARK, USER_MARK_MASK
+from hafw.policy.schema.conditions import Comment, Conditions, Names, OnlyAddresses, unknown_name
+from hafw.policy.schema.fields import ValueIfGiven
+from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_on
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+
+UPLINK_ID_MAX, UPLINK_SHIFT = 0x7F, 8
+OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
+"""Packet marks that hafw uses itself; see `hafw.flow` and `hafw.policy.compiler.gate_marks`."""
+
+
+class Uplink(Model):
+    """A connection to the Internet ([recipes](nat.md#several-uplinks)). Replies leave through the
+    uplink that the request arrived on.
+    """
+
+    segment: SegmentName = Field(description="The segment or device that the uplink is on.")
+    via: OnlyAddresses = Field(
+        None,
+        description="The uplink's router, one per address family. A tunnel or PPP needs none.",
+    )
+    id: Annotated[Annotated[int, Field(ge=1, le=UPLINK_ID_MAX)] | None, *ValueIfGiven] = Field(
+        None, description="The uplink's number in the ct mark; derived from its name if omitted."
+    )
+
+
+def _as_shares(value: Any) -> Any:
+    """Convert one uplink name or a list of names to a mapping with equal weights."""
+    names = [value] if isinstance(value, str) else value
+    if isinstance(names, list) and all(isinstance(name, str) for name in names):
+        return dict.fromkeys(names, 1)
+    return value
+
+
+Shares = Annotated[
+    dict[Name, Weight],
+    BeforeValidator(_as_shares, json_schema_input_type=dict[Name, Weight] | list[Name] | Name),
+]
+
+
+class Mark(Conditions):
+    """An entry that sets the mark and uplink of a flow for its whole life. The first entry that
+    matches the first packet applies. It does not accept the flow; a rule must do that.
+    """
+
+    from_: Names = Field(default=["any"], alias="from", description="Zones the packet comes from.")
+    mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = Field(
+        None,
+        description="The value that a rule's `mark` matches. It is also set on each packet, for "
+        "tc and `ip rule`. At most 255 if there are uplinks.",
+    )
+    uplink: Annotated[Shares | None, *ValueIfGiven] = Field(
+        None,
+        description="One uplink, a list, or uplinks with weights for new flows. An uplink with "
+        "weight 0 is used only when the others are down.",
+    )
+    sticky: bool = Field(False, description="All flows of a source take the same uplink.")
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+
+class _WithMarks(Protocol):
+    """The sections of a policy that define its marks."""
+
+    @property
+    def uplinks(self) -> dict[Name, Uplink]: ...
+
+    @property
+    def marks(self) -> list[Mark]: ...
+
+
+def mark_mask(policy: _WithMarks) -> int:
+    """Return the mask of the ct mark bits that hold a policy's `mark` values."""
+    return (1 << UPLINK_SHIFT) - 1 if policy.uplinks else USER_MARK_MASK
+
+
+def uplink_id(policy: _WithMarks, name: str) -> int:
+    """Return an uplink's `id`, or a number derived from its name.
+
+    It is not the position in the file, so that flows keep their uplink when others are added.
+    """
+    return policy.uplinks[name].id or zlib.crc32(name.encode()) % UPLINK_ID_MAX + 1
+
+
+def marks_problems(policy: _WithMarks) -> Iterator[str]:
+    """Yield the errors within `uplinks` and `marks`, except those in zones, services and
+    addresses.
+    """
+    taken: dict[int, str] = {}
+    for name, uplink in policy.uplinks.items():
+        number = uplink_id(policy, name)
+        if (other := taken.setdefault(number, name)) != name:
+            yield f"uplinks.{name}: has id {number}, as {other} has; give the newer one an `id`"
+        if uplink.via and len({router.version for router in uplink.via}) < len(uplink.via):
+            yield (
+                f"uplinks.{name}.via: only one router per address family is allowed; declare a "
+                "second uplink"
+            )
+    for number, item in enumerate(policy.marks):
+        path = f"marks.{number}"
+        if item.mark is None and item.uplink is None:
+            yield (f"{path}: has no effect; give `mark`, `uplink` or both")
+        yield from mark_problems(path, item.mark, policy)
+        if item.uplink is not None and not any(item.uplink.values()):
+            yield (f"{path}.uplink: all weights are 0; at least one must be higher")
+        for name in item.uplink or ():
+            if not policy.uplinks:
+                yield f"{path}.uplink: no uplink is named {name}; declare it under uplinks"
+            elif name not in policy.uplinks:
+                yield unknown_name(f"{path}.uplink", "uplink", name, list(policy.uplinks))
+
+
+def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[str]:
+    """Yield an error if a mark value is too large or reserved by hafw."""
+    if mark and mark > mark_mask(policy):
+        yield f"{path}.mark: must be up to {mark_mask(policy)}; uplinks have the other bits"
+    elif mark in OWN_PACKET_MARKS:
+        yield f"{path}.mark: hafw marks packets with this number itself; take another"
+
+
+def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for uplinks whose segment, device or router contradicts cluster.yaml."""
+    for name, uplink in policy.uplinks.items():
+        path, place = f"uplinks.{name}", uplink.segment
+        if unknown := list(unknown_places(f"{path}.segment", [place], cluster)):
+            yield from unknown
+        elif place not in cluster.devices:
+            yield from _router_problems(path, uplink, cluster)
+        elif any(cluster.devices[place].on(node).endswith("*") for node in cluster.nodes):
+            yield f"{path}.segment: a route needs one device; give {place} a name without *"
+
+
+def _router_problems(path: str, uplink: Uplink, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors if an uplink's router is missing, is not on its segment, or is the cluster
+    itself.
+    """
+    segment = uplink.segment
+    if not uplink.via:
+        yield f"{path}: which router on {segment}? give its address as `via`"
+    ports = [node.segments[segment] for node in cluster.nodes.values() if segment in node.segments]
+    networks = {address.network for port in ports for address in port.addresses}
+    vips = vips_on(cluster, [segment])
+    # With a single public address, the provider's network is not configured anywhere.
+    unknown = {vip.version for vip in vips if not any(vip in network for network in networks)}
+    for place, router in enumerate(uplink.via or ()):
+        near = router.is_link_local or any(router in network for network in networks)
+        if router in vips or router in own_addresses(cluster):
+            yield f"{path}.via.{place}: this is the cluster's own address; give the router's"
+        elif not near and router.version not in unknown:
+            known = ", ".join(sorted(map(str, networks)))
+            yield f"{path}.via.{place}: is not on segment {segment}; that has {known}"

@@ -1,0 +1,607 @@
+"""The model of policy.yaml, from which the reference page and the JSON Schema are generated.
+
+A policy says what each zone may send where, which addresses are translated, and which conntrack
+helpers run. It names segments only; interfaces and VIPs come from cluster.yaml, so one policy fits
+every gateway. `hafw.policy.reader` reads it and `hafw.policy.compile` compiles it.
+
+`policy_problems` checks the policy by itself, and `site_problems` checks it against cluster.yaml.
+Both return every problem, each as ``dotted.path: what is wrong``.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from hafw.config.fields import CHAIN_PATTERN, Model, Name, raise_problems
+from hafw.policy.schema.addresses import (
+    RESERVED_LIST_NAMES,
+    AddressEntry,
+    NamedAddresses,
+    flattened,
+)
+from hafw.policy.schema.conditions import (
+    Comment,
+    Conditions,
+    Names,
+    OnlyServices,
+    Ports,
+    Segments,
+    SyncClass,
+    optional_field,
+    unknown_name,
+)
+from hafw.policy.schema.conditions import Service as Service
+from hafw.policy.schema.conditions import families_of as families_of
+from hafw.policy.schema.fields import (
+    Handoff,
+    LimitIfGiven,
+    OneOrMany,
+    OrTrue,
+    Rate,
+    RateLimit,
+    ValueIfGiven,
+)
+from hafw.policy.schema.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
+from hafw.policy.schema.helpers import HelperName
+from hafw.policy.schema.marks import (
+    Mark,
+    Uplink,
+    mark_problems,
+    marks_problems,
+    marks_site_problems,
+)
+from hafw.policy.schema.nat import Dnat as Dnat
+from hafw.policy.schema.nat import Masquerade as Masquerade
+from hafw.policy.schema.nat import Nat as Nat
+from hafw.policy.schema.nat import Redirect as Redirect
+from hafw.policy.schema.nat import Snat as Snat
+from hafw.policy.schema.nat import nat_problems, nat_site_problems, unknown_places
+from hafw.policy.schema.nft_text import NftText
+from hafw.policy.schema.services import BUILT_IN
+from hafw.policy.schema.snippets import Snippets
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+    from hafw.policy.schema.addresses import Entry
+
+RELATIONS = (
+    "Zones are disjoint; `any` (every segment and device) and `self` (the node) are built in.",
+    "Zones, services and lists of addresses that a rule names exist, declared or built in.",
+    "The source, destination and services of a rule have an address family in common.",
+    "The node's own packets are not translated.",
+    "Only a rule that accepts forwarded packets can have `sync`; only a rule that accepts can "
+    "have `limit_per_source`.",
+    "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
+    "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
+    "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
+    "No NAT rule uses a node's own address. An snat has one address or pool per address family.",
+    "In a pool or a netmap's `outside`, either all addresses are VIPs of one group, or none is "
+    "a VIP.",
+    "`inside` and `outside` have the same family and prefix length. `weights` has one number "
+    "per entry of `to`.",
+    "An uplink's routers are on its segment, one per address family. Uplinks have different ids.",
+    "With a port in `to`, a dnat or redirect has a single port.",
+    "Segments exist in cluster.yaml. A group has a VIP on each outgoing segment of a masquerade.",
+    "A dnat's VIPs belong to the cluster and cover each address family of its targets. Without "
+    "`vip`, they are the VIPs of its segments.",
+    "Each segment, zone and address of a NAT rule has an effect on some gateway: a group "
+    "receives packets from there, and a new source is a VIP of that group or no VIP at all.",
+)
+"""The checks of `policy_problems`, `site_problems` and `hafw.policy.compiler.nat_coverage`, as
+listed on the reference page.
+"""
+
+RESERVED_ZONES = ("any", "self")
+PLAIN_KEYS = frozenset(
+    {"from_", "to", "source", "destination", "services", "action", "comment", "counter"}
+)
+"""The keys of a simple rule. Scripts generate tens of thousands of these, so they get a fast
+path.
+"""
+
+
+def policy_problems(policy: Policy) -> list[str]:
+    """Return all contradictions and unknown names within a policy."""
+    return [
+        *_zone_problems(policy),
+        *_list_problems(policy),
+        *_rule_problems(policy),
+        *_snat_and_mark_problems(policy),
+        *nat_problems(policy),
+        *marks_problems(policy),
+        *_hint_problems(policy),
+    ]
+
+
+def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
+    """Return the errors where a policy names segments, devices or VIPs that contradict
+    cluster.yaml.
+    """
+    return [
+        *_segment_problems(policy, cluster),
+        *nat_site_problems(policy, cluster),
+        *marks_site_problems(policy, cluster),
+    ]
+
+
+def _zone_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for zones that have a reserved name or share a segment."""
+    seen: dict[str, str] = {}
+    for name, segments in policy.zones.items():
+        if name in RESERVED_ZONES:
+            yield f"zones.{name}: {name} is built in and cannot be declared"
+        for segment in segments:
+            if segment in seen:
+                yield f"zones.{name}: segment {segment} is already in zone {seen[segment]}"
+            seen.setdefault(segment, name)
+
+
+def _list_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for address lists that have a reserved name, or are used but not declared."""
+    for name in policy.addresses:
+        if name in RESERVED_LIST_NAMES:
+            yield (f"addresses.{name}: this name is reserved; choose another")
+    for path, entries in conditions(policy):
+        for entry in entries:
+            if isinstance(entry, str) and entry not in policy.addresses:
+                yield _unknown_list(path, entry, policy)
+
+
+def _unknown_list(path: str, name: str, policy: Policy) -> str:
+    """Return the error text for a reference to an undeclared address list."""
+    if policy.addresses:
+        return unknown_name(path, "list under addresses", name, list(policy.addresses))
+    return f"{path}: {name} is neither an address or network nor a list under addresses"
+
+
+def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
+    """Yield the dotted path and entries of every address condition in the policy."""
+    parts: list[tuple[str, Sequence[Model]]] = [
+        ("rules", policy.rules),
+        ("notrack", policy.notrack),
+        *((f"nat.{key}", items) for key, items in policy.nat),
+        ("marks", policy.marks),
+    ]
+    yield "ssh_from", policy.ssh_from
+    for path, items in parts:
+        for number, item in enumerate(items):
+            for key in ("source", "destination", "except_source", "except_destination"):
+                if entries := getattr(item, key, None):
+                    yield f"{path}.{number}.{key}", entries
+
+
+def _rule_problems(policy: Policy) -> Iterator[str]:
+    """Yield the errors in the `rules` and `notrack` sections."""
+    zones = [*policy.zones, *RESERVED_ZONES]
+    services = BUILT_IN.keys() | policy.services.keys()
+    for number, rule in enumerate(policy.rules):
+        path = f"rules.{number}"
+        yield from _name_problems(path, rule, policy, zones, services)
+        if "self" in rule.from_ and "self" in rule.to:
+            yield f"{path}.to: from self to self never leaves the node"
+        if not rule.model_fields_set <= PLAIN_KEYS:
+            yield from _accept_key_problems(path, rule)
+            yield from _sync_problems(path, rule)
+            yield from mark_problems(path, rule.mark, policy)
+            yield from _ask_problems(f"{path}.ask", rule, policy)
+    for number, item in enumerate(policy.notrack):
+        path = f"notrack.{number}"
+        yield from _name_problems(path, item, policy, [*policy.zones, "any"], services)
+        if {"icmp", "icmpv6"} & _protocols(policy, services.intersection(item.services or ())):
+            yield (
+                f"{path}.services: replies to an ICMP type cannot be matched without tracking; "
+                "use a rule instead"
+            )
+
+
+def _snat_and_mark_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors in the zones and services of source NAT rules and `marks` entries."""
+    services = BUILT_IN.keys() | policy.services.keys()
+    for path, rule in policy.nat.sources:
+        for key, names in (("from", rule.from_), ("to", rule.to)):
+            if "self" in names:
+                yield f"{path}.{key}: the node's own packets are not translated"
+        yield from _name_problems(path, rule, policy, [*policy.zones, *RESERVED_ZONES], services)
+    for number, item in enumerate(policy.marks):
+        yield from _name_problems(
+            f"marks.{number}", item, policy, [*policy.zones, "any"], services
+        )
+
+
+def _name_problems(
+    path: str,
+    rule: Rule | Notrack | Masquerade | Mark,
+    policy: Policy,
+    zones: list[str],
+    services: set[str],
+) -> Iterator[str]:
+    """Yield errors for a rule's unknown zones and services, and for conditions that exclude each
+    other.
+    """
+    for key, names in (("from", rule.from_), ("to", getattr(rule, "to", ()))):
+        for name in names:
+            if name not in zones:
+                yield unknown_name(f"{path}.{key}", "zone", name, zones)
+    for key in ("services", "except_services"):
+        for name in getattr(rule, key, None) or ():
+            if name not in services:
+                yield unknown_name(f"{path}.{key}", "service", name, sorted(services))
+    if services.issuperset(rule.services or ()):
+        if not _possible_families(policy, rule):
+            yield f"{path}: source, destination and services have no address family in common"
+        if rule.source_ports and _protocols(policy, rule.services or ()) - {"tcp", "udp", "sctp"}:
+            yield f"{path}.source_ports: some of the services have no ports; give them a rule"
+
+
+def _accept_key_problems(path: str, rule: Rule) -> Iterator[str]:
+    """Yield errors for keys that need `action: accept`, and for keys that conflict with
+    `synproxy`.
+    """
+    if rule.action != "accept":
+        for key in ("limit_per_source", "connections_per_source"):
+            if getattr(rule, key):
+                yield f"{path}.{key}: only a rule that accepts has one; the rest is dropped"
+        for key in ("helper", "synproxy"):
+            if getattr(rule, key):
+                yield f"{path}.{key}: only a rule that accepts has one"
+    if rule.synproxy:
+        if "self" in (*rule.from_, *rule.to):
+            yield f"{path}.synproxy: is for forwarded flows; the node itself has SYN cookies"
+        for key in ("owner", "handoff", "ask", "helper", "connections_per_source", "sync"):
+            if getattr(rule, key) not in (None, "always"):
+                yield (f"{path}.{key}: cannot be combined with synproxy; remove one of the keys")
+
+
+def _sync_problems(path: str, rule: Rule) -> Iterator[str]:
+    """Yield an error if a rule has `sync` but accepts no forwarded flows."""
+    if rule.sync == "always":
+        return
+    if rule.action != "accept":
+        yield f"{path}.sync: a rule that does not accept leaves nothing to replicate"
+    elif set(rule.from_) == {"self"} or set(rule.to) == {"self"}:
+        yield f"{path}.sync: flows of the node itself are never replicated"
+
+
+def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
+    """Yield errors if a rule's `ask` names an unknown classifier or is not allowed on that
+    rule.
+    """
+    if rule.ask is None:
+        return
+    if not policy.classifiers:
+        yield f"{path}: no classifier is named {rule.ask}; declare it under classifiers"
+    elif rule.ask not in policy.classifiers:
+        yield unknown_name(path, "classifier", rule.ask, list(policy.classifiers))
+    if rule.action != "accept":
+        yield (
+            f"{path}: only a rule that accepts can use a classifier; the classifier may still drop"
+        )
+    if "self" in (*rule.from_, *rule.to):
+        yield (f"{path}: only forwarded packets can be classified; give self a rule of its own")
+
+
+def _hint_problems(policy: Policy) -> Iterator[str]:
+    """Yield errors for `owner` and `handoff` on rules whose flows cannot be handed off."""
+    for path, rule in policy.wishing:
+        key = f"{path}.{'owner' if rule.owner else 'handoff'}"
+        if isinstance(rule, Rule) and rule.action != "accept":
+            yield f"{key}: a rule that does not accept leaves nothing to hand off"
+        elif isinstance(rule, Rule) and {"self"} in (set(rule.from_), set(rule.to)):
+            yield f"{key}: flows of the node itself are never handed off"
+        elif rule.sync != "always":
+            yield f"{key}: a flow with sync: {rule.sync} cannot have one; take one key out"
+
+
+def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
+    """Return the IP versions that a rule's source, destination and services have in common."""
+    return (
+        families_of(rule.source) & families_of(rule.destination) & service_families(policy, rule)
+    )
+
+
+def service_families(policy: Policy, rule: Conditions) -> set[int]:
+    """Return the IP versions that a rule's services can match."""
+    if rule.services is None:
+        return {4, 6}
+    given = _protocols(policy, rule.services)
+    if given - {"icmp", "icmpv6"}:
+        return {4, 6}
+    return {4 if name == "icmp" else 6 for name in given}
+
+
+def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
+    """Return the IP protocols that the named services use."""
+    found: set[str] = set()
+    for name in services:
+        own = policy.services.get(name)
+        found.update(own.given if own else BUILT_IN[name])
+        if "protocols" in found:
+            found.remove("protocols")
+            found.update(map(str, own.protocols if own else BUILT_IN[name]["protocols"]))
+    return found
+
+
+def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for segments and devices in zones and DNAT rules that cluster.yaml lacks."""
+    for zone, segments in policy.zones.items():
+        yield from unknown_places(f"zones.{zone}", segments, cluster)
+    for path, item in policy.nat.destinations:
+        yield from unknown_places(f"{path}.on", item.on, cluster)
+
+
+class Classifier(Model):
+    """A Python function that decides about the first packet of a flow
+    ([classifiers](classifier.md)).
+    """
+
+    file: str = Field(min_length=1, description="The Python file, relative to policy.yaml.")
+    function: str = Field("classify", description="The name of the function in that file.")
+    fail: Literal["drop", "accept"] = Field(
+        "drop", description="The verdict for a packet that the classifier does not answer in time."
+    )
+    timeout_ms: int = Field(
+        100, ge=2, le=1000, description="The maximum time that a packet waits."
+    )
+    queue_packets: int = Field(
+        256, ge=1, le=4096, description="The maximum number of waiting packets."
+    )
+    _code: str = ""
+
+    @property
+    def code(self) -> str:
+        """The source code that `file` contained when the policy was read."""
+        return self._code
+
+    def with_code(self, code: str) -> Self:
+        """Return a copy that carries the classifier's source code."""
+        copy = self.model_copy()
+        copy._code = code
+        return copy
+
+
+class Log(Model):
+    """Settings for logging the first packet of a flow. `true` selects these defaults."""
+
+    prefix: Comment | None = Field(
+        None, description="The log prefix; by default `hafw` and the rule's comment or position."
+    )
+    level: Literal["emerg", "alert", "crit", "err", "warn", "notice", "info", "debug"] | None = (
+        Field(None, description="The level in the kernel log; `warn` if omitted.")
+    )
+    group: int | None = Field(
+        None,
+        ge=0,
+        le=65535,
+        description="Log to this NFLOG group (ulogd, `tcpdump -i nflog:2`) instead of the kernel "
+        "log.",
+    )
+    rate: RateLimit = Field(
+        Rate(10, "second"),
+        description="The maximum rate of log entries; a burst may be twice as large.",
+    )
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        """Refuse `level` together with `group`."""
+        if self.level and self.group is not None:
+            raise_problems(["level: an NFLOG group has no levels; take one key out"])
+        return self
+
+
+class Synproxy(Model):
+    """The TCP options that SYNPROXY announces on behalf of the servers. They must match the
+    servers' own, which `tcpdump -v` shows in a SYN-ACK. The servers need timestamps and SACK.
+    `true` selects these defaults.
+    """
+
+    mss: int = Field(1440, ge=536, le=65535, description="Maximum segment size.")
+    wscale: int = Field(7, ge=0, le=14, description="Window scale.")
+
+
+class Notrack(Conditions):
+    """Traffic that is forwarded without a conntrack entry, before all rules and without NAT. In
+    the reverse direction, anything that looks like a reply is accepted.
+    """
+
+    from_: Names = Field(alias="from", description="Zones of the clients.")
+    to: Names = Field(description="Zones of the servers.")
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+
+class Rule(Conditions):
+    """A filter rule for the first packet of a flow. Rules are tried in file order, and the first
+    match decides. Later packets of an accepted flow, and related packets, pass automatically.
+    """
+
+    from_: Names = Field(
+        default=["any"],
+        alias="from",
+        description="Zones the packet comes from; `any` is every segment and device, `self` the "
+        "node.",
+    )
+    to: Names = Field(
+        default=["any"],
+        description="Zones the packet goes to. `any` is every segment and device, but not the "
+        "node, which is `self` (its own addresses and its VIPs).",
+    )
+    except_services: OnlyServices = optional_field("Services to exclude.")
+    mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
+        "Match only flows with this mark."
+    )
+    limit: Annotated[RateLimit | None, *LimitIfGiven] = optional_field(
+        "Match first packets only up to this rate; the others continue to the next rule."
+    )
+    action: Literal["accept", "drop", "reject", "continue"] = Field(
+        description="`reject` answers with a TCP reset or an ICMP error; never from a VIP. "
+        "`continue` counts, logs or jumps, and goes on to the next rule."
+    )
+    jump: Annotated[Annotated[str, Field(pattern=CHAIN_PATTERN)] | None, *ValueIfGiven] = (
+        optional_field(
+            "A chain of an [nft file](nft.md) to evaluate first. `action` applies if the chain "
+            "gives no verdict."
+        )
+    )
+    log: Annotated[Log | bool, OrTrue(Log)] = Field(False, description="Log first packets.")
+    counter: bool = Field(True, description="Count packets and bytes.")
+    sync: SyncClass = Field(
+        "always",
+        description="When accepted flows are replicated: `always`, `never`, or `delayed` until "
+        "they are older than `sync.delay_s` in cluster.yaml.",
+    )
+    comment: Comment | None = Field(None, description="Shown in `nft list` and in error messages.")
+    limit_per_source: Annotated[RateLimit | None, *LimitIfGiven] = Field(
+        None,
+        description="With `action: accept`: the maximum rate of new flows per source address "
+        "(per /64 for IPv6). The excess is dropped.",
+        exclude_if=operator.not_,
+    )
+    owner: Annotated[Name | None, *ValueIfGiven] = Field(
+        None,
+        description="In a balanced group, the node that forwards these flows: `director`, or a "
+        "gateway, which gets them at once.",
+        exclude_if=operator.not_,
+    )
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
+        None,
+        description="In a balanced group, when these flows are handed off; overrides the group's "
+        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on.",
+        exclude_if=operator.not_,
+    )
+    ask: Annotated[Name | None, *ValueIfGiven] = Field(
+        None,
+        description="With `action: accept`: the classifier that makes the final decision.",
+        exclude_if=operator.not_,
+    )
+    connections_per_source: Annotated[
+        Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
+    ] = optional_field(
+        "With `action: accept`: the maximum number of open flows per source address (per /64 "
+        "for IPv6). The excess is dropped. A policy load or a group move resets the count."
+    )
+    helper: Annotated[HelperName | None, *ValueIfGiven] = optional_field(
+        "With `action: accept`: the conntrack helper for these flows."
+    )
+    synproxy: Annotated[Synproxy | bool, OrTrue(Synproxy)] = optional_field(
+        "With `action: accept`: the gateway completes the TCP handshake first, so that a SYN "
+        "flood reaches neither the servers nor the conntrack table. For forwarded TCP without "
+        "dnat.",
+        default=False,
+    )
+    nft: Snippets = Field(
+        default_factory=list,
+        description="Further conditions, in [nft syntax](nft.md) or as `match` and `limit` of "
+        "libnftables-json(5).",
+    )
+
+    @property
+    def is_narrowed(self) -> bool:
+        """True if the rule does not decide about all traffic that its zones, addresses and
+        services match.
+        """
+        excepted = self.except_source or self.except_destination or self.except_services
+        further = self.source_ports or self.mark or self.limit or self.nft or self.jump
+        return bool(excepted or further) or self.action == "continue"
+
+
+class Policy(Model):
+    """The whole policy file, which is the same on every node. Traffic that no rule accepts is
+    dropped.
+    """
+
+    zones: dict[Name, Segments] = Field(
+        min_length=1,
+        description="Zones and their segments and devices. `any` and `self` are built in.",
+    )
+    services: dict[Name, Service] = Field(
+        default={}, description="Additional services; they can override the built-in ones."
+    )
+    addresses: dict[Name, NamedAddresses] = Field(
+        default={},
+        description="Named lists of addresses, networks and ranges, of any length, usable "
+        "wherever addresses are. An empty list matches nothing.",
+        exclude_if=operator.not_,
+    )
+    rules: list[Rule] = Field(
+        default=[],
+        max_length=200_000,
+        description="Filter rules, in order. Traffic that none accepts is dropped.",
+    )
+    log_refused: Annotated[Log | bool, OrTrue(Log)] = optional_field(
+        "Log first packets that no rule accepts, forwarded or to the node. Takes the same "
+        "values as a rule's `log`.",
+        default=False,
+    )
+    notrack: list[Notrack] = optional_field(
+        "Traffic that is forwarded without connection tracking.", []
+    )
+    nft: Annotated[list[str], *OneOrMany] = optional_field(
+        "Files in [nft syntax](nft.md), relative to policy.yaml.", []
+    )
+    clamp_mss: bool = Field(
+        False,
+        description="Clamp the MSS of forwarded TCP connections to the route's MTU. Useful for "
+        "PPPoE and tunnels, where ICMP errors about large packets get lost.",
+        exclude_if=operator.not_,
+    )
+    nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
+    uplinks: dict[Name, Uplink] = optional_field(
+        "Connections to the Internet that `marks` chooses from.", {}
+    )
+    marks: list[Mark] = optional_field(
+        "Entries that set the mark and uplink of flows, in order.", []
+    )
+    helpers: dict[HelperName, Ports] = Field(
+        default={}, description="Conntrack helpers and the destination ports they are assigned to."
+    )
+    ssh_from: Annotated[list[AddressEntry], *OneOrMany, AfterValidator(flattened)] = Field(
+        default=[],
+        description="Sources that may reach ssh (TCP port 22) at the node's own addresses on "
+        "every interface, whatever the rules say.",
+    )
+    classifiers: dict[Name, Classifier] = Field(
+        default={},
+        max_length=16,
+        description="The classifiers that rules can `ask`.",
+        exclude_if=operator.not_,
+    )
+
+    _nft_text: NftText = NftText()
+
+    @property
+    def nft_text(self) -> NftText:
+        """The contents of the files under `nft` when the policy was read."""
+        return self._nft_text
+
+    def with_nft_text(self, text: NftText) -> Self:
+        """Return a copy that carries the contents of the nft files."""
+        copy = self.model_copy()
+        copy._nft_text = text
+        return copy
+
+    @property
+    def live_lists(self) -> list[str]:
+        """The names of the address lists that `hafwctl set` can add to."""
+        return [name for name, addresses in self.addresses.items() if addresses.live]
+
+    @property
+    def asked(self) -> dict[str, Classifier]:
+        """The classifiers that at least one rule uses with `ask`, by name."""
+        return {rule.ask: self.classifiers[rule.ask] for rule in self.rules if rule.ask}
+
+    @property
+    def wishing(self) -> list[tuple[str, Rule | Dnat]]:
+        """The rules and DNAT rules that have `owner` or `handoff`, each with its dotted path."""
+        return [
+            *((f"rules.{n}", r) for n, r in enumerate(self.rules) if r.owner or r.handoff),
+            *((f"nat.dnat.{n}", r) for n, r in enumerate(self.nat.dnat) if r.owner or r.handoff),
+        ]
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        """Refuse a policy whose parts contradict each other."""
+        raise_problems(policy_problems(self))
+        return self

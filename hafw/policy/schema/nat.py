@@ -1,0 +1,417 @@
+"""The `nat` section of policy.yaml, and its consistency checks."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
+
+from hafw.config.fields import Address, Model, Name, Network, parse_network
+from hafw.policy.schema.conditions import (
+    Comment,
+    Conditions,
+    Names,
+    Only,
+    OnlyAddresses,
+    OnlyServices,
+    Ports,
+    Segments,
+    SyncClass,
+    families_of,
+    optional_field,
+    unknown_name,
+)
+from hafw.policy.schema.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+
+
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """A contiguous range of NAT addresses, often a single one."""
+
+    first: Address
+    last: Address
+
+    @classmethod
+    def of(cls, network: IPv4Network | IPv6Network) -> Pool:
+        """Return the pool of all addresses in a network."""
+        return cls(network[0], network[-1])
+
+    @property
+    def version(self) -> int:
+        """The IP version of the pool's addresses."""
+        return self.first.version
+
+    @property
+    def size(self) -> int:
+        """The number of addresses in the pool."""
+        return int(self.last) - int(self.first) + 1
+
+    def __contains__(self, address: Address) -> bool:
+        return address.version == self.version and 0 <= int(address) - int(self.first) < self.size
+
+    def overlaps(self, other: Pool) -> bool:
+        return other.first in self or self.first in other
+
+    def __str__(self) -> str:
+        return str(self.first) if self.size == 1 else f"{self.first}-{self.last}"
+
+
+def _parse_pool(value: Any) -> Pool:
+    """Parse an address, network or FIRST-LAST range into a NAT pool. Raises ValueError."""
+    if isinstance(value, Pool):
+        return value
+    low, dash, high = str(value).partition("-")
+    if not dash:
+        return Pool.of(parse_network(low))
+    pool = Pool(parse_network(low.strip())[0], parse_network(high.strip())[0])
+    if "/" in low + high or pool.last not in pool:
+        raise ValueError("a range goes from a lower to a higher address of one family")
+    return pool
+
+
+AddressPool = Annotated[
+    Pool,
+    PlainValidator(_parse_pool),
+    PlainSerializer(str),
+    WithJsonSchema({"type": "string", "format": "network"}),
+]
+Weight = Annotated[int, Field(ge=0, le=1000, strict=True)]
+Protocol = Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"]
+
+
+class Masquerade(Conditions):
+    """A rule that translates the source to the group's VIP on the outgoing segment. It never uses
+    the interface's own address, which would be lost with the node.
+    """
+
+    from_: Names = Field(alias="from", description="Zones the packet comes from.")
+    to: Names = Field(description="Zones the packet goes to.")
+    services: OnlyServices = optional_field("Services to match; all if omitted.")
+    ports: Annotated[PortRange | None, *ValueIfGiven] = optional_field(
+        "The range for translated source ports and ICMP ids. By default a port is kept if it is "
+        "free."
+    )
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+
+class Snat(Masquerade):
+    """A rule that translates the source to given addresses. It is tried before every
+    masquerade.
+    """
+
+    address: Annotated[list[AddressPool], *OneOrMore] = Field(
+        description="One per address family: a VIP, an address routed to a VIP, or a range or "
+        "network of either. A host always gets the same address from a range."
+    )
+
+
+class _ToServers(Model):
+    """The keys that `dnat` and `redirect` rules share."""
+
+    on: Segments = Field(description="Segments or devices the packet comes from.")
+    source: Only = Field(None, description="Only these sources.")
+    except_source: Only = optional_field("Sources to exclude.")
+    protocol: Annotated[list[Protocol], *OneOrMore] = Field(
+        default=["tcp"],
+        description="The protocols of `ports`. Without `ports`, all traffic of these protocols "
+        "matches.",
+    )
+    ports: Annotated[Ports | None, *IfGiven] = Field(
+        None, description="Destination ports. If left out, `protocol` must be given."
+    )
+    to: Annotated[list[Target], *OneOrMore] = Field(
+        description="Targets, as address or address:port. Targets of one address family share "
+        "the flows. A VIP means a service on the gateway."
+    )
+    weights: Annotated[list[Weight] | None, *ValueIfGiven] = optional_field(
+        "Weights for new flows, one per entry of `to`; equal if omitted."
+    )
+    sticky: bool = optional_field("All flows of a source go to the same target.", default=False)
+    sync: SyncClass = Field(
+        "always", description="When these flows are replicated; see `sync` of a rule."
+    )
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+    def shares(self, family: int) -> list[tuple[Target, int]]:
+        """Return the targets of one IP version that have a weight above 0, with their weights."""
+        weighted = zip(self.to, self.weights or [1] * len(self.to), strict=True)
+        return [(to, weight) for to, weight in weighted if weight and to.address.version == family]
+
+
+class Dnat(_ToServers):
+    """A port forward: translates the destination of traffic to a VIP, and accepts it. Filter rules
+    are tried first and can still drop or reject it.
+    """
+
+    vip: OnlyAddresses = Field(
+        None, description="VIPs on those segments; all of them if left out."
+    )
+    destination: Only = optional_field("Instead of `vip`: addresses that are routed to a VIP.")
+    owner: Annotated[Name | None, *ValueIfGiven] = optional_field(
+        "See `owner` of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
+        "`sync`, the rule's keys apply."
+    )
+    handoff: Annotated[Handoff | None, *ValueIfGiven] = optional_field(
+        "See `handoff` of a rule, and `owner` above."
+    )
+
+
+class Redirect(_ToServers):
+    """A rule that sends traffic for a port at any destination to one server, and accepts it: for
+    DNS, NTP or a web proxy. It skips traffic to the gateways (use `dnat`) and from the server
+    itself.
+    """
+
+    except_destination: Only = Field(None, description="Destinations to exclude.")
+
+
+class Netmap(Model):
+    """A 1:1 mapping between two networks, for flows in both directions. It does not accept
+    traffic; rules do, and they see the inside addresses.
+    """
+
+    on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
+    inside: Network = Field(description="The hosts' own addresses.")
+    outside: Network = Field(
+        description="A network of the same size: VIPs, or addresses routed to a VIP."
+    )
+    destination: Only = Field(
+        None, description="Translate only traffic with these remote addresses, in both directions."
+    )
+    except_destination: Only = Field(None, description="Remote addresses to exclude.")
+    comment: Comment | None = Field(None, description="Shown in `nft list`.")
+
+
+class Nat(Model):
+    """Address translation ([recipes](nat.md))."""
+
+    snat: list[Snat] = Field(
+        default=[], description="Source NAT to given addresses. Tried before masquerade."
+    )
+    masquerade: list[Masquerade] = Field(default=[], description="Source NAT to the group's VIP.")
+    dnat: list[Dnat] = Field(
+        default=[], description="Port forwards: destination NAT of traffic to a VIP."
+    )
+    redirect: list[Redirect] = optional_field(
+        "Destination NAT of traffic to any address. Tried after dnat.", []
+    )
+    netmap: list[Netmap] = optional_field(
+        "1:1 NAT of whole networks. Tried before snat, and after redirect.", []
+    )
+    nptv6: list[Netmap] = optional_field(
+        "1:1 NAT of [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", []
+    )
+
+    def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
+        """Return the rules under the given keys, each with its dotted path."""
+        return [(f"nat.{k}.{n}", rule) for k in keys for n, rule in enumerate(getattr(self, k))]
+
+    @property
+    def sources(self) -> list[tuple[str, Masquerade]]:
+        """The SNAT and masquerade rules with their dotted paths, in the order they are tried."""
+        return self._with_paths("snat", "masquerade")
+
+    @property
+    def destinations(self) -> list[tuple[str, Dnat | Redirect]]:
+        """The DNAT and redirect rules with their dotted paths, in the order they are tried."""
+        return self._with_paths("dnat", "redirect")
+
+    @property
+    def maps(self) -> list[tuple[str, Netmap]]:
+        """The netmap and NPTv6 rules with their dotted paths, in the order they are tried."""
+        return self._with_paths("netmap", "nptv6")
+
+
+class _WithNat(typing.Protocol):
+    """The sections of a policy that the checks of `nat` read."""
+
+    @property
+    def nat(self) -> Nat: ...
+
+    @property
+    def zones(self) -> dict[Name, Segments]: ...
+
+
+def nat_problems(policy: _WithNat) -> Iterator[str]:
+    """Yield the errors within the `nat` section, except unknown zones, services and lists."""
+    for number, snat in enumerate(policy.nat.snat):
+        path = f"nat.snat.{number}.address"
+        for family in (4, 6):
+            if sum(pool.version == family for pool in snat.address) > 1:
+                yield f"{path}: more than one IPv{family} address; a pool is a range: FIRST-LAST"
+        possible = families_of(snat.source) & families_of(snat.destination)
+        for place, pool in enumerate(snat.address):
+            if pool.version not in possible:
+                yield f"{path}.{place}: source or destination has no address of this family"
+    for path, dnat in policy.nat.destinations:
+        yield from _port_problems(path, dnat)
+        yield from _target_problems(path, dnat)
+    taken: dict[object, str] = {}
+    for path, netmap in policy.nat.maps:
+        yield from _netmap_problems(path, netmap)
+        for on in () if netmap.destination or netmap.except_destination else netmap.on:
+            if (first := taken.setdefault((on, netmap.outside), path)) != path:
+                yield (
+                    f"{path}.outside: {first} already uses it on {on}; to share an address "
+                    "between hosts, use snat"
+                )
+
+
+def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    """Yield errors in the ports and protocols of a DNAT or redirect rule."""
+    if dnat.ports is None and "protocol" not in dnat.model_fields_set:
+        # A forgotten `ports` line must not expose a whole host.
+        yield f"{path}: which ports? give `ports`, or `protocol: any` for the whole address"
+        return
+    for protocol in dnat.protocol:
+        if dnat.ports and protocol not in ("tcp", "udp", "sctp"):
+            yield f"{path}.protocol: {protocol} has no ports; give it an entry without them"
+    for number, target in enumerate(dnat.to):
+        if target.port and sum(high - low + 1 for low, high in dnat.ports or ()) != 1:
+            yield f"{path}.to.{number}: a port is given, so ports must be a single port"
+
+
+def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+    """Yield errors in the targets, weights and destinations of a DNAT or redirect rule."""
+    if isinstance(dnat, Dnat) and dnat.vip and dnat.destination:
+        yield (f"{path}.destination: cannot be combined with vip; list the VIPs under destination")
+    for number, target in enumerate(dnat.to):
+        for key in ("source", "destination"):
+            if target.address.version not in families_of(getattr(dnat, key, None)):
+                yield f"{path}.to.{number}: {key} has no address of this family"
+    if dnat.weights is not None and len(dnat.weights) != len(dnat.to):
+        yield f"{path}.weights: needs one number for each of `to`, which has {len(dnat.to)}"
+        return
+    for family in sorted({target.address.version for target in dnat.to}):
+        if not dnat.shares(family):
+            yield f"{path}.weights: every IPv{family} target has 0; one must take the flows"
+
+
+def _netmap_problems(path: str, netmap: Netmap) -> Iterator[str]:
+    """Yield errors if the inside and outside networks of a netmap rule do not fit together."""
+    inside, outside = netmap.inside, netmap.outside
+    if path.startswith("nat.nptv6") and inside.version != 6:
+        yield f"{path}.inside: must be an IPv6 prefix; netmap is for both families"
+    elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):
+        yield (
+            f"{path}.outside: must match inside, which is an IPv{inside.version} "
+            f"/{inside.prefixlen}"
+        )
+    elif inside == outside:
+        yield f"{path}.outside: is the same as inside, so nothing is translated"
+    if inside.version not in families_of(netmap.destination):
+        yield f"{path}.destination: has no IPv{inside.version} address"
+
+
+def segment_names(cluster: ClusterConfig) -> list[str]:
+    """Return the sorted names of all segments in the cluster."""
+    return sorted({name for node in cluster.nodes.values() for name in node.segments})
+
+
+def unknown_places(path: str, places: Sequence[str], cluster: ClusterConfig) -> Iterator[str]:
+    """Yield an error for each name that is neither a segment nor a device in cluster.yaml."""
+    there = [*segment_names(cluster), *cluster.devices]
+    kind = "segment or device" if cluster.devices else "segment"
+    return (unknown_name(path, kind, place, there) for place in places if place not in there)
+
+
+def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, str]:
+    """Return the VIPs on the given segments, each mapped to the name of its group."""
+    return {
+        vip: name
+        for name, group in cluster.groups.items()
+        for segment in segments
+        for vip in group.vips.get(segment, [])
+    }
+
+
+def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
+    """Return the nodes' own segment addresses, each mapped to the name of its node."""
+    return {
+        address.ip: name
+        for name, node in cluster.nodes.items()
+        for port in node.segments.values()
+        for address in port.addresses
+    }
+
+
+def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors for NAT rules whose segments, VIPs or addresses contradict cluster.yaml."""
+    every = segment_names(cluster)
+    zones = policy.zones | {"any": every}
+    for path, rule in policy.nat.sources:
+        egress = [place for zone in rule.to for place in zones[zone]]
+        if isinstance(rule, Snat):
+            for number, pool in enumerate(rule.address):
+                yield from _pool_problems(f"{path}.address.{number}", pool, egress, cluster)
+            continue
+        for place in egress:
+            if place in cluster.devices:
+                yield (
+                    f"{path}.to: device {place} has no VIP; use snat, with an address that every "
+                    "gateway has there"
+                )
+            elif place in every and not vips_on(cluster, [place]):
+                yield f"{path}.to: no group has a VIP on segment {place}"
+    for path, netmap in policy.nat.maps:
+        yield from unknown_places(f"{path}.on", netmap.on, cluster)
+        yield from _pool_problems(f"{path}.outside", Pool.of(netmap.outside), netmap.on, cluster)
+    own = own_addresses(cluster)
+    for path, dnat in policy.nat.destinations:
+        for number, target in enumerate(dnat.to):
+            if target.address in own:
+                yield f"{path}.to.{number}: this is {own[target.address]}{_NODE_ADDRESS}"
+        if isinstance(dnat, Dnat) and not dnat.destination:
+            yield from _vip_problems(path, dnat, cluster)
+
+
+_NODE_ADDRESS = "'s own address and would be lost in a failover; use a VIP"
+
+
+def _pool_problems(
+    path: str, pool: Pool, egress: list[str], cluster: ClusterConfig
+) -> Iterator[str]:
+    """Yield an error if a NAT pool contains a node's address, a VIP of another segment, or a mix
+    of VIPs and other addresses.
+    """
+    every = segment_names(cluster)
+    if any(place in cluster.devices for place in egress):
+        egress = every  # Any VIP may be routed to a device that has none.
+    own = [(address, node) for address, node in own_addresses(cluster).items() if address in pool]
+    vips = {vip: group for vip, group in vips_on(cluster, every).items() if vip in pool}
+    if own and pool.size == 1:
+        yield f"{path}: this is {own[0][1]}{_NODE_ADDRESS}"
+    elif own:
+        yield f"{path}: {own[0][0]} in it is {own[0][1]}'s own address; take a part without it"
+    elif elsewhere := vips.keys() - vips_on(cluster, egress).keys():
+        yield f"{path}: {min(elsewhere, key=int)} is a VIP of another segment"
+    elif vips and (len(vips) < pool.size or len(set(vips.values())) > 1):
+        vip, group = next(iter(vips.items()))
+        yield (
+            f"{path}: {vip} in it is a VIP of group {group}; either all addresses must be VIPs "
+            "of one group, or none"
+        )
+
+
+def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield errors if a DNAT rule names an unknown VIP, or has no VIP for a target's IP
+    version.
+    """
+    vips = list(vips_on(cluster, dnat.on))
+    if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
+        yield f"{path}: which vip? device {dnat.on[0]} has none of its own"
+        return
+    for place, vip in enumerate(dnat.vip or []):
+        if vip not in vips_on(cluster, segment_names(cluster)):
+            known = ", ".join(map(str, vips)) or "none"
+            yield f"{path}.vip.{place}: not a VIP there; the VIPs are {known}"
+    for place, target in enumerate(dnat.to):
+        if (version := target.address.version) not in families_of(dnat.vip or vips):
+            yield f"{path}.to.{place}: there is no IPv{version} VIP to translate"

@@ -1,0 +1,197 @@
+"""The data types of policy generations, and the messages that gateways exchange about them. Pure.
+
+A pack (`hafw.policy.sources`) is named by its SHA-256. Readers skip unknown fields, so that
+different releases understand each other.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from hafw.errors import RefusedError
+
+HISTORY_MAX = 20
+PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
+
+
+def content_hash(content: bytes) -> str:
+    """Return the SHA-256 of the content in hex, which is the name of a pack."""
+    return hashlib.sha256(content).hexdigest()
+
+
+class Generation(msgspec.Struct, frozen=True):
+    """One numbered version of the cluster's policy.
+
+    `back` is the pack that was in force before. With `confirm_s` the generation is on trial.
+    Unless it is confirmed in that time, `undone` gets the reason and `back` is in force again.
+    """
+
+    number: int
+    pack: PackName
+    back: PackName = ""
+    hash: str = ""
+    rules: int = 0
+    file: str = ""
+    by: str = ""
+    at_s: float = 0.0
+    confirm_s: float = 0.0
+    undone: str = ""
+    keeps_flows: bool = False
+    """True if an operator ended the trial, so the gateways keep the flows that it accepted."""
+    is_rollback: bool = False
+    """True if this repeats an earlier generation, without reading `file` again."""
+
+
+class Decision(msgspec.Struct, frozen=True):
+    """The cluster's agreed history of policy generations, newest last.
+
+    Raft stores only `step` and the random `id`. At step 0 there is no generation, and each gateway
+    loads its own file.
+    """
+
+    step: int = 0
+    id: str = ""
+    history: Annotated[tuple[Generation, ...], msgspec.Meta(min_length=1)] = (Generation(0, ""),)
+
+    @property
+    def last(self) -> Generation:
+        """The newest generation."""
+        return self.history[-1]
+
+    @property
+    def rank(self) -> str:
+        """A sort key for decisions. The higher one wins, whoever reports it and however late."""
+        return f"{self.step:020} {self.id} {bool(self.last.undone):d}"
+
+    @property
+    def pack(self) -> str:
+        """The name of the pack that should be in force."""
+        return self.last.back if self.last.undone else self.last.pack
+
+    @property
+    def on_trial(self) -> bool:
+        """True if the newest generation still awaits confirmation."""
+        return bool(self.last.confirm_s) and not self.last.undone
+
+    def generation_of(self, pack: str) -> Generation | None:
+        """Return the newest generation with this pack, preferring one that was not undone, or
+        None.
+        """
+        found = [one for one in self.history if one.pack == pack]
+        return max(found, key=lambda one: (not one.undone, one.number), default=None)
+
+    def numbered(self, number: int) -> Generation:
+        """Return the generation with this number. Raises RefusedError if there is none."""
+        for one in self.history:
+            if one.number == number and one.pack:
+                return one
+        raise RefusedError(f"there is no generation {number}: hafwctl policy history")
+
+    def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
+        """Return a copy in which the newest generation is marked as undone for the reason
+        `why`.
+        """
+        undone = replace(self.last, undone=why, keeps_flows=keep_flows)
+        return replace(self, history=(*self.history[:-1], undone))
+
+
+class PolicyLedger(msgspec.Struct, frozen=True):
+    """A gateway's persistent record of the policy decisions that it knows and has loaded."""
+
+    head: Decision = Decision()
+    offers: tuple[Decision, ...] = ()
+    """Decisions that all gateways have tested and that wait for Raft."""
+    trial_ends: float = 0.0
+    """When the current trial ends, in seconds of CLOCK_BOOTTIME."""
+    followed: str = ""
+    """The rank of the decision loaded last. A policy loaded by hand afterwards stays until the
+    next decision.
+    """
+    own_file: bool = False
+    """True if the policy loaded by hand is the file named in cluster.yaml, so it survives a
+    reboot.
+    """
+    file_hash: str = ""
+    """The hash of that file when a generation was last loaded. A different hash means it was
+    edited.
+    """
+    version: int = 1
+    flushed: str = ""
+    """The rank of the last undone trial whose flows this gateway has ended."""
+
+
+class _Request(msgspec.Struct, frozen=True, tag=True):
+    """The base of the requests between gateways, whose tags are part of the wire format."""
+
+
+class AnnounceDecision(_Request, frozen=True, tag="Tell"):
+    """A request that announces the sender's newest decision. The answer has the receiver's, and
+    whether it is loaded.
+    """
+
+    head: Decision
+    restart_trial: bool = False
+    """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
+
+
+class TryPack(_Request, frozen=True, tag="Try"):
+    """A request to compile a pack and dry-run it against the kernel. The answer has `facts`."""
+
+    pack: PackName
+
+
+class OfferDecision(_Request, frozen=True, tag="Offer"):
+    """A request to store a proposed decision and its packs on disk. It takes effect once Raft
+    commits it.
+    """
+
+    decision: Decision
+
+
+class GetPack(_Request, frozen=True):
+    """A request for the content of a policy pack."""
+
+    pack: PackName
+
+
+class ShareLists(_Request, frozen=True):
+    """A request to merge these live list entries. With `fetch`, the answer has all of the
+    receiver's.
+    """
+
+    lists: bytes
+    fetch: bool = False
+
+
+Request = AnnounceDecision | TryPack | OfferDecision | GetPack | ShareLists
+
+
+class CompileSummary(msgspec.Struct, frozen=True):
+    """A summary of a policy as compiled on one gateway. `generation` counts that gateway's
+    loads.
+    """
+
+    hash: str = ""
+    generation: int = 0
+    rules: int = 0
+    seconds: float = 0.0
+    warnings: tuple[str, ...] = ()
+
+
+class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A gateway's reply to any policy request.
+
+    `error` says why the request was refused or, for an announcement, why the newest decision
+    cannot be loaded. `lists` is a hash of the live lists.
+    """
+
+    error: str = ""
+    head: Decision = Decision()
+    followed: bool = False
+    facts: CompileSummary = CompileSummary()
+    lists: str = ""
+    content: bytes = b""

@@ -1,0 +1,202 @@
+"""Write live lists to nftables sets and read them back, over netlink. Shell.
+
+In an interval set (linux/netfilter/nf_tables.h) a span is two elements: its first address with the
+timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_network
+from itertools import pairwise
+
+import msgspec
+
+from hafw.config.model import ClusterConfig
+from hafw.kernel import uapi
+from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
+    NFTABLES,
+    attribute,
+    attributes,
+    dump_nftables,
+    messages,
+    text,
+)
+from hafw.kernel.nft.messages import (
+    INTERVAL_END,
+    element_key,
+    name_set,
+    nft_request,
+    pack_element,
+    read_elements,
+)
+from hafw.paths import NodePaths
+from hafw.policy.schema.addresses import list_of
+from hafw.policy.store.files import LISTS, PolicyStore
+from hafw.policy.store.spans import (
+    BEYOND,
+    FOREVER,
+    Lists,
+    Span,
+    active_spans,
+    spans_of,
+    steps,
+    without,
+)
+
+BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
+STEP_SPANS, STEPS_MAX = 1024, 64
+"""The size and number of transactions for one change. A transaction holds its CPU and allocates a
+page per element for notifications (nf_tables_setelem_notify), so 100,000 spans at once outlast the
+longest lease. Each one also walks the whole set, so huge changes use larger steps.
+"""
+LATE_MS_MAX = 5000
+"""A timeout in the kernel that differs by at most this much is not corrected."""
+_ADD, _DELETE = uapi.NFT_MSG_NEWSETELEM, uapi.NFT_MSG_DELSETELEM
+_INTERVAL_TIMEOUT = (uapi.NFT_SET_INTERVAL | uapi.NFT_SET_TIMEOUT).to_bytes(4)
+_SPANS_A_MESSAGE = 512
+"""A netlink attribute is limited to 64 kB."""
+
+
+class StoredLists(msgspec.Struct, frozen=True):
+    """The format of the file in which a gateway stores its live lists."""
+
+    lists: Lists = {}
+    version: int = 1
+
+
+def now_ms() -> int:
+    """Return the wall-clock time in milliseconds since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def read_lists(store: PolicyStore) -> Lists:
+    """Return the live lists from the store, or none if the file is missing or damaged."""
+    return (store.read(LISTS, StoredLists) or StoredLists()).lists
+
+
+def fill_messages(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
+    """Return netlink messages that fill the live sets created by `batch` from the stored lists.
+
+    They are sent in the same transaction as the batch.
+    """
+    lists, now = read_lists(PolicyStore(paths)), now_ms()
+    if not lists:
+        return b""
+    new_set = NFTABLES | uapi.NFT_MSG_NEWSET
+    made = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
+    return b"".join(
+        refill(name, effective_spans(config, name, lists[name], now), now)
+        for name in made
+        if name in lists
+    )
+
+
+def live_sets() -> list[str]:
+    """Return the names of the live sets in the kernel. Raises KernelError."""
+    return _live(content for _, content in dump_nftables(uapi.NFT_MSG_GETSET, uapi.NFPROTO_INET))
+
+
+def _live(sets: Iterable[bytes]) -> list[str]:
+    """Return the names of hafw's live sets among netlink set descriptions."""
+    return [
+        name
+        for fields in map(attributes, sets)
+        if (name := text(fields[uapi.NFTA_SET_NAME])).startswith("live_")
+        and text(fields[uapi.NFTA_SET_TABLE]) == _table(name)
+        and fields.get(uapi.NFTA_SET_FLAGS) == _INTERVAL_TIMEOUT
+    ]
+
+
+def never_blocked(config: ClusterConfig, name: str) -> list[Span]:
+    """Return the addresses that must stay out of a block set: loopback, link-local and the nodes'
+    own.
+
+    A bogon list would otherwise cut the nodes off from each other.
+    """
+    if name not in BLOCKED.values():
+        return []
+    own = [ip_network(network) for network in ("127.0.0.0/8", "::1", "fe80::/10")]
+    for node in config.nodes.values():
+        own += [ip_network(link.address.ip) for link in node.links.values()]
+        own += [ip_network(at.ip) for port in node.segments.values() for at in port.addresses]
+    family = int(name[-1])
+    return spans_of(list_of(own).of(family), family, (1, FOREVER))
+
+
+def effective_spans(config: ClusterConfig, name: str, spans: list[Span], now: int) -> list[Span]:
+    """Return the spans that a kernel set should hold now: not expired, and not the nodes' own."""
+    return without(active_spans(spans, now), never_blocked(config, name))
+
+
+def refill(name: str, spans: list[Span], now: int) -> bytes:
+    """Return netlink messages that flush a set and add these spans."""
+    return _message(_DELETE, name, b"") + _elements(_ADD, name, spans, now)
+
+
+def difference(name: str, old: list[Span], new: list[Span], now: int) -> bytes:
+    """Return netlink messages that change a set from `old` to `new`. They fail if it lacks
+    `old`.
+    """
+    both = set(old) & set(new)
+    removed, added = ([span for span in spans if span not in both] for spans in (old, new))
+    return _elements(_DELETE, name, removed, now) + _elements(_ADD, name, added, now)
+
+
+def transactions(name: str, old: list[Span], new: list[Span], now: int) -> Iterator[bytes]:
+    """Yield short netlink transactions that change a set from `old` to `new` step by step."""
+    if not old:
+        yield refill(name, [], now)
+    for before, after in steps(old, new, max(STEP_SPANS, (len(old) + len(new)) // STEPS_MAX)):
+        yield difference(name, before, after, now)
+
+
+def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
+    """Read the spans of a set from the kernel. Raises KernelError.
+
+    A span that matches one in `wanted`, with nearly the same expiry, gets that span's stamp.
+    """
+    edges = {(BEYOND, 0)}
+    for element in read_elements(_table(name), name):
+        left_ms = element.get(uapi.NFTA_SET_ELEM_EXPIRATION)
+        until = now + max(1, int.from_bytes(left_ms)) if left_ms else FOREVER
+        if key := element_key(element):
+            edges.add((key, 0 if any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b"")) else until))
+    stamps, found = {span[:2]: span[2] for span in wanted}, []
+    for (start, until), (end, _) in pairwise(sorted(edges)):
+        if until:
+            stamp = stamps.get((start, end), (0, 0))
+            found.append(
+                (start, end, stamp if abs(stamp[1] - until) <= LATE_MS_MAX else (0, until))
+            )
+    return found
+
+
+def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
+    """Return netlink messages that add or delete (`kind`) the elements of the spans in a set."""
+    found = []
+    for start, end, (_, until) in spans:
+        timed = kind == _ADD and until != FOREVER
+        timeout = (
+            attribute(uapi.NFTA_SET_ELEM_TIMEOUT, (until - now).to_bytes(8)) if timed else b""
+        )
+        first = pack_element(start, timeout)
+        found.append(first if end == BEYOND else first + pack_element(end, INTERVAL_END))
+    return b"".join(
+        _message(kind, name, b"".join(found[at : at + _SPANS_A_MESSAGE]))
+        for at in range(0, len(found), _SPANS_A_MESSAGE)
+    )
+
+
+def _message(kind: int, name: str, elements: bytes) -> bytes:
+    """Return one netlink message that adds or deletes encoded elements. Deleting none flushes."""
+    listed = elements and attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, elements)
+    flags = uapi.NLM_F_CREATE if kind == _ADD else 0
+    return nft_request(kind, name_set(_table(name), name) + listed, flags)
+
+
+def _table(name: str) -> str:
+    """Return the name of the nftables table that holds a live set."""
+    return "hafw_state" if name in BLOCKED.values() else "hafw_policy"

@@ -1,0 +1,164 @@
+"""Live address lists as sorted spans that any two gateways can merge. Pure.
+
+For each address the newest update wins. Merging is therefore commutative and idempotent, and needs
+no quorum. Deleted and expired entries are remembered for `REMEMBER_S`, so that a gateway that was
+offline cannot bring them back.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
+from operator import itemgetter
+
+UpdateStamp = tuple[int, int]
+"""When an update was made, and when its addresses expire, in milliseconds since 1970."""
+Span = tuple[bytes, bytes, UpdateStamp]
+"""The first address, the address after the last (both in network byte order), and their stamp."""
+Lists = dict[str, list[Span]]
+"""The spans of each live list, keyed by the name of its nftables set."""
+
+BEYOND = b"\xff" * 17
+"""A value that sorts after the last address of either family."""
+DELETED, FOREVER = 0, 1 << 62
+REMEMBER_S = 30 * 86400
+_NOTHING: UpdateStamp = (0, DELETED)
+
+
+def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: UpdateStamp) -> list[Span]:
+    """Convert sorted, disjoint (first, last) address ranges to spans with the given stamp."""
+    size = 4 if family == 4 else 16
+    top = (1 << 8 * size) - 1
+    return [
+        (first.to_bytes(size), BEYOND if last == top else (last + 1).to_bytes(size), word)
+        for first, last in ranges
+    ]
+
+
+def range_of(span: Span) -> tuple[int, int]:
+    """Return the first and last address of a span as integers."""
+    start, end, _ = span
+    after = 1 << 8 * len(start) if end == BEYOND else int.from_bytes(end)
+    return int.from_bytes(start), after - 1
+
+
+def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
+    """Merge two lists, taking the newest update for each address and forgetting long expired
+    spans.
+    """
+    low, high = _window(spans, others)
+    whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
+    forgotten = now_ms - REMEMBER_S * 1000
+    return [span for span in whole if span[2][1] > forgotten or span[2][0] > forgotten]
+
+
+def stamped_update(spans: list[Span], wanted: list[Span]) -> list[Span]:
+    """Return the spans to merge so that `wanted` takes effect, even if this node's clock is
+    behind.
+
+    An addition never shortens a timeout, or one address could expire out of a permanent network.
+    """
+
+    def choose(old: UpdateStamp, new: UpdateStamp) -> UpdateStamp:
+        """Return a stamp newer than `old` for the update, or none if it would shorten a
+        timeout.
+        """
+        if new == _NOTHING or old[1] > new[1] != DELETED:
+            return _NOTHING
+        return max(new[0], old[0] + 1), new[1]
+
+    return _combined(spans[slice(*_window(spans, wanted))], wanted, choose)
+
+
+def replacement(spans: list[Span], wanted: list[Span], now_ms: int) -> list[Span]:
+    """Return the one change that leaves only `wanted` listed: additions and deletions together.
+
+    Addresses that are already listed for at least as long as wanted are not part of the change.
+    """
+
+    def choose(old: UpdateStamp, new: UpdateStamp) -> UpdateStamp:
+        """Return the stamp that deletes, adds or extends an address, or none if it needs no
+        change.
+        """
+        if new == _NOTHING:
+            return _NOTHING if old == _NOTHING else (now_ms, DELETED)
+        return _NOTHING if old[1] >= new[1] else new
+
+    return _combined(active_spans(spans, now_ms), wanted, choose)
+
+
+def active_spans(spans: list[Span], now_ms: int) -> list[Span]:
+    """Return the spans that are neither deleted nor expired."""
+    return [span for span in spans if span[2][1] > now_ms]
+
+
+def within(spans: list[Span], others: list[Span]) -> list[Span]:
+    """Return the parts of `spans` that `others` also cover."""
+    near = spans[slice(*_window(spans, others))]
+    return _combined(near, others, lambda own, other: _NOTHING if other == _NOTHING else own)
+
+
+def without(spans: list[Span], few: list[Span]) -> list[Span]:
+    """Return `spans` with the addresses of the short list `few` cut out."""
+    spans = list(spans)
+    for hole in few:
+        near = slice(*_window(spans, [hole]))
+        spans[near] = _combined(
+            spans[near], [hole], lambda own, other: own if other == _NOTHING else _NOTHING
+        )
+    return spans
+
+
+def steps(old: list[Span], new: list[Span], size: int) -> Iterator[tuple[list[Span], list[Span]]]:
+    """Split the change from `old` to `new` into (before, after) steps of about `size` spans.
+
+    A boundary moves up through the addresses, with the new spans below it and the old ones above.
+    An address in both lists thus stays listed throughout.
+    """
+    both = set(old) & set(new)
+    old, new = ([span for span in spans if span not in both] for spans in (old, new))
+    starts = sorted(span[0] for span in (*old, *new))
+    for low, high in pairwise([*starts[::size], BEYOND]):
+        gone, come = (s[slice(*_window(s, [(low, high, _NOTHING)]))] for s in (old, new))
+        before, after = (
+            [(start, min(end, border), word) for start, end, word in come if start < border]
+            + [(max(start, border), end, word) for start, end, word in gone if end > border]
+            for border in (low, high)
+        )
+        yield before, after
+
+
+def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
+    """Return the slice bounds of the spans that `others` may touch, found by binary search."""
+    if not others:
+        return 0, 0
+    low = bisect_left(spans, others[0][0], key=itemgetter(1))
+    return low, bisect_right(spans, others[-1][1], key=itemgetter(0))
+
+
+def _combined(
+    one: list[Span], other: list[Span], choose: Callable[[UpdateStamp, UpdateStamp], UpdateStamp]
+) -> list[Span]:
+    """Combine two lists, using `choose` to pick the stamp for each address.
+
+    Adjacent spans with the same stamp are joined, so that equal lists compare equal.
+    """
+    edges = sorted(dict.fromkeys(edge for span in (*one, *other) for edge in span[:2]))
+    stamps = map(choose, _stamps(one, edges), _stamps(other, edges))
+    found: list[Span] = []
+    for start, end, word in zip(edges, edges[1:], stamps, strict=False):
+        if found and found[-1][1:] == (start, word):
+            found[-1] = found[-1][0], end, word
+        elif word != _NOTHING:
+            found.append((start, end, word))
+    return found
+
+
+def _stamps(spans: list[Span], edges: list[bytes]) -> Iterator[UpdateStamp]:
+    """Yield the stamp that applies at each of the sorted boundary addresses."""
+    changes = {end: _NOTHING for _, end, _ in spans} | {start: word for start, _, word in spans}
+    word = _NOTHING
+    for edge in edges:
+        word = changes.get(edge, word)
+        yield word

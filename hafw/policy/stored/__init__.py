@@ -1,4 +1,0 @@
-"""Storage for the state that gateways share: policy generations and live address lists.
-
-`hafw.node.generations` keeps this state equal on all gateways.
-"""

@@ -1,0 +1,218 @@
+"""Find the flows that another policy would refuse or translate differently. Shell.
+
+The first packet of each flow is sent through a sandbox with the new policy, once for each outcome
+of the rules' unpredictable expressions (`hafw.policy.trace.deterministic`). If it ever passes with
+the flow's translation, the flow stays. Otherwise the old policy is tested as a control: an entry
+does not record its incoming interface, and after a wrong guess both policies refuse it alike.
+
+The sandbox drops each packet at the very end, so its conntrack table stays empty and attempts do
+not affect each other.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.flow import FlowEntry, FlowKey, Tuple, mark_group
+from hafw.kernel import uapi
+from hafw.kernel.netlink import NFLOG, nflog_config
+from hafw.policy.loader.install import prepare
+from hafw.policy.trace.deterministic import (
+    LOG_GROUP,
+    SLOTS,
+    SLOTS_AT,
+    Branch,
+    DeterministicRuleset,
+    NatRanges,
+    Tag,
+)
+from hafw.policy.trace.packets import HEADERS_BYTES_MAX, WITH_PORTS, build, tuple_of
+from hafw.policy.trace.sandbox import Sandbox, ask, gateway_sandbox
+
+PACKETS_AT_ONCE = 200
+"""Well below net.core.netdev_max_backlog."""
+TRIES_MAX = 256
+"""Maximum number of attempts for one flow. If more remain, the result is unclear."""
+_OURS = b"hafw"
+_NO_CHOICE = NatRanges(False, None, None)
+
+
+class ChangedFlows(NamedTuple):
+    """The flows that a new policy would refuse or translate differently.
+
+    `unclear` counts the flows that are kept although the new policy was not seen to pass them.
+    """
+
+    changed: list[FlowEntry]
+    unclear: int
+
+
+@dataclass(slots=True)
+class _FlowTest:
+    """The progress of testing one flow against a policy.
+
+    `tries` holds the remaining attempts, each an incoming interface and the forced values by slot.
+    `seen` holds the addresses with which the packet left.
+    """
+
+    entry: FlowEntry
+    tries: list[tuple[str, dict[int, int]]]
+    made: int = 0
+    fits: bool = False
+    certain: bool = True
+    seen: set[tuple[bytes, bytes]] = field(default_factory=set)
+
+
+def changed_flows(
+    cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], *, old: Path, new: Path,
+    network: list[bytes], lists: list[bytes],
+) -> ChangedFlows:  # fmt: skip
+    """Return the flows that the new policy would refuse or translate differently than the old one.
+
+    A flow expected by a helper follows its master. `network` and `lists` are copied into the
+    sandbox. Raises HafwError.
+    """
+    related: dict[FlowKey, list[FlowEntry]] = {}
+
+    def masters() -> Iterator[FlowEntry]:
+        """Yield the flows that have no master, and index the others by their master."""
+        for entry in flows:
+            if entry.master is None:
+                yield entry
+            else:
+                related.setdefault(FlowKey(entry.key.zone, entry.master), []).append(entry)
+
+    with _flow_tester(cluster, node, new, network, lists) as tester:
+        suspects = [case for case in tester.test(masters()) if not case.fits]
+    changed = []
+    if certain := [case for case in suspects if case.certain]:
+        with _flow_tester(cluster, node, old, network, lists) as tester:
+            pairs = zip(tester.test(case.entry for case in certain), certain, strict=True)
+            changed = [now.entry for was, now in pairs if was.fits or was.seen - now.seen]
+    unclear = len(suspects) - len(changed)
+    for entry in changed:  # The list grows: a related flow can be a master too.
+        changed.extend(related.pop(entry.key, ()))
+    return ChangedFlows(changed, unclear)
+
+
+def refused_flows(
+    cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], policy: Path,
+    network: list[bytes], lists: list[bytes],
+) -> list[FlowEntry]:  # fmt: skip
+    """Return the flows that a policy would certainly refuse or translate differently. Raises
+    HafwError.
+    """
+    with _flow_tester(cluster, node, policy, network, lists) as tester:
+        cases = tester.test(iter(flows))
+        return [case.entry for case in cases if case.made and case.certain and not case.fits]
+
+
+@contextmanager
+def _flow_tester(
+    cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes]
+) -> Iterator[_FlowTester]:
+    """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
+    with gateway_sandbox(cluster, node, network) as twin:
+        yield _FlowTester(twin, DeterministicRuleset(prepare(cluster, node, policy).batch), lists)
+
+
+class _FlowTester:
+    """A tester that replays the first packets of flows through a sandbox with one policy."""
+
+    def __init__(self, twin: Sandbox, diced: DeterministicRuleset, lists: list[bytes]) -> None:
+        self._twin, self._tags = twin, diced.tags
+        self._groups = {group.index: name for name, group in twin.cluster.groups.items()}
+        self._log = twin.listener()
+        body = nflog_config(LOG_GROUP, SLOTS_AT, {uapi.NFULA_CFG_QTHRESH: 1})  # No batching.
+        if code := ask(self._log, NFLOG | uapi.NFULNL_MSG_CONFIG, body, 0):
+            raise KernelError(code, "NFLOG", "a copy of the gateway", "it needs nfnetlink_log")
+        twin.watch(f"log group {LOG_GROUP} drop")
+        twin.load(diced.batch, lists)
+
+    def test(self, flows: Iterator[FlowEntry]) -> Iterator[_FlowTest]:
+        """Test each flow until it passes or no attempt is left, and yield the results in order."""
+        while cases := [self._new_test(entry) for entry in islice(flows, PACKETS_AT_ONCE)]:
+            while waiting := [case for case in cases if case.tries]:
+                self._send_attempts(waiting)
+            yield from cases
+
+    def _new_test(self, entry: FlowEntry) -> _FlowTest:
+        """Start the test of a flow, with one attempt for each possible incoming interface."""
+        ways = self._twin.ways_in(entry.key.orig, self._groups.get(mark_group(entry.mark)))
+        return _FlowTest(entry, [(way, {}) for way in ways])
+
+    def _send_attempts(self, cases: list[_FlowTest]) -> None:
+        """Send the next attempt of each flow into the sandbox, and record the results."""
+        for number, case in enumerate(cases):
+            (way, faces), orig = case.tries[0], case.entry.key.orig
+            slots = bytearray(4 * SLOTS)
+            for slot, face in faces.items():
+                struct.pack_into("=I", slots, 4 * slot, face)
+            tail = _OURS + number.to_bytes(4) + slots
+            self._twin.send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
+        reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
+        for report in self._twin.drain(self._log):
+            packet = report.get(uapi.NFULA_PAYLOAD, b"")
+            if packet.startswith(_OURS, HEADERS_BYTES_MAX):
+                tags, left = reports[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]
+                if prefix := report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0"):
+                    tags.append(self._tags[int(prefix)])
+                else:
+                    left.append(tuple_of(packet))
+        for case, (tags, left) in zip(cases, reports, strict=True):
+            _record_attempt(case, tags, left)
+
+
+def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None:
+    """Record the result of a flow's current attempt, and queue attempts for the branches it
+    revealed.
+    """
+    way, faces = case.tries.pop(0)
+    case.made += 1
+    if None in tags or any(_fits(case.entry, packet, tags) for packet in left):
+        case.fits, case.tries = True, []
+        return
+    case.seen.update((packet.src, packet.dst) for packet in left)
+    branches = [tag for tag in tags if isinstance(tag, Branch)]
+    for branch in branches:
+        if branch.slot not in faces:
+            case.tries += [(way, faces | {branch.slot: face}) for face in branch.faces if face]
+            faces = faces | {branch.slot: 0}
+    if len({branch.slot for branch in branches}) < len(set(map(id, branches))):
+        case.certain = False  # Two branches that share a slot cannot be forced separately.
+    if case.tries and case.made >= TRIES_MAX:
+        case.certain, case.tries = False, []
+
+
+def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:
+    """Return True if the test packet could have left with the same translation as the flow."""
+    choices = {tag.of_source: tag for tag in tags if isinstance(tag, NatRanges)}
+    source, target = (choices.get(side, _NO_CHOICE) for side in (True, False))
+    reply = entry.reply
+    return (
+        (left.src == reply.dst or _within(reply.dst, source.addresses))
+        and (left.dst == reply.src or _within(reply.src, target.addresses))
+        and (
+            left.proto not in WITH_PORTS
+            # When two flows collide, the kernel picks any other source port.
+            or (
+                (source.ports is None or _within(reply.dport.to_bytes(2), source.ports))
+                and (left.dport == reply.sport or _within(reply.sport.to_bytes(2), target.ports))
+            )
+        )
+    )
+
+
+def _within(value: bytes, span: tuple[bytes, bytes] | None) -> bool:
+    """Return True if a packed address or port lies in an inclusive range; False if there is no
+    range.
+    """
+    return span is not None and span[0][: len(value)] <= value <= span[1]

@@ -1,0 +1,332 @@
+"""Rewrite a ruleset so that a test packet controls every unpredictable expression. Pure.
+
+A conntrack entry does not record which weighted target was chosen, whether a limit was reached, or
+the MAC address and time of the first packet. In the netlink form of the rules, each such
+expression becomes a *branch*: it reads its result from a slot in the packet, and reports by NFLOG
+that it was reached. Every path of a first packet can thus be tried, even through nft files. A NAT
+statement likewise reports the addresses and ports that it may choose from.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import NamedTuple
+
+from hafw.kernel import uapi
+from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
+    NFTABLES,
+    Attributes,
+    attribute,
+    attributes,
+    be32,
+    message,
+    messages_with_flags,
+    pack_attributes,
+)
+from hafw.kernel.nft.messages import (
+    TABLE_ATTRIBUTE,
+    Expression,
+    element_key,
+    pack_comment,
+    pack_expression,
+    parse_elements,
+    parse_expressions,
+)
+from hafw.policy.trace.packets import HEADERS_BYTES_MAX
+
+QUEUED = "a program decides; here it is taken to accept"
+LOG_GROUP = 0x4841
+SLOTS_AT, SLOTS = HEADERS_BYTES_MAX + 8, 43
+"""The offset and number of the 4-byte slots. Older kernels read at most 255 bytes into a
+packet.
+"""
+
+_RULE, _SET = NFTABLES | uapi.NFT_MSG_NEWRULE, NFTABLES | uapi.NFT_MSG_NEWSET
+_ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
+_LIMIT_OBJECTS = (uapi.NFT_OBJECT_QUOTA, uapi.NFT_OBJECT_LIMIT, uapi.NFT_OBJECT_CONNLIMIT)
+_UNKNOWN_META = (
+    uapi.NFT_META_LEN, uapi.NFT_META_PRIORITY, uapi.NFT_META_IIFTYPE, uapi.NFT_META_OIFTYPE,
+    uapi.NFT_META_SKUID, uapi.NFT_META_SKGID, uapi.NFT_META_CPU, uapi.NFT_META_CGROUP,
+    uapi.NFT_META_PRANDOM, uapi.NFT_META_SECPATH, uapi.NFT_META_IIFKIND, uapi.NFT_META_OIFKIND,
+    uapi.NFT_META_TIME_NS, uapi.NFT_META_TIME_DAY, uapi.NFT_META_TIME_HOUR,
+)  # fmt: skip
+_TESTS = ("cmp", "range", "lookup")
+_BETWEEN = ("bitwise", "byteorder")
+_DESTINATION = {
+    "payload": uapi.NFTA_PAYLOAD_DREG,
+    "meta": uapi.NFTA_META_DREG,
+    "exthdr": uapi.NFTA_EXTHDR_DREG,
+    "osf": uapi.NFTA_OSF_DREG,
+    "xfrm": uapi.NFTA_XFRM_DREG,
+    "socket": uapi.NFTA_SOCKET_DREG,
+}
+"""The expressions that may load an unpredictable value, and the attribute with their register."""
+_RANDOM = {
+    "numgen": (uapi.NFTA_NG_DREG, uapi.NFTA_NG_MODULUS, uapi.NFTA_NG_OFFSET),
+    "hash": (uapi.NFTA_HASH_DREG, uapi.NFTA_HASH_MODULUS, uapi.NFTA_HASH_OFFSET),
+}
+_SET_NAME = {"lookup": uapi.NFTA_LOOKUP_SET, "dynset": uapi.NFTA_DYNSET_SET_NAME}
+_IS_NOT_ZERO = pack_expression(
+    "cmp",
+    {
+        uapi.NFTA_CMP_SREG: uapi.NFT_REG_1,
+        uapi.NFTA_CMP_OP: uapi.NFT_CMP_NEQ,
+        uapi.NFTA_CMP_DATA: be32(uapi.NFTA_DATA_VALUE, 0),
+    },
+)
+
+
+class Branch(NamedTuple):
+    """An unpredictable expression in a rule, whose result the test packet supplies in a slot."""
+
+    slot: int
+    faces: tuple[int, ...]
+    """The results that can lead to different outcomes."""
+
+
+class NatRanges(NamedTuple):
+    """The address and port ranges that a NAT statement may choose from, packed; None if not a
+    range.
+    """
+
+    of_source: bool
+    addresses: tuple[bytes, bytes] | None
+    ports: tuple[bytes, bytes] | None
+
+
+Tag = Branch | NatRanges | None
+"""What an NFLOG message of the rewritten ruleset reports. None means that a proxy takes the
+packet.
+"""
+
+
+def _loads(one: Expression) -> bool:
+    """Return True if an expression loads packet data or metadata into a register."""
+    return _DESTINATION.get(one.name) in one.fields
+
+
+def _is_unknown(one: Expression) -> bool:
+    """Return True if an expression loads a value that a conntrack entry does not record."""
+    if not _loads(one):
+        return False
+    if one.name == "payload":  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
+        base, at = one.number(uapi.NFTA_PAYLOAD_BASE), one.number(uapi.NFTA_PAYLOAD_OFFSET)
+        if base == uapi.NFT_PAYLOAD_NETWORK_HEADER:
+            return at < 6
+        return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (at >= 4 and at != 13)
+    return one.name != "meta" or one.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
+
+
+class DeterministicRuleset:
+    """A ruleset rewritten so that test packets choose the results of limits, hashes and unknown
+    fields.
+
+    `batch` is the rewritten transaction. Each NFLOG prefix in it is an index into `tags`.
+    """
+
+    def __init__(self, batch: bytes) -> None:
+        self.tags: list[Tag] = []
+        self._branch_count = 0
+        self._sets: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
+        self._unused: set[bytes] = set()
+        parts = list(messages_with_flags(batch))
+        for kind, _, body in parts:
+            if kind in (_SET, _ELEMENTS):
+                self._sets[_set_of(body)].append((kind, body))
+        parts = [(k, flags, self._rule(body) if k == _RULE else body) for k, flags, body in parts]
+        self.batch = b"".join(
+            message(*part)
+            for part in parts
+            if part[0] not in (_SET, _ELEMENTS) or _set_of(part[2]) not in self._unused
+        )
+
+    def _rule(self, body: bytes) -> bytes:
+        """Rewrite one rule message: unpredictable expressions become branches, and NAT is
+        reported.
+        """
+        fields = attributes(body[NFGENMSG_BYTES:])
+        table, rest = body[:1] + fields[TABLE_ATTRIBUTE], parse_expressions(fields)
+        made, registers = [], {}
+        while rest:
+            one = rest.pop(0)
+            if one.name == "immediate":
+                register = one.number(uapi.NFTA_IMMEDIATE_DREG)
+                registers[register] = one.value(uapi.NFTA_IMMEDIATE_DATA)
+            if one.name in _RANDOM:
+                made.append(self._random_branch(one, rest, table))
+            elif self._is_limit(one, table) or (
+                _is_unknown(one) and self._remove_test(rest, table)
+            ):
+                made.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_NOT_ZERO)
+                self._drop_anonymous_set(one, table)
+            elif one.name in ("nat", "masq", "redir"):
+                made.append(self._tag(_nat_ranges(one, registers)) + pack_expression(*one))
+            elif (
+                one.name in ("synproxy", "tproxy") or _object_type(one) == uapi.NFT_OBJECT_SYNPROXY
+            ):
+                made.append(self._tag(None) + _verdict(uapi.NF_DROP))
+            elif one.name in ("log", "dynset"):
+                self._drop_anonymous_set(one, table)
+            else:
+                made.append(_accept_if_queue(one))
+        return _with_expressions(body, fields, made)
+
+    def _is_limit(self, one: Expression, table: bytes) -> bool:
+        """Return True if an expression depends on earlier traffic: a limit, a quota or a dynamic
+        set.
+        """
+        if one.name == "dynset":
+            encoded = pack_expression(*one)
+            return b"limit\0" in encoded + self._set(one, table) or b"quota\0" in encoded
+        if one.name == "lookup":  # A dynamic set depends on earlier packets.
+            return not _is_map(one) and self._set_is(uapi.NFT_SET_EVAL, one, table)
+        return one.name in ("limit", "connlimit", "quota") or _object_type(one) in _LIMIT_OBJECTS
+
+    def _set(self, one: Expression, table: bytes) -> bytes:
+        """Return the netlink definition of the set that an expression refers to."""
+        return next(body for kind, body in self._sets[_set_used(one, table)] if kind == _SET)
+
+    def _set_is(self, flag: int, one: Expression, table: bytes) -> bool:
+        """Return True if the set that an expression refers to has the given flag."""
+        fields = attributes(self._set(one, table)[NFGENMSG_BYTES:])
+        return bool(int.from_bytes(fields.get(uapi.NFTA_SET_FLAGS, b"")) & flag)
+
+    def _drop_anonymous_set(self, one: Expression, table: bytes) -> None:
+        """Mark the anonymous set of a removed expression for removal; the kernel refuses an unused
+        one.
+        """
+        if one.name in _SET_NAME and self._set_is(uapi.NFT_SET_ANONYMOUS, one, table):
+            self._unused.add(_set_used(one, table))
+
+    def _remove_test(self, rest: list[Expression], table: bytes) -> bool:
+        """Remove from `rest` the comparison of a value just loaded; return False if it is used
+        otherwise.
+        """
+        at = next((i for i, e in enumerate(rest) if not (_loads(e) or e.name in _BETWEEN)), None)
+        if at is None or (test := rest[at]).name not in _TESTS:
+            return False
+        if _is_map(test):
+            return False
+        self._drop_anonymous_set(test, table)
+        del rest[: at + 1]
+        return True
+
+    def _random_branch(self, one: Expression, rest: list[Expression], table: bytes) -> bytes:
+        """Replace a `numgen` or `hash` expression with a branch over the values that the rule
+        distinguishes.
+        """
+        register, count, first = map(one.number, _RANDOM[one.name])
+        every = range(first, first + count)
+        test = next((each for each in rest if each.name != "byteorder"), one)
+        if test.name not in _TESTS:
+            return self._branch(register, set(every[:1024]))
+        if test.name == "lookup":
+            lists = (body for k, body in self._sets[_set_used(test, table)] if k == _ELEMENTS)
+            values = [
+                element_key(e) for body in lists for e in parse_elements(body[NFGENMSG_BYTES:])
+            ]
+        else:  # NFTA_CMP_DATA has the number of NFTA_RANGE_FROM_DATA.
+            values = [test.value(uapi.NFTA_RANGE_FROM_DATA), test.value(uapi.NFTA_RANGE_TO_DATA)]
+        edges = {n for v in values for n in (int.from_bytes(v), int.from_bytes(v, "little"))}
+        beyond = {max((n for n in edges if n in every), default=first) + 1}
+        return self._branch(register, {n for n in (first, *edges, *beyond) if n in every})
+
+    def _branch(self, register: int, faces: set[int]) -> bytes:
+        """Return expressions that report a new branch by NFLOG and load its packet slot into a
+        register.
+        """
+        branch = Branch(self._branch_count % SLOTS, tuple(sorted(faces)))
+        self._branch_count += 1
+        read = {
+            uapi.NFTA_PAYLOAD_DREG: register,
+            uapi.NFTA_PAYLOAD_BASE: uapi.NFT_PAYLOAD_NETWORK_HEADER,
+            uapi.NFTA_PAYLOAD_OFFSET: SLOTS_AT + 4 * branch.slot,
+            uapi.NFTA_PAYLOAD_LEN: 4,
+        }
+        return self._tag(branch) + pack_expression("payload", read)
+
+    def _tag(self, tag: Tag) -> bytes:
+        """Register a tag and return a `log` expression that reports its index by NFLOG."""
+        self.tags.append(tag)
+        group, prefix = LOG_GROUP.to_bytes(2), b"%d\0" % (len(self.tags) - 1)
+        return pack_expression("log", {uapi.NFTA_LOG_GROUP: group, uapi.NFTA_LOG_PREFIX: prefix})
+
+
+def without_queues(batch: bytes) -> bytes:
+    """Rewrite a netlink batch so that rules accept instead of queueing, with the comment
+    `QUEUED`.
+    """
+    made = []
+    for kind, flags, body in messages_with_flags(batch):
+        if kind == _RULE and b"queue\0" in body.lower():
+            fields = attributes(body[NFGENMSG_BYTES:])
+            if any(map(_is_queue, original := parse_expressions(fields))):
+                fields[uapi.NFTA_RULE_USERDATA] = pack_comment(QUEUED)
+                body = _with_expressions(body, fields, list(map(_accept_if_queue, original)))
+        made.append(message(kind, flags, body))
+    return b"".join(made)
+
+
+def _nat_ranges(one: Expression, registers: dict[int, bytes]) -> NatRanges:
+    """Return the address and port ranges of a `nat`, `masq` or `redir` expression."""
+
+    def span(kind: int) -> tuple[bytes, bytes] | None:
+        """Return the range whose *_MIN attribute is `kind`. Its *_MAX has the next number."""
+        first, last = (registers.get(one.number(each)) for each in (kind, kind + 1))
+        return (first, last or first) if first else None
+
+    if one.name == "masq":
+        return NatRanges(True, None, span(uapi.NFTA_MASQ_REG_PROTO_MIN))
+    if one.name == "redir":
+        return NatRanges(False, None, span(uapi.NFTA_REDIR_REG_PROTO_MIN))
+    is_netmap = one.number(uapi.NFTA_NAT_FLAGS) & uapi.NF_NAT_RANGE_NETMAP
+    return NatRanges(
+        one.number(uapi.NFTA_NAT_TYPE) == uapi.NFT_NAT_SNAT,
+        None if is_netmap else span(uapi.NFTA_NAT_REG_ADDR_MIN),
+        span(uapi.NFTA_NAT_REG_PROTO_MIN),
+    )
+
+
+def _is_queue(one: Expression) -> bool:
+    """Return True if an expression sends packets to NFQUEUE."""
+    return one.name == "queue" or one.xtables_target == "NFQUEUE"
+
+
+def _accept_if_queue(one: Expression) -> bytes:
+    """Encode an expression, or an accept verdict in its place if it queues packets."""
+    return _verdict(uapi.NF_ACCEPT) if _is_queue(one) else pack_expression(*one)
+
+
+def _is_map(one: Expression) -> bool:
+    """Return True if an expression is a lookup that yields a value."""
+    return one.name == "lookup" and uapi.NFTA_LOOKUP_DREG in one.fields
+
+
+def _object_type(one: Expression) -> int:
+    """Return the NFT_OBJECT_* of the stateful object that an expression names, or 0."""
+    return one.number(uapi.NFTA_OBJREF_IMM_TYPE) if one.name == "objref" else 0
+
+
+def _set_of(body: bytes) -> bytes:
+    """Return a key of family, table and name for the set that a netlink message is about."""
+    fields = attributes(body[NFGENMSG_BYTES:])
+    return body[:1] + fields[uapi.NFTA_SET_TABLE] + fields[uapi.NFTA_SET_NAME]
+
+
+def _set_used(one: Expression, table: bytes) -> bytes:
+    """Return the key, as `_set_of` builds it, of the set that a lookup or dynset refers to."""
+    return table + one.fields[_SET_NAME[one.name]]
+
+
+def _with_expressions(body: bytes, fields: Attributes, made: list[bytes]) -> bytes:
+    """Return a rule message with its expressions replaced."""
+    replaced = fields | {uapi.NFTA_RULE_EXPRESSIONS: b"".join(made)}
+    return body[:NFGENMSG_BYTES] + pack_attributes(replaced)
+
+
+def _verdict(code: int) -> bytes:
+    """Encode an immediate verdict such as NF_DROP."""
+    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, code))
+    fields = {uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT}
+    return pack_expression("immediate", {**fields, uapi.NFTA_IMMEDIATE_DATA: verdict})

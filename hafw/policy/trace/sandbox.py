@@ -1,0 +1,437 @@
+"""A sandbox copy of a gateway: a network namespace with its interfaces, addresses and routes.
+Shell.
+
+The sandbox acts as ACTIVE for all groups. Each interface is a veth of the same name, and the
+gateway's rtnetlink dump is replayed almost unchanged. The veth peers are in a second namespace,
+from which packets are injected. Nothing else is connected, and both namespaces end with the
+process.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from ipaddress import ip_interface
+from itertools import pairwise
+from pathlib import Path
+
+from hafw.attraction import gated_device_groups, group_interfaces
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.kernel import rtnetlink, sysctl, uapi
+from hafw.kernel.device_list import DeviceState, parse_devices
+from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
+    Attributes,
+    attribute,
+    attributes,
+    dump,
+    dump_nftables,
+    host_number,
+    messages,
+    open_socket,
+    pack_attributes,
+    request,
+    string,
+    text,
+    u32,
+)
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.kernel.nft.batch import send_batch
+from hafw.kernel.nft.libnftables import Nftables
+from hafw.kernel.nft.messages import (
+    INTERVAL_END,
+    element_key,
+    name_set,
+    nft_request,
+    pack_element,
+    read_elements,
+)
+from hafw.kernel.rtnetlink import link_header, link_info, lookup_route, matching_prefixes
+from hafw.kernel.rules import uplink_rules
+from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
+from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
+from hafw.policy.loader.kernel_state import send_ruleset
+
+TABLE = "twin"
+"""The sandbox's own nft table, whose chains run before and after all others."""
+FIRST, LAST = -(2**31) + 1, 2**31 - 2
+SELF = "self"
+"""The pseudo-interface for packets that the gateway sends itself."""
+SOME_MAC = bytes.fromhex("02005e005301")
+FAMILY = 0
+"""The key under which `Sandbox.drain` puts a message's address family among its attributes."""
+WAIT_S_MAX = 10.0
+
+_LINK, _ADDRESS = uapi.RTM_NEWLINK, uapi.RTM_NEWADDR
+_ROUTE, _RULE = uapi.RTM_NEWROUTE, uapi.RTM_NEWRULE
+_CREATE_APPEND = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
+_DEVICE_SETTINGS = {
+    "rp_filter": uapi.IPV4_DEVCONF_RP_FILTER,
+    "accept_local": uapi.IPV4_DEVCONF_ACCEPT_LOCAL,
+    "src_valid_mark": uapi.IPV4_DEVCONF_SRC_VMARK,
+    "route_localnet": uapi.IPV4_DEVCONF_ROUTE_LOCALNET,
+}
+"""The per-interface sysctls that decide whether a packet is routed."""
+_FENCE = 0x88B5
+"""The EtherType for experiments."""
+_FENCE_DEVICE = "twin-fence"
+
+
+@contextmanager
+def gateway_sandbox(
+    cluster: ClusterConfig, node: str, network: Iterable[bytes]
+) -> Iterator[Sandbox]:
+    """Create a sandbox copy of a gateway's network, and run the calling thread inside it.
+
+    `network` is the rtnetlink dump from `sync.conntrack.table.LocalConntrackTable`. Raises
+    KernelError.
+    """
+    said: dict[int, list[bytes]] = {_LINK: [], _ADDRESS: [], _ROUTE: [], _RULE: []}
+    for kind, body in (each for chunk in network for each in messages(chunk)):
+        if kind in said and (kind == _LINK or body[0] in (AF_INET, AF_INET6)):
+            said[kind].append(body)
+    with empty_namespace() as far, empty_namespace() as own, entered(own), ExitStack() as stack:
+        yield Sandbox(cluster, node, said, far, stack)
+
+
+class Sandbox:
+    """An isolated copy of a gateway's network, in which a policy can be loaded and sent test
+    packets.
+
+    `own` maps the gateway's addresses to their interfaces. `left_out` counts the addresses, routes
+    and routing rules that could not be copied.
+    """
+
+    def __init__(
+        self, cluster: ClusterConfig, node: str, said: dict[int, list[bytes]], far: Path,
+        stack: ExitStack,
+    ) -> None:  # fmt: skip
+        self.cluster, self.node = cluster, node
+        self._far, self._stack = far, stack
+        with entered(far):
+            if sysctl.has_ipv6():
+                sysctl.write("net/ipv6/conf/default/disable_ipv6", "1")
+            self._far_netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
+            _rename_fallback_devices(self._far_netlink)
+            self._wire = self._socket(socket.AF_PACKET)
+        self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
+        _rename_fallback_devices(self._netlink)
+        self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
+        self.virtual = {device.name: device for device in group_interfaces(cluster, node)}
+        self.devices: dict[str, DeviceState] = {}
+        self.names: dict[int, str] = {}
+        self._macs: dict[str, bytes] = {}
+        self._members: dict[int, socket.socket] = {}
+        self._routed: dict[bytes, str | None] = {}
+        sysctl.apply(sysctl.GATEWAY)
+        sysctl.apply(sysctl.device_sysctls((*sysctl.VIRTUAL, *sysctl.WITH_IPV6), "default"))
+        sysctl.write("net/netfilter/nf_conntrack_checksum", "0")
+        sysctl.enable_forwarding()
+        links = zip(parse_devices(said[_LINK], said[_ADDRESS]), said[_LINK], strict=True)
+        for device, body in sorted(links, key=lambda link: link[0].name in self.virtual):
+            self._add(device, attributes(body[rtnetlink.IFINFOMSG.size :]))
+        self.add_device(_FENCE_DEVICE)
+        original = {
+            ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses
+        }
+        self.own = {address.packed: name for address, name in original.items()}
+        self._broadcasts = {a.network[-1].packed for a in original if a.network.prefixlen < 31}
+        self.left_out = self._copy(said)
+
+    def _socket(self, family: int, protocol: int = 0) -> socket.socket:
+        """Open a raw socket with a timeout, which is closed with the sandbox."""
+        made = self._stack.enter_context(socket.socket(family, socket.SOCK_RAW, protocol))
+        made.settimeout(WAIT_S_MAX)
+        return made
+
+    def listener(self, groups: int = 0) -> socket.socket:
+        """Open a non-blocking netfilter socket with a large buffer. `groups` is a bit mask."""
+        sock = open_socket(uapi.NETLINK_NETFILTER, timeout_s=0, receive_bytes=256 << 20)
+        self._stack.enter_context(sock).bind((0, groups))
+        return sock
+
+    # -- interfaces and routes
+
+    def add_device(self, name: str) -> None:
+        """Add an interface that the real gateway does not currently have."""
+        self._add(DeviceState(name, max(self.names) + 1, True, "", "", "", 0), {})
+
+    def _add(self, device: DeviceState, original: Attributes) -> None:
+        """Create the copy of an interface, given the attributes of the original's link message."""
+        name, mac = device.name, original.get(uapi.IFLA_ADDRESS, b"")
+        if len(mac) != 6 or not any(mac):
+            mac = b"\2\0" + device.ifindex.to_bytes(4)
+        index = _index(device.ifindex)
+        self.devices[name], self.names[index], self._macs[name] = device, name, mac
+        named = string(uapi.IFLA_IFNAME, name)
+        mtu = min(max(host_number(original.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
+        link = link_header(index, uapi.IFF_NOARP | uapi.IFF_UP * device.up) + named
+        link += u32(uapi.IFLA_MTU, mtu) + attribute(uapi.IFLA_ADDRESS, mac)
+        link += u32(uapi.IFLA_GROUP, host_number(original.get(uapi.IFLA_GROUP)))
+        if name == "lo":
+            code = ask(self._netlink, _LINK, link_header(1, uapi.IFF_UP))
+        elif name in self.virtual:
+            parent = u32(uapi.IFLA_LINK, _index(device.parent_ifindex))
+            code = ask(self._netlink, _LINK, link + parent + link_info(self.virtual[name].kind))
+        else:
+            peer = link_header() + named + u32(uapi.IFLA_MTU, 65535)
+            peer += u32(uapi.IFLA_NET_NS_FD, int(self._far.name))
+            link += link_info("veth", attribute(uapi.VETH_INFO_PEER, peer))
+            code = ask(self._netlink, _LINK, link)
+            code = code or ask(self._far_netlink, _LINK, link_header(0, uapi.IFF_UP) + named)
+        if code:
+            raise KernelError(code, "a copy", f"device {name}", "the kernel needs veth")
+        of_ipv4 = attributes(original.get(uapi.IFLA_AF_SPEC, b"")).get(AF_INET, b"")
+        settings = attributes(of_ipv4).get(uapi.IFLA_INET_CONF, b"")
+        for key, at in _DEVICE_SETTINGS.items():
+            if value := host_number(settings[4 * at - 4 : 4 * at]):
+                sysctl.write(f"net/ipv4/conf/{name}/{key}", str(value))
+
+    def _copy(self, said: dict[int, list[bytes]]) -> int:
+        """Copy the gateway's addresses, rules and routes. Return how many the kernel refuses."""
+        query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETRULE]
+        for _, rule in list(dump(uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, query, "rules")):
+            ask(self._netlink, uapi.RTM_DELRULE, rule, 0)
+        wanted = [(_ADDRESS, _copy_address(body)) for body in said[_ADDRESS]]
+        # A dump omits priority 0. Of two attributes of one type the last one counts.
+        size, priority = rtnetlink.FIB_RULE_HDR.size, u32(uapi.FRA_PRIORITY, 0)
+        wanted += [(_RULE, body[:size] + priority + body[size:]) for body in said[_RULE]]
+        wanted += [(_ROUTE, route) for route in map(_copy_route, said[_ROUTE]) if route]
+        for _ in range(2):  # A next hop is refused until the route to it is there.
+            wanted = [w for w in wanted if ask(self._netlink, *w) not in (0, errno.EEXIST)]
+        return len(wanted)
+
+    # -- rules
+
+    def watch(self, at_the_end: str, more: str = "") -> None:
+        """Install the sandbox's own nft table, which simulates an open gate and observes passing
+        packets.
+
+        `at_the_end` is the rule for packets that have passed all other input or postrouting
+        chains. `more` is further nft text to load.
+        """
+        judged = gated_device_groups(self.cluster, self.node)
+        gate = "".join(f'iifname "{name}" meta mark set {GATE_OPEN_MARK};' for name in judged)
+        chains = chain("prerouting", FIRST, gate)
+        chains += "".join(chain(hook, LAST, at_the_end) for hook in ("input", "postrouting"))
+        with Nftables() as nft:
+            nft.text_cmd(f"table inet {TABLE} {{\n{chains}}}\n{more}", "a copy of the gateway")
+
+    def load(self, batch: bytes, lists: Iterable[bytes]) -> None:
+        """Load a prepared ruleset into the sandbox, with its uplink routes and the live list
+        elements that it has sets for.
+        """
+        send_ruleset(batch)
+        for elements in lists:
+            try:
+                send_batch(elements)
+            except KernelError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+        ways, copied = loaded_uplinks() or [], uplink_rules()
+        update_uplink_routes(
+            ways, {way.device for way in ways if set(way.rules(down=True)) <= copied}
+        )
+
+    # -- packets
+
+    def route_to(self, address: bytes) -> str | None:
+        """Return the interface through which an address is routed, or None if there is no
+        route.
+        """
+        if address not in self._routed:
+            try:
+                self._routed[address] = self.names.get(
+                    lookup_route(self._netlink, address).ifindex
+                )
+            except OSError:
+                self._routed[address] = None
+        return self._routed[address]
+
+    def carrier(self, device: str) -> str:
+        """Return the parent of a virtual MAC interface, or any other interface itself."""
+        return self.virtual[device].parent if device in self.virtual else device
+
+    def ways_in(self, of: Tuple, group: str | None = None) -> list[str]:
+        """Return the interfaces on which a packet with this tuple may arrive, the most likely
+        first.
+
+        That is where its source is routed. If this is the default route, the interface of its
+        destination counts too, because it may be a second uplink.
+        """
+        if of.src in self.own or (of.family == AF_INET and of.src[0] == 127):
+            return [SELF]
+        found = filter(None, (self.route_to(of.src), self.own.get(of.dst)))
+        carriers = list(dict.fromkeys(self.carrier(name) for name in found if name != "lo"))
+        if len(carriers) > 1 and matching_prefixes([of.src]) != [0]:
+            carriers.pop()
+        return [way for name in carriers for way in self.ways_on(name, of, group)]
+
+    def ways_on(self, carrier: str, of: Tuple, group: str | None) -> list[str]:
+        """Return the interfaces on one physical interface that may receive a packet with this
+        tuple.
+
+        Hosts send to a virtual MAC, except to the gateway's own address, multicast or broadcast.
+        """
+        to = self.own.get(of.dst)
+        if to is not None and self.carrier(to) == carrier:
+            return [to]
+        is_multicast = _is_multicast(of) or of.dst in self._broadcasts
+        virtual = [
+            v for v in self.virtual.values() if v.parent == carrier and v.name in self.devices
+        ]
+        return [v.name for v in virtual if group in (None, v.group) and not is_multicast] or [
+            carrier
+        ]
+
+    def send(self, way: str, of: Tuple, packet: bytes, mac: bytes = SOME_MAC) -> int:
+        """Inject a packet on interface `way`, or send it from the gateway itself; return 0 or an
+        errno.
+        """
+        try:
+            if way == SELF:
+                with socket.socket(of.family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+                    raw.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+                    raw.bind((socket.inet_ntop(of.family, of.src), 0))
+                    raw.sendto(packet, (socket.inet_ntop(of.family, of.dst), 0))
+            else:
+                kind = 0x0800 if of.family == AF_INET else 0x86DD
+                if _is_multicast(of):
+                    self._join(way, of)
+                self._send_frame(way, mac, kind, packet)
+        except OSError as error:
+            return error.errno or errno.EIO
+        return 0
+
+    def _join(self, way: str, of: Tuple) -> None:
+        """Join the packet's multicast group on an interface, as a listening program would."""
+        if of.family not in self._members:
+            self._members[of.family] = self._socket(of.family, socket.IPPROTO_RAW)
+        member, index = self._members[of.family], struct.pack("=I", socket.if_nametoindex(way))
+        with suppress(OSError):  # It is a broadcast, or already joined.
+            if of.family == AF_INET:
+                member.setsockopt(
+                    socket.SOL_IP, socket.IP_ADD_MEMBERSHIP, of.dst + bytes(4) + index
+                )
+            else:
+                member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, of.dst + index)
+
+    def _send_frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
+        """Send an Ethernet frame to one of the sandbox's interfaces from its veth peer."""
+        frame = self._macs[way] + mac + kind.to_bytes(2) + content
+        self._wire.sendto(frame, (self.carrier(way), kind))
+
+    def drain(self, listener: socket.socket) -> Iterator[dict[int, bytes]]:
+        """Yield the attributes of all netfilter messages that a listener received for the packets
+        sent so far.
+
+        A final marker frame shows when the kernel has processed them all.
+        """
+        self._send_frame(_FENCE_DEVICE, SOME_MAC, _FENCE, bytes(46))
+        self._fence.recv(64)
+        with suppress(BlockingIOError):
+            while True:
+                for kind, body in messages(listener.recv(8192)):
+                    if kind >= uapi.NLMSG_MIN_TYPE:
+                        yield {FAMILY: body[:1], **attributes(body[NFGENMSG_BYTES:])}
+
+
+def chain(hook: str, priority: int, rules: str) -> str:
+    """Return the nft text of a filter base chain with the given hook, priority and rules."""
+    return f"chain {hook.split()[0]} {{ type filter hook {hook} priority {priority}; {rules}\n}}\n"
+
+
+def ask(netlink: socket.socket, kind: int, body: bytes, flags: int = _CREATE_APPEND) -> int:
+    """Send a netlink request. Return 0 if the kernel accepts it, or else the errno."""
+    try:
+        request(netlink, kind, body, uapi.NLM_F_ACK | flags)
+    except OSError as error:
+        return error.errno or errno.ETIMEDOUT
+    return 0
+
+
+def live_elements() -> list[bytes]:
+    """Return netlink transactions that recreate the current elements of the live and blocked sets.
+
+    There is one per set, read in the calling thread's network namespace. Raises KernelError.
+    """
+    found = []
+    for family, content in dump_nftables(uapi.NFT_MSG_GETSET):
+        fields = attributes(content)
+        table, name = text(fields[uapi.NFTA_SET_TABLE]), text(fields[uapi.NFTA_SET_NAME])
+        if f"{table} {name}".startswith(("hafw_policy live_", "hafw_state ")):
+            bodies = (
+                name_set(table, name) + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, member)
+                for member in _members(read_elements(table, name, family))
+            )
+            add, flags = uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE
+            found.append(b"".join(nft_request(add, body, flags, family) for body in bodies))
+    return list(filter(None, found))
+
+
+def _members(elements: Iterable[Attributes]) -> Iterator[bytes]:
+    """Encode each set element without its timeout, together with its end if it begins an interval.
+
+    Ends without a beginning are dropped: the kernel still lists the end of an expired interval."""
+    keys = sorted(
+        (element_key(one), not any(one.get(uapi.NFTA_SET_ELEM_FLAGS, b""))) for one in elements
+    )
+    for (key, begins), (after, other) in pairwise([*keys, (b"", True)]):
+        if begins:
+            yield pack_element(key) + (b"" if other else pack_element(after, INTERVAL_END))
+
+
+def _copy_address(body: bytes) -> bytes:
+    """Adapt a dumped address to the copied interface, without DAD or a route of its own."""
+    *header, index = rtnetlink.IFADDRMSG.unpack_from(body)
+    flags = u32(uapi.IFA_FLAGS, uapi.IFA_F_NODAD | uapi.IFA_F_NOPREFIXROUTE)
+    rest = body[rtnetlink.IFADDRMSG.size :]
+    return rtnetlink.IFADDRMSG.pack(*header, _index(index)) + rest + flags
+
+
+def _copy_route(body: bytes) -> bytes | None:
+    """Adapt a dumped route to the copied interfaces. A cached route gives None.
+
+    Flags that only the kernel may set (dead, link down) are cleared. The id of a nexthop object is
+    dropped, because the dump also lists its hops."""
+    route = rtnetlink.parse_route(body)
+    if route is None or route.flags & uapi.RTM_F_CLONED:
+        return None
+    fields, hop = route.attributes, rtnetlink.RTNEXTHOP
+    fields.pop(uapi.RTA_NH_ID, None)
+    if uapi.RTA_OIF in fields:
+        fields[uapi.RTA_OIF] = struct.pack("=I", _index(route.ifindex))
+    if uapi.RTA_MULTIPATH in fields:
+        fields[uapi.RTA_MULTIPATH] = b"".join(
+            hop.pack(hop.size + len(rest), flags & uapi.RTNH_F_ONLINK, weight, _index(index))
+            + rest
+            for flags, weight, index, rest in rtnetlink.multipath_hops(fields[uapi.RTA_MULTIPATH])
+        )
+    *header, flags = rtnetlink.RTMSG.unpack_from(body)
+    return rtnetlink.RTMSG.pack(*header, flags & uapi.RTNH_F_ONLINK) + pack_attributes(fields)
+
+
+def _is_multicast(of: Tuple) -> bool:
+    """Return True if the destination is a multicast or limited broadcast address."""
+    return of.dst[0] >= (224 if of.family == AF_INET else 255)
+
+
+def _rename_fallback_devices(netlink: socket.socket) -> None:
+    """Rename the fallback tunnel interfaces (gre0, sit0) of a new namespace, so that copies can
+    take their names.
+
+    They cannot be removed. The copies get higher indexes.
+    """
+    for index, name in socket.if_nameindex():
+        if name != "lo":
+            ask(netlink, _LINK, link_header(index) + string(uapi.IFLA_IFNAME, f"twin-{index}"), 0)
+
+
+def _index(real: int) -> int:
+    """Return the index of an interface's copy in the sandbox."""
+    return real + 100 if real > 1 else real

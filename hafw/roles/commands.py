@@ -1,0 +1,248 @@
+"""Run a group's role commands in the order that their `CommandSequence` gives, without blocking.
+Shell.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hafw.config.roles import RoleCommand
+from hafw.roles.fence import Tether
+from hafw.roles.record import CommandFailure, RoleRecord
+from hafw.roles.sequence import CommandSequence
+
+if TYPE_CHECKING:
+    import structlog
+
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+OUTPUT_BYTES_MAX = 2048
+"""How much of the end of a command's output is kept."""
+TARGET_AGAIN_S = 5.0
+_START = """\
+target=hafw-active@$HAFW_GROUP.target
+systemctl --quiet is-active $target || systemctl start $target || exit
+wanted=$(systemctl show -P Wants $target)
+failed=$(systemctl list-units --failed --plain --no-legend $target $wanted)
+[ -z "$failed" ] || { echo "a unit has failed: systemctl status ${failed%% *}"; exit 1; }
+"""
+_STOP = "systemctl stop hafw-active@$HAFW_GROUP.target hafw-lease@$HAFW_GROUP.service"
+TARGET = [
+    RoleCommand(run=_START, when="active", timeout_s=30.0),
+    RoleCommand(run=_STOP, when="backup", timeout_s=30.0),
+]
+"""The commands that start and stop a group's systemd target. Unlike an operator's commands they
+are repeated: on the ACTIVE node, and after a failure.
+"""
+
+
+class RunningCommand:
+    """One started role command, in a process group that dies with hafw-roled.
+
+    `told` is added to its environment. The command is executed only if `may` still returns True
+    just before the exec. Raises OSError or SubprocessError, ValueError for a NUL, and KeyError for
+    an unknown user.
+    """
+
+    def __init__(
+        self, command: RoleCommand, told: dict[str, str], may: Callable[[], bool]
+    ) -> None:
+        user = pwd.getpwnam(command.user)
+        self.until = time.monotonic() + command.timeout_s
+        self.output = b""
+        self._tether = Tether()
+
+        def prepare() -> None:
+            """Tie the forked child to hafw-roled, drop its privileges, and exit if its role is
+            over.
+            """
+            self._tether.tie()
+            # A command must not inherit the daemon's priority and OOM score.
+            with suppress(OSError):
+                os.setpriority(os.PRIO_PROCESS, 0, 0)
+                Path("/proc/self/oom_score_adj").write_text("500")
+            if user.pw_uid != os.getuid():
+                os.initgroups(user.pw_name, user.pw_gid)
+                os.setgid(user.pw_gid)
+                os.setuid(user.pw_uid)
+            if not may():
+                os._exit(1)
+
+        try:
+            self.process = subprocess.Popen(
+                ["/bin/sh", "-c", command.run],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env={"PATH": PATH, "HOME": user.pw_dir, "USER": user.pw_name, **told},
+                cwd="/",
+                umask=0o022,
+                start_new_session=True,
+                preexec_fn=prepare,
+            )
+        except BaseException:
+            self._tether.cut()
+            raise
+        assert self.process.stdout is not None
+        self.pipe = self.process.stdout
+        os.set_blocking(self.pipe.fileno(), False)
+
+    def read(self) -> None:
+        """Read the command's available output without blocking, and keep the end of it."""
+        if self.pipe.closed:
+            return
+        with suppress(BlockingIOError):
+            more = os.read(self.pipe.fileno(), 1 << 16)
+            self.output = (self.output + more)[-OUTPUT_BYTES_MAX:]
+            if not more:
+                self.pipe.close()
+
+    def kill(self) -> None:
+        """Kill the command's whole process group."""
+        self._tether.cut()
+        self.pipe.close()
+
+
+class CommandRunner:
+    """The runner of one list of role commands, which is at `path` in cluster.yaml.
+
+    `told` is added to the commands' environment. `look` returns the group's current term and
+    newest epoch. `settle` updates the routes and saves the record, and is called before each
+    command.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        commands: list[RoleCommand],
+        told: dict[str, str],
+        look: Callable[[], tuple[int, int]],
+        record: RoleRecord,
+        settle: Callable[[], None],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self.path, self._commands, self._environment, self._term_and_epoch = (
+            path,
+            commands,
+            told,
+            look,
+        )
+        self._failures, self._settle, self._log = record.failures, settle, log
+        self._whens: list[str] = [command.when for command in commands]
+        self._is_target = commands is TARGET
+        self._again_at = 0.0
+        self.runs: list[RunningCommand] = []
+        """The commands started for the current role. Their background processes end with that
+        role.
+        """
+        self._killed: list[RunningCommand] = []
+        term, epoch = look()
+        self._sequence = record.sequences.setdefault(path, CommandSequence(term, term or epoch))
+        if self._sequence.running:
+            self._ended("was killed when hafw-roled ended")
+
+    @property
+    def is_done(self) -> bool:
+        """True if the node is BACKUP and all commands for that role have finished."""
+        return not self._sequence.term and self._sequence.is_done(len(self._commands))
+
+    @property
+    def until(self) -> float:
+        """The time at which the running command times out; infinity if none runs."""
+        return self.runs[-1].until if self._sequence.running else float("inf")
+
+    def fence(self) -> int:
+        """Kill the commands of an ACTIVE term that has ended, and return the current term."""
+        term, epoch = self._term_and_epoch()
+        was_running = self._sequence.running
+        if self._sequence.end_term(term, epoch):
+            self._kill(0)
+            if was_running:
+                self._log.info("role_command_fenced", key=self.path)
+        return term
+
+    def turn(self) -> None:
+        """Collect the running command if it has ended or timed out, and start the next ones
+        due.
+        """
+        sequence = self._sequence
+        self._killed = [run for run in self._killed if run.process.poll() is None]
+        code = self.runs[-1].process.poll() if sequence.running else None
+        term = self.fence()
+        for run in self.runs:
+            run.read()
+        if sequence.running and code is not None:
+            how = f"ended with exit code {code}" if code > 0 else f"ended by signal {-code}"
+            self._ended(how if code else "", self.runs[-1].output)
+        elif time.monotonic() >= self.until:
+            limit_s = self._commands[sequence.begun - 1].timeout_s
+            self._ended(f"was killed after {limit_s:g} s", self.runs[-1].output)
+            self._kill(-1)
+        elif self._is_due_again(term):
+            self._kill(0)
+            sequence.begun = 0
+        while True:
+            before = sequence.term
+            place = sequence.begin(term, self._whens)
+            if sequence.term != before:
+                self._kill(0)
+            if place is None:
+                return
+            self._start(self._commands[place])
+
+    def _is_due_again(self, term: int) -> bool:
+        """Return True if the command for the systemd target should be repeated now."""
+        rests = self._is_target and not self._sequence.running and term == self._sequence.term
+        wanted = bool(term) or self.path in self._failures
+        return rests and wanted and time.monotonic() >= self._again_at
+
+    def _kill(self, first: int) -> None:
+        """Kill the started commands from index `first` on, with their background processes."""
+        for run in self.runs[first:]:
+            run.kill()
+            self._killed.append(run)
+        del self.runs[first:]
+
+    def _start(self, command: RoleCommand) -> None:
+        """Start a command with the current role and epoch in its environment, or record a
+        failure.
+        """
+        sequence = self._sequence
+        told = self._environment | {"HAFW_ROLE": sequence.role, "HAFW_EPOCH": str(sequence.epoch)}
+        self._settle()
+        try:
+            self.runs.append(
+                RunningCommand(
+                    command, told, lambda: sequence.term in (0, self._term_and_epoch()[0])
+                )
+            )
+        except KeyError:
+            self._ended(f"cannot be started: there is no user {command.user}")
+        except (OSError, ValueError, subprocess.SubprocessError) as error:
+            self._ended(f"cannot be started: {error}")
+
+    def _ended(self, wrong: str, output: bytes = b"") -> None:
+        """Record and log the end of the running command. `wrong` says how it failed, or is
+        empty.
+        """
+        sequence, now = self._sequence, time.monotonic()
+        sequence.running = False
+        self._again_at = now + TARGET_AGAIN_S
+        key = self.path if self._is_target else f"{self.path}.{sequence.begun - 1}"
+        printed = output.decode(errors="replace").strip()
+        facts = {"key": key, "role": sequence.role, "epoch": sequence.epoch, "output": printed}
+        before = self._failures.pop(key, None)
+        if wrong:
+            last = "".join(filter(str.isprintable, printed.rpartition("\n")[2]))[:200]
+            text = f"the command for {sequence.role} {wrong}{': ' if last else ''}{last}"
+            self._failures[key] = CommandFailure(text, None if self._is_target else now)
+            if self._failures[key] != before:
+                self._log.error("role_command_failed", how=wrong, **facts)
+        elif not self._is_target:
+            self._log.info("role_command_done", **facts)

@@ -1,0 +1,165 @@
+"""Adapt the texts of cluster.yaml and policy.yaml to a joining node. Pure.
+
+The first node only guessed the other nodes' devices and addresses, so what a node reports takes
+precedence. A line is replaced only if it is exactly as `templates` writes it. For a line that was
+edited by hand, the operator is told what to change.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_network
+
+from ruamel.yaml import YAML
+
+from hafw.config.document import parse_document, validate
+from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import has_commands
+from hafw.errors import ConfigError, RefusedError
+from hafw.kernel.logins import SSH_PORT
+from hafw.policy.schema.model import Policy, Service
+from hafw.policy.schema.services import BUILT_IN
+from hafw.setup.plan import Address, FoundDevice, Interface, Network
+from hafw.setup.templates import link_line, rules_head, segment_line, ssh_line
+
+
+def read_cluster(text: str) -> ClusterConfig:
+    """Parse and validate the text of a cluster.yaml. Raises ConfigError."""
+    return validate(parse_document("cluster.yaml", text), ClusterConfig)
+
+
+def adapt_cluster(text: str, node: str, devices: Sequence[FoundDevice]) -> tuple[str, list[str]]:
+    """Return cluster.yaml with a node's real devices and addresses, and a line for each change.
+
+    Raises RefusedError if the node is not on all of its networks.
+    """
+    changes = []
+    config = read_cluster(text).nodes[node]
+    wanted = [
+        (
+            f"nodes.{node}.segments.{name}",
+            segment_line,
+            name,
+            FoundDevice(port.device, tuple(port.addresses)),
+        )
+        for name, port in config.segments.items()
+    ] + [
+        (f"nodes.{node}.links.{name}", link_line, name, FoundDevice(link.device, (link.address,)))
+        for name, link in config.links.items()
+    ]
+    for path, line, name, expected in wanted:
+        there = _locate(node, name, expected, devices)
+        if there == expected:
+            continue
+        text = _replace(text, node, line(name, expected), line(name, there), path)
+        changes.append(f"{node} is on {name} by {there.device} with {_listed(there.addresses)}")
+    read_cluster(text)
+    return text, changes
+
+
+def _locate(
+    node: str, name: str, expected: FoundDevice, devices: Sequence[FoundDevice]
+) -> FoundDevice:
+    """Return the node's real device and addresses on an expected network. Raises RefusedError."""
+    for found in devices:
+        if set(expected.addresses) <= set(found.addresses):
+            return FoundDevice(found.device, expected.addresses)
+    networks = [at.network for at in expected.addresses]
+    on_it = [
+        FoundDevice(found.device, tuple(at for at in found.addresses if at.network in networks))
+        for found in devices
+    ]
+    on_it = [found for found in on_it if found.addresses]
+    if len(on_it) == 1 and len(on_it[0].addresses) == len(expected.addresses):
+        return on_it[0]
+    has = "; ".join(f"{found.device} {_listed(found.addresses)}" for found in devices) or "nothing"
+    raise RefusedError(
+        f"{node} should have {_listed(expected.addresses)} on a device ({name}), and this "
+        f"machine has {has}. Give it the address, or use the command for another node"
+    )
+
+
+def _replace(text: str, node: str, old: str, new: str, path: str) -> str:
+    """Replace a line in one node's block of cluster.yaml. Raises RefusedError if it is missing."""
+    block = re.search(rf"(?m)^  {re.escape(node)}:.*\n(?:    .*\n|\s*\n)*", text)
+    if block is None or f"{old}\n" not in block[0]:
+        raise RefusedError(f"cluster.yaml does not fit: write {new.strip()} for {path}")
+    changed = block[0].replace(f"{old}\n", f"{new}\n", 1)
+    return text[: block.start()] + changed + text[block.end() :]
+
+
+def _listed(addresses: Iterable[Interface]) -> str:
+    """Join addresses with commas."""
+    return ", ".join(map(str, addresses))
+
+
+def allow_ssh(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) -> str:
+    """Return policy.yaml with ssh open to these clients and on these ports, too.
+
+    Lines that differ from what setup writes are left unchanged.
+    """
+    match = re.search(r"(?m)^ssh_from: \[(.*)\]$", text)
+    if match is None:
+        return text
+    entries = [entry.strip().strip('"') for entry in match[1].split(",") if entry.strip()]
+    known = list(_as_networks(entries))
+    new = [client for client in clients if not any(client in network for network in known)]
+    admin = re.search(r"(?m)^  admin: \{tcp: \[(\d+(?:, \d+)*)\]\}", text)
+    open_ports = [int(port) for port in admin[1].split(",")] if admin else []
+    old_head = "\n".join([match[0], *rules_head(entries, open_ports), "  - "])
+    line = ssh_line([*entries, *new]) if new else match[0]
+    if old_head not in text or len(re.findall(r"(?m)^services:", text)) > bool(admin):
+        return text.replace(match[0], line)
+    head = "\n".join([line, *rules_head([*entries, *new], [*open_ports, *ports]), "  - "])
+    return text.replace(old_head, head)
+
+
+def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
+    """Return those ports of sshd, other than 22, that certainly no rule of policy.yaml opens."""
+    try:
+        policy = validate(parse_document("policy.yaml", text), Policy)
+    except ConfigError:
+        return []  # The validation of the files reports this error.
+    rules = [rule for rule in policy.rules if "self" in rule.to and rule.action == "accept"]
+    if policy.nft or any(rule.services is None for rule in rules):
+        return []
+    services = [
+        policy.services.get(name) or Service.model_validate(BUILT_IN[name])
+        for rule in rules
+        for name in rule.services or ()
+        if name in policy.services or name in BUILT_IN
+    ]
+    if any({"tcp", 6} & set(service.protocols) for service in services):
+        return []
+    ranges = [(SSH_PORT, SSH_PORT), *(each for service in services for each in service.tcp)]
+    return [port for port in ports if not any(low <= port <= high for low, high in ranges)]
+
+
+def for_witness(text: str) -> str:
+    """Return cluster.yaml without `on_role`, whose commands may hold secrets.
+
+    The file is regenerated from its values, so that no comment or anchor keeps a command.
+    """
+    if not has_commands(read_cluster(text)):
+        return text
+    value = json.loads(json.dumps(parse_document("cluster.yaml", text).value))
+    for group in value["groups"].values():
+        group.pop("on_role", None)
+    writer, written = YAML(typ="safe", pure=True), io.StringIO()
+    writer.representer.sort_base_mapping_type_on_output = False
+    writer.dump(value, written)
+    return (
+        f"# The gateways' file without on_role, which a witness never runs.\n{written.getvalue()}"
+    )
+
+
+def _as_networks(entries: Iterable[str]) -> Iterator[Network]:
+    """Yield the entries that parse as IP networks, and skip the others."""
+    for entry in entries:
+        try:
+            yield ip_network(entry)
+        except ValueError:  # The name of an address list, which is not resolved here.
+            continue

@@ -1,0 +1,76 @@
+"""Discover this machine's devices, stable addresses, default route and ssh logins."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from ipaddress import IPv4Address, ip_interface
+from pathlib import Path
+
+from hafw.kernel.device_list import DeviceState, read_devices
+from hafw.kernel.logins import read_logins, ssh_clients
+from hafw.kernel.sshd import ssh_connection, sshd_ports
+from hafw.setup.plan import Address, FoundDevice, Interface, MachineInventory
+
+_NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
+"""Name prefixes of devices that hafw or other programs create."""
+_NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
+_STATIC_HOST_MAX = 1 << 16
+"""An IPv6 address with a larger host part is probably autoconfigured, and may change."""
+
+
+def read_machine() -> MachineInventory:
+    """Inspect this machine's devices, default route and ssh logins. Raises KernelError."""
+    devices = usable_devices(read_devices())
+    wan, routers = default_route(_lines("/proc/net/route"))
+    connection = ssh_connection()
+    ports = sshd_ports(connection)
+    ssh = ssh_clients(connection, read_logins(*ports))
+    known = wan if any(found.device == wan for found in devices) else None
+    return MachineInventory(devices, known, frozenset(routers), ssh, ports[0], ports[1:])
+
+
+def _lines(file: str) -> list[str]:
+    """Return the lines of a /proc table without its header; empty if it cannot be read."""
+    with suppress(OSError):
+        return Path(file).read_text().splitlines()[1:]
+    return []
+
+
+def usable_devices(devices: Iterable[DeviceState]) -> tuple[FoundDevice, ...]:
+    """Return the devices that have an address and could be a segment or link, in ifindex order."""
+    found = []
+    for device in sorted(devices, key=lambda device: device.ifindex):
+        if device.name == "lo" or device.kind in _NOT_ETHERNET:
+            continue
+        if device.name.startswith(_NO_SEGMENT):
+            continue
+        if addresses := tuple(_stable_addresses(device)):
+            found.append(FoundDevice(device.name, addresses))
+    return tuple(found)
+
+
+def _stable_addresses(device: DeviceState) -> Iterator[Interface]:
+    """Yield a device's addresses except link-local, host-only and autoconfigured IPv6 ones."""
+    for state in device.addresses:
+        at = ip_interface(state.text)
+        if at.ip.is_link_local or at.network.prefixlen == at.max_prefixlen:
+            continue
+        if at.version == 4 or int(at.ip) - int(at.network.network_address) < _STATIC_HOST_MAX:
+            yield at
+
+
+def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
+    """Parse /proc/net/route, and return the best default route's device and all default
+    routers.
+    """
+    found: list[tuple[int, str]] = []
+    routers: list[Address] = []
+    for line in lines:
+        device, to, gateway, _, _, _, metric, mask = line.split()[:8]
+        if (to, mask) == ("00000000", "00000000"):
+            found.append((int(metric), device))
+            if int(gateway, 16):
+                routers.append(IPv4Address(struct.pack("=I", int(gateway, 16))))
+    return (min(found)[1] if found else None), routers

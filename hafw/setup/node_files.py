@@ -1,0 +1,293 @@
+"""Check and install a node's configuration and keys, without overwriting files by accident.
+
+All files are first written under temporary names and then renamed. cluster.yaml comes last,
+because its presence marks a configured node. Signals are blocked meanwhile, so closing the
+terminal leaves either all files or none.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hafw.check import CheckReport, check_file
+from hafw.config.on_role_file import has_commands
+from hafw.config.text_file import read_text
+from hafw.durable import fsync_directory
+from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
+from hafw.instance import running_pid
+from hafw.keyring import KEY_BYTES, fingerprint
+from hafw.node.membership.keys import KEY_NAMES
+from hafw.paths import NodePaths
+from hafw.policy.loader.dry_run import check_nft_syntax
+from hafw.policy.reader import pack, read_policy
+from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.setup.adapt import for_witness, read_cluster
+
+CLUSTER, POLICY = "cluster.yaml", "policy.yaml"
+NO_POLICY = ""
+"""The policy text of a witness. No file is written for it."""
+_BLOCKED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+_DIFFERENCES_MAX = 40
+"""The most lines of a diff that are shown for one file."""
+IncludedFiles = Mapping[str, str] | None
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFiles:
+    """The configuration texts and keys that one node needs. `keys` is indexed by file name."""
+
+    node: str
+    cluster: str
+    policy: str
+    keys: dict[str, bytes]
+    named: dict[str, str] = field(default_factory=dict)
+    """The texts of the files that the policy names, by their names in the policy's pack."""
+
+
+def files_for(node: str, files: NodeFiles) -> NodeFiles:
+    """Select what another node gets. A witness gets no policy, no `on_role` and no sync.key."""
+    role = read_cluster(files.cluster).nodes[node].role
+    keys = {name: files.keys[name] for name in KEY_NAMES[role]}
+    if role == "witness":
+        return NodeFiles(node, for_witness(files.cluster), NO_POLICY, keys)
+    return NodeFiles(node, files.cluster, files.policy, keys, files.named)
+
+
+def config_directory() -> Path:
+    """Return the directory of cluster.yaml and policy.yaml, normally /etc/hafw."""
+    return NodePaths("node").etc.parent
+
+
+def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> CheckReport:
+    """Validate the texts of cluster.yaml and policy.yaml as `hafwctl check` would.
+
+    Raises ConfigError, with the names that the files will have once they are installed.
+    """
+    with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
+        directory = Path(name)
+        (directory / CLUSTER).write_text(cluster)
+        if policy != NO_POLICY and not named:
+            (directory / POLICY).write_text(policy)
+        report = check_file(directory / CLUSTER)
+    for part in (report, report.also):
+        if part is not None and part.problems:
+            if (name := Path(part.file).name) in (CLUSTER, POLICY):
+                raise ConfigError(name, part.problems)
+            # An older release does not send the files that a policy names.
+            report.warnings.append(
+                f"{POLICY} names {name}, which was not received: copy it by hand"
+            )
+    if named:
+        config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
+        check_nft_syntax(*read_policy(Path(POLICY), config, sources), config)
+        report.warnings += [
+            f"{POLICY} names {name}, and setup writes nothing outside of {config_directory()}: "
+            "copy it to each gateway by hand"
+            for name in named
+            if not (is_pattern(name) or _install_path(name))
+        ]
+    return report
+
+
+def read_included_files() -> dict[str, str]:
+    """Return the texts of the files that the local policy.yaml names. Raises ConfigError."""
+    _, *named = unpack(pack(config_directory() / POLICY)).items()
+    return dict(named)
+
+
+def _install_path(name: str) -> Path | None:
+    """Return the path for a file that the policy names, if it is in the configuration directory.
+
+    Other paths and patterns give None, because another node must not choose where root writes.
+    """
+    directory = config_directory()
+    path = Path(os.path.normpath(directory / name))
+    return path if directory in path.parents and not is_pattern(name) else None
+
+
+def _outdated_files(named: IncludedFiles) -> dict[Path, str]:
+    """Return the files named by the policy that are missing or different here, by their paths."""
+    found = {path: text for name, text in (named or {}).items() if (path := _install_path(name))}
+    for path in list(found):
+        with suppress(ConfigError):
+            if read_text(path, fallback="latin-1") == found[path]:
+                del found[path]
+    return found
+
+
+def key_fingerprints(keys: Mapping[str, bytes]) -> dict[str, int]:
+    """Return the fingerprint of each key, by file name."""
+    return {name: fingerprint(key) for name, key in keys.items()}
+
+
+def differences(
+    node: str, cluster: str, policy: str, prints: Mapping[str, int], named: IncludedFiles = None
+) -> list[str]:
+    """Describe, as lines to print, which existing files and keys these would overwrite."""
+    found = []
+    for name, text in ((CLUSTER, cluster), (POLICY, policy)):
+        path = config_directory() / name
+        there = _read(path)
+        if there is not None and text != NO_POLICY and there != text.encode():
+            old = there.decode(errors="replace").splitlines()
+            lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
+            found += [f"{path} would change:", *list(lines)[2 : 2 + _DIFFERENCES_MAX]]
+    found += [f"{path} would change" for path in _outdated_files(named) if os.path.lexists(path)]
+    for name, print_ in prints.items():
+        path = NodePaths(node).etc / name
+        if (there := _read(path)) is not None and fingerprint(there) != print_:
+            found.append(f"{path} would be replaced by another key")
+    return found
+
+
+def refuse_to_overwrite(
+    node: str, cluster: str, policy: str, prints: Mapping[str, int], named: IncludedFiles = None
+) -> None:
+    """Raise RefusedError with the differences if existing files or keys would be overwritten."""
+    if found := differences(node, cluster, policy, prints, named):
+        found.append("nothing was changed; --force replaces what is there")
+        raise RefusedError("\n".join(found))
+
+
+def refuse_if_hafwd_runs(node: str) -> None:
+    """Raise RefusedError if hafwd is running, because it would keep using the old files."""
+    if running_pid(NodePaths(node), "hafwd") is not None:
+        raise RefusedError(
+            f"hafwd runs here as {node}: stop it before its files are replaced (systemctl stop "
+            "hafwd); nothing was changed"
+        )
+
+
+def _cluster_mode(text: str) -> int:
+    """Return the file mode of a cluster.yaml: private if it may hold the secrets of commands."""
+    with suppress(ConfigError):
+        if not has_commands(read_cluster(text)):
+            return 0o644
+    return 0o600
+
+
+def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
+    """Install a node's new or changed files, all or none, and return their paths.
+
+    Raises StateError.
+    """
+    directory, keys = config_directory(), NodePaths(files.node).etc
+    wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
+    if with_named:  # Their permissions on the first node are unknown, so keep them private.
+        wanted += [
+            (path, text.encode(), 0o600) for path, text in _outdated_files(files.named).items()
+        ]
+    if files.policy != NO_POLICY:
+        wanted.append((directory / POLICY, files.policy.encode(), 0o644))
+    cluster_mode = _cluster_mode(files.cluster)
+    wanted.append((directory / CLUSTER, files.cluster.encode(), cluster_mode))
+    new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
+    written: list[tuple[Path, Path]] = []
+    try:
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        keys.mkdir(mode=0o700, exist_ok=True)
+        with _block_signals():
+            try:
+                for path, content, mode in new:
+                    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+                    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+                    written.append((temporary, path))
+                    _write(temporary, content, mode)
+                if any(path.parent == keys for _, path in written):
+                    _delete_generations(NodePaths(files.node))
+                for temporary, path in written:
+                    os.replace(temporary, path)
+                if cluster_mode == 0o600:  # Also if the file was there with the same text.
+                    (directory / CLUSTER).chmod(cluster_mode)
+                for parent in {path.parent for _, path in written}:
+                    fsync_directory(parent)
+            finally:
+                for temporary, _ in written:
+                    with suppress(OSError):
+                        temporary.unlink()
+    except OSError as error:
+        raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+    return [path for path, _, _ in new]
+
+
+def _delete_generations(paths: NodePaths) -> None:
+    """Delete the stored policy generations, so that they cannot spread to a new cluster."""
+    for directory in (paths.generations, paths.staged):
+        shutil.rmtree(directory, ignore_errors=True)
+    (paths.run / "policy.json").unlink(missing_ok=True)
+
+
+def _write(path: Path, content: bytes, mode: int) -> None:
+    """Create a new file with exactly this mode, and flush it to disk."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    with os.fdopen(fd, "wb") as file:
+        os.fchmod(fd, mode)
+        file.write(content)
+        file.flush()
+        os.fsync(fd)
+
+
+def _read(path: Path) -> bytes | None:
+    """Return a file's content, or None if it does not exist. Raises StateError."""
+    try:
+        return path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise StateError(f"cannot read {path}: {error.strerror}") from None
+
+
+@contextmanager
+def _block_signals() -> Iterator[None]:
+    """Block SIGHUP, SIGINT and SIGTERM for the duration of the context."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def own_files(node: str, cluster: str, policy: str, role: str) -> NodeFiles:
+    """Build this node's set of files, with its existing keys and new ones where any is missing."""
+    return NodeFiles(node, cluster, policy, {
+        name: os.urandom(KEY_BYTES) if key is None else key
+        for name, key in _read_keys(node, role).items()
+    })  # fmt: skip
+
+
+def _read_keys(node: str, role: str) -> dict[str, bytes | None]:
+    """Read the keys that a node of this role needs, with None for each missing one."""
+    return {name: _read(NodePaths(node).etc / name) for name in KEY_NAMES[role]}
+
+
+def require_keys(node: str, role: str) -> None:
+    """Raise StateError if the node lacks a key, since a new key would isolate it from its
+    peers.
+    """
+    if lacking := [name for name, key in _read_keys(node, role).items() if key is None]:
+        raise StateError(
+            f"{NodePaths(node).etc} has no {' and no '.join(lacking)}: copy it from another node "
+            "(hafwctl key init --help), or make new ones for all"
+        )
+
+
+def has_policy() -> bool:
+    """Return True if policy.yaml exists in the configuration directory."""
+    return (config_directory() / POLICY).exists()
+
+
+def read_config_file(name: str) -> str:
+    """Return the text of a file in the configuration directory. Raises ConfigError if missing."""
+    content = _read(config_directory() / name)
+    if content is None:
+        problem = ConfigProblem("", "does not exist")
+        raise ConfigError(str(config_directory() / name), [problem])
+    return content.decode(errors="replace")

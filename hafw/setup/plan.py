@@ -1,0 +1,443 @@
+"""Propose the layout of a new cluster from the devices of its first machine. Pure.
+
+The device with the default route is the wan. Of the others, the last two (or those with names such
+as sync0) are links between the nodes, and the first is the lan. The other nodes are assumed to be
+on the same networks, with the next free addresses.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_interface,
+    ip_network,
+)
+
+from hafw.config.fields import NAME_PATTERN, PATTERN_DESCRIPTIONS, SEGMENT_PATTERN
+from hafw.errors import RefusedError
+
+Address = IPv4Address | IPv6Address
+Interface = IPv4Interface | IPv6Interface
+Network = IPv4Network | IPv6Network
+
+LINKS_MAX = 2
+"""The most links that are proposed. The operator can name more."""
+_LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
+_OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
+_SEARCH_MAX = 4096
+"""The most addresses of a network that are tried in the search for a free one."""
+
+
+@dataclass(frozen=True, slots=True)
+class FoundDevice:
+    """A network device that could be a segment or a link, with its stable addresses."""
+
+    device: str
+    addresses: tuple[Interface, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class MachineInventory:
+    """What setup has discovered about a machine: its devices, default route and ssh logins.
+
+    `wan` is the device of the default route, and `routers` are the default routers. `ssh` holds
+    the addresses of the logged-in clients. sshd listens on `ssh_port` and on `more_ssh_ports`.
+    """
+
+    devices: tuple[FoundDevice, ...]
+    wan: str | None = None
+    routers: frozenset[Address] = frozenset()
+    ssh: tuple[Address, ...] = ()
+    ssh_port: int = 22
+    more_ssh_ports: tuple[int, ...] = ()
+
+    @property
+    def ssh_ports(self) -> tuple[int, ...]:
+        """All ports on which sshd listens."""
+        return self.ssh_port, *self.more_ssh_ports
+
+
+@dataclass(frozen=True, slots=True)
+class NodePlan:
+    """One planned node, with its segments and links by name. A witness has no segments."""
+
+    name: str
+    id: int
+    segments: dict[str, FoundDevice]
+    links: dict[str, FoundDevice]
+
+    @property
+    def is_witness(self) -> bool:
+        return not self.segments
+
+    @property
+    def places(self) -> dict[str, FoundDevice]:
+        """The node's segments and links together, by name."""
+        return {**self.segments, **self.links}
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterPlan:
+    """The planned cluster, from which setup writes cluster.yaml and policy.yaml.
+
+    `outside` is the segment that leads to the Internet, if there is one.
+    """
+
+    name: str
+    nodes: tuple[NodePlan, ...]
+    vips: dict[str, tuple[Address, ...]]
+    outside: str | None
+    vrid: int = 51
+    ssh_from: tuple[Network, ...] = ()
+    ssh_port: int = 22
+    more_ssh_ports: tuple[int, ...] = ()
+
+
+@dataclass(slots=True)
+class DeviceRoles:
+    """The assignment of devices to segments and links: two maps from a name to a device."""
+
+    segments: dict[str, str] = field(default_factory=dict)
+    links: dict[str, str] = field(default_factory=dict)
+
+
+# ---- names --------------------------------------------------------------------------------------
+
+
+def clean_name(text: str, what: str = "a node") -> str:
+    """Return a node or cluster name in lower case. Raises RefusedError if it is invalid."""
+    name = text.strip().lower()
+    if not re.fullmatch(NAME_PATTERN[1:-1], name):
+        words = PATTERN_DESCRIPTIONS[NAME_PATTERN]
+        raise RefusedError(f"{text!r} cannot be the name of {what}: it takes {words}")
+    return name
+
+
+def name_of_host(host: str) -> str:
+    """Derive a node name from a host name, or return ``gw1`` if the result is invalid."""
+    name = host.partition(".")[0].lower()
+    return name if re.fullmatch(NAME_PATTERN[1:-1], name) else "gw1"
+
+
+def next_name(name: str, taken: Collection[str]) -> str:
+    """Return the next unused name in a series: gw1 gives gw2, fw-a fw-b, and edge edge2."""
+    if match := re.fullmatch(r"(.*?)(\d+)", name):
+        stem, number = match[1], int(match[2])
+    elif re.fullmatch(r".+-[a-y]", name):
+        following = name[:-1] + chr(ord(name[-1]) + 1)
+        return following if following not in taken else next_name(following, taken)
+    else:
+        stem, number = name, 1
+    while (made := f"{stem}{number + 1}") in taken:
+        number += 1
+    return made
+
+
+def cluster_name_of(node: str) -> str:
+    """Derive a cluster name from a node name by removing its trailing number or letter."""
+    return re.sub(r"[-\d]+$", "", re.sub(r"-[a-z]$", "", node)) or "cluster"
+
+
+# ---- devices ------------------------------------------------------------------------------------
+
+
+def propose_roles(machine: MachineInventory, named: DeviceRoles) -> DeviceRoles:
+    """Propose which devices are segments and which are links, keeping the choices in `named`.
+
+    If `named` has any segment or any link, no more of that kind are proposed.
+    """
+    taken = {*named.segments.values(), *named.links.values()}
+    rest = [found.device for found in machine.devices if found.device not in taken]
+    roles = DeviceRoles(dict(named.segments), dict(named.links))
+    if not roles.segments and machine.wan in rest:
+        rest.remove(machine.wan)
+        outside = [machine.wan]
+    else:
+        outside = []
+    if not roles.links:
+        links = _likely_links(machine, rest, keep=0 if roles.segments else 1)
+        roles.links = {f"sync{number}": device for number, device in enumerate(links)}
+        rest = [device for device in rest if device not in links]
+    if not roles.segments:
+        for device in rest:
+            name = "lan" if "lan" not in roles.segments else _segment_name(device, roles.segments)
+            roles.segments[name] = device
+        roles.segments |= dict.fromkeys(["wan"] if outside else [], *outside)
+    return roles
+
+
+def _likely_links(machine: MachineInventory, rest: list[str], keep: int) -> list[str]:
+    """Guess which of the devices in `rest` are links, leaving at least `keep` for segments.
+
+    A device that somebody is logged in through is unlikely to be a link between nodes.
+    """
+    if hinted := [device for device in rest if _LINK_NAME.search(device)]:
+        return hinted
+    by_name = {found.device: found for found in machine.devices}
+    used = {
+        device
+        for device in rest
+        if any(ssh in at.network for at in by_name[device].addresses for ssh in machine.ssh)
+    }
+    likely = [device for device in rest if device not in used and _has_ipv4(by_name[device])]
+    if len(likely) == len(rest):
+        likely = likely[keep:]
+    return likely[-LINKS_MAX:]
+
+
+def _has_ipv4(found: FoundDevice) -> bool:
+    return any(at.version == 4 for at in found.addresses)
+
+
+def _segment_name(device: str, taken: Collection[str]) -> str:
+    """Derive a valid, unused segment name from a device name."""
+    stem = re.sub(r"[^a-z0-9]", "", device.lower())[:8]
+    stem = stem if re.fullmatch(SEGMENT_PATTERN[1:-1], stem) else "net"
+    return stem if stem not in taken else next_name(stem[:6], taken)
+
+
+def find_device(machine: MachineInventory, device: str) -> FoundDevice:
+    """Return the machine's device of this name. Raises RefusedError that suggests a similar
+    one.
+    """
+    for found in machine.devices:
+        if found.device == device:
+            return found
+    there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    close = get_close_matches(device, [found.device for found in machine.devices], 1)
+    meant = f"; did you mean {close[0]}?" if close else ""
+    raise RefusedError(f"there is no device {device} with an address{meant} There are: {there}")
+
+
+def _listed(items: Iterable[object]) -> str:
+    """Join items with commas."""
+    return ", ".join(map(str, items))
+
+
+def first_node(machine: MachineInventory, name: str, roles: DeviceRoles) -> NodePlan:
+    """Plan this machine as node 1. Raises RefusedError if a device, segment or link is missing."""
+    segments = {place: find_device(machine, device) for place, device in roles.segments.items()}
+    links = {place: _link(find_device(machine, device)) for place, device in roles.links.items()}
+    for place in segments:
+        if not re.fullmatch(SEGMENT_PATTERN[1:-1], place):
+            words = PATTERN_DESCRIPTIONS[SEGMENT_PATTERN]
+            raise RefusedError(f"{place!r} cannot be the name of a segment: it takes {words}")
+    there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    if not segments:
+        raise RefusedError(f"no device for a network of users is left. With an address: {there}")
+    if not links:
+        raise RefusedError(
+            "the nodes need a network between them, a cable or a VLAN, and no device is left for "
+            f"it. Give one an address (10.99.0.1/24), and try again. With an address: {there}"
+        )
+    return NodePlan(name, 1, segments, links)
+
+
+def _link(found: FoundDevice) -> FoundDevice:
+    """Reduce a device to its first IPv4 address, as a link requires. Raises RefusedError."""
+    first = next((at for at in found.addresses if at.version == 4), None)
+    if first is None:
+        raise RefusedError(f"{found.device} has no IPv4 address, which a link needs")
+    return FoundDevice(found.device, (first,))
+
+
+# ---- the other nodes ----------------------------------------------------------------------------
+
+
+def propose_node(
+    first: NodePlan, name: str, number: int, taken: set[Address], *, witness: bool = False
+) -> NodePlan:
+    """Plan another node on the first node's networks, with the next free addresses.
+
+    The addresses are added to `taken`. Raises RefusedError if there are too few free ones.
+    """
+
+    def next_addresses(places: dict[str, FoundDevice]) -> Iterator[tuple[str, FoundDevice]]:
+        """Yield each of these networks with free addresses that follow the first node's."""
+        for place, found in places.items():
+            made = []
+            for at in found.addresses:
+                free = free_address(at.network, at.ip, taken)
+                if free is not None:
+                    taken.add(free)
+                    made.append(ip_interface(f"{free}/{at.network.prefixlen}"))
+                elif not witness:
+                    raise RefusedError(f"{at.network} ({place}) has no free address for {name}")
+            if made:
+                yield place, FoundDevice(found.device, tuple(made))
+
+    segments = {} if witness else dict(next_addresses(first.segments))
+    links = dict(next_addresses(first.links))
+    if not links:
+        raise RefusedError(
+            f"no link has an address left for {name} ({_networks(first.links)}): make its network "
+            "larger, or have no witness"
+        )
+    return NodePlan(name, number, segments, links)
+
+
+def node_with_addresses(
+    first: NodePlan, name: str, number: int, given: Sequence[str], *, witness: bool = False
+) -> NodePlan:
+    """Plan a node with the given addresses, each on the matching network of the first node.
+
+    Raises RefusedError if an address fits no network or a required one is missing.
+    """
+    places = first.links if witness else first.places
+    found: dict[str, list[Interface]] = {}
+    for text in given:
+        place, at = _locate_address(text, places, name)
+        found.setdefault(place, []).append(at)
+    missing = [place for place in first.segments if place not in found and not witness]
+    if missing:
+        raise RefusedError(f"{name} needs an address on {_listed(missing)} as well")
+    if not any(place in found for place in first.links):
+        raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
+
+    def assigned(of: dict[str, FoundDevice]) -> dict[str, FoundDevice]:
+        """Return those of the first node's networks on which the new node has addresses."""
+        return {p: FoundDevice(of[p].device, tuple(found[p])) for p in of if p in found}
+
+    return NodePlan(
+        name, number, {} if witness else assigned(first.segments), assigned(first.links)
+    )
+
+
+def _locate_address(text: str, places: dict[str, FoundDevice], name: str) -> tuple[str, Interface]:
+    """Return the segment or link that contains an address, and the address with its prefix."""
+    address, _, prefix = text.strip().partition("/")
+    ip = parse_address(address)
+    for place, found in places.items():
+        for at in found.addresses:
+            if ip in at.network:
+                if prefix and prefix != str(at.network.prefixlen):
+                    raise RefusedError(f"{text} of {name}: {place} is {at.network} here")
+                return place, ip_interface(f"{ip}/{at.network.prefixlen}")
+    raise RefusedError(f"{text} of {name} is in no network of this node: {_networks(places)}")
+
+
+def parse_address(text: str) -> Address:
+    """Parse an IP address. Raises RefusedError."""
+    try:
+        return ip_address(text.strip())
+    except ValueError:
+        raise RefusedError(f"{text!r} is not an IP address") from None
+
+
+def _networks(places: dict[str, FoundDevice]) -> str:
+    """Format the name and IP networks of each segment or link for a message."""
+    return _listed(f"{p} {_listed(at.network for at in f.addresses)}" for p, f in places.items())
+
+
+def free_address(network: Network, after: Address, taken: Collection[Address]) -> Address | None:
+    """Return the network's next free host address after `after`, wrapping around, or None."""
+    low, high = int(network.network_address) + 1, int(network.broadcast_address)
+    high -= 1 if network.version == 4 else 0
+    count = min(high - low + 1, _SEARCH_MAX)
+    for step in range(1, count + 1):
+        address = network[(int(after) - low + step) % (high - low + 1) + 1]
+        if address != after and address not in taken:
+            return address
+    return None
+
+
+# ---- the way out, VIPs and ssh ------------------------------------------------------------------
+
+
+def known_outside(machine: MachineInventory, first: NodePlan) -> str | None:
+    """Return the segment that has the default route, or else the one named wan, or None."""
+    by_route = [name for name, at in first.segments.items() if at.device == machine.wan]
+    return next((name for name in (*by_route, "wan") if name in first.segments), None)
+
+
+def likely_outside(first: NodePlan) -> str | None:
+    """Guess the Internet-facing segment from segment and device names; None unless one matches."""
+    likely = [
+        name
+        for name, at in first.segments.items()
+        if _OUTSIDE_NAME.match(name) or _OUTSIDE_NAME.match(at.device)
+    ]
+    return likely[0] if len(likely) == 1 else None
+
+
+def propose_vips(
+    first: NodePlan, outside: str | None, taken: Collection[Address]
+) -> dict[str, tuple[Address, ...]]:
+    """Propose a VIP for each segment address of the first node.
+
+    An inner segment gets the last address of its network, which hosts often use as their router.
+    The outside segment gets the next free address.
+    """
+    vips = {}
+    for segment, found in first.segments.items():
+        made = []
+        for at in found.addresses:
+            if segment == outside:
+                vip = free_address(at.network, at.ip, taken)
+            else:
+                vip = _last_address(at.network, taken)
+            if vip is not None:
+                made.append(vip)
+        if made:
+            vips[segment] = tuple(made)
+    return vips
+
+
+def _last_address(network: Network, taken: Collection[Address]) -> Address | None:
+    """Return a network's highest free host address; for IPv6, the highest up to ``::fe``."""
+    high = 0xFE if network.version == 6 else network.num_addresses - 2
+    places = range(high, max(0, high - _SEARCH_MAX), -1)
+    return next((network[place] for place in places if network[place] not in taken), None)
+
+
+def assign_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Address, ...]]:
+    """Assign each given VIP to the segment whose network contains it. Raises RefusedError."""
+    vips: dict[str, tuple[Address, ...]] = {}
+    for text in given:
+        if "/" in text:
+            raise RefusedError(f"VIP {text}: write it without a prefix length")
+        vip = parse_address(text)
+        for segment, found in first.segments.items():
+            if any(vip in at.network for at in found.addresses):
+                vips[segment] = (*vips.get(segment, ()), vip)
+                break
+        else:
+            raise RefusedError(
+                f"VIP {vip} is in no network of a segment: {_networks(first.segments)}"
+            )
+    return vips
+
+
+def propose_ssh(
+    machine: MachineInventory, first: NodePlan, inner: Collection[str]
+) -> tuple[Network, ...]:
+    """Propose the networks from which ssh to the gateways is allowed.
+
+    These are the logged-in clients, each widened to its network if that is an `inner` segment or a
+    link. If nobody is logged in, they are the inner segments, or else the links. A segment with a
+    default router is never proposed.
+    """
+    users = [
+        at.network
+        for name in inner
+        for at in first.segments[name].addresses
+        if not any(router in at.network for router in machine.routers)
+    ]
+    links = [at.network for found in first.links.values() for at in found.addresses]
+    if not machine.ssh:
+        return tuple(users or links)
+    found = [
+        next((network for network in (*users, *links) if ssh in network), ip_network(ssh))
+        for ssh in machine.ssh
+    ]
+    return tuple(dict.fromkeys(found))

@@ -1,0 +1,132 @@
+"""Render a plan as a readable, commented cluster.yaml and policy.yaml. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from hafw.kernel.logins import SSH_PORT
+from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
+
+
+def cluster_text(plan: ClusterPlan) -> str:
+    """Return the text of cluster.yaml for a plan."""
+    lines = [
+        "# The same file on every node. All keys: docs/reference/cluster.md",
+        f"name: {plan.name}",
+        "nodes:",
+    ]
+    for number, node in enumerate(plan.nodes):
+        lines += _node(node, first=number == 0)
+    gateways = [node.name for node in plan.nodes if not node.is_witness]
+    lines += [
+        "groups:",
+        "  main:",
+        "    index: 1",
+        f"    vrid: {plan.vrid:<22}# no other router on these segments has it",
+        f"    order: [{', '.join(gateways)}]",
+        "    vips:",
+    ]
+    for segment, vips in plan.vips.items():
+        line = f"      {segment}: [{_yaml_list(vips)}]"
+        lines.append(line if segment == plan.outside else f"{line:<35} # the hosts' router")
+    if len(plan.nodes) == 2 and len(gateways) == 2:
+        lines.append("quorum: two-node              # no witness: both forward if all is cut")
+    return "\n".join(lines) + "\n"
+
+
+def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
+    """Yield the cluster.yaml lines of one node. The first node's lines get explanatory
+    comments.
+    """
+    yield f"  {node.name}:"
+    yield f"    id: {node.id}"
+    if node.is_witness:
+        yield "    role: witness"
+    else:
+        yield f"    segments:{'                   # networks of users' if first else ''}"
+        for name, found in node.segments.items():
+            yield segment_line(name, found)
+    yield f"    links:{'                      # networks between the nodes' if first else ''}"
+    for name, found in node.links.items():
+        yield link_line(name, found)
+
+
+def segment_line(name: str, found: FoundDevice) -> str:
+    """Return the cluster.yaml line for one segment of a node."""
+    return f"      {name}: {{device: {found.device}, addresses: [{_yaml_list(found.addresses)}]}}"
+
+
+def link_line(name: str, found: FoundDevice) -> str:
+    """Return the cluster.yaml line for one link of a node."""
+    return f"      {name}: {{device: {found.device}, address: {found.addresses[0]}}}"
+
+
+def _yaml_list(items: Iterable[object]) -> str:
+    """Join items for an inline YAML list, with IPv6 quoted and without /32 or /128."""
+    texts = [str(item).removesuffix("/32").removesuffix("/128") for item in items]
+    return ", ".join(f'"{text}"' if ":" in text else text for text in texts)
+
+
+def policy_text(plan: ClusterPlan) -> str:
+    """Return a first policy.yaml, which masquerades outbound traffic and forwards nothing
+    inbound.
+    """
+    segments = next(node for node in plan.nodes if not node.is_witness).segments
+    inner = [name for name in segments if name != plan.outside]
+    zones = ", ".join(f"{name}: [{name}]" for name in segments)
+    lines = [
+        "# The same file on every gateway. What no rule accepts is dropped.",
+        f"zones: {{{zones}}}",
+        "# From here the gateways answer ssh. Do not lock yourself out.",
+        ssh_line(plan.ssh_from),
+    ]
+    lines += rules_head(plan.ssh_from, (plan.ssh_port, *plan.more_ssh_ports))
+    if plan.outside is not None:
+        lines += _accept(inner, plan.outside)
+    lines += [
+        f"  - {{from: {name}, to: self, services: [ping], action: accept}}"
+        for name in inner or segments
+    ]
+    if plan.outside in plan.vips and inner:
+        lines += _masquerade(inner, plan.outside)
+    return "\n".join(lines) + "\n"
+
+
+def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str]:
+    """Return the policy.yaml lines that open the `rules:` section.
+
+    `ssh_from` opens only port 22, so any other port of sshd gets a service and a rule.
+    """
+    ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _yaml_list(ssh_from)
+    if not (ports and sources):
+        return ["rules:"]
+    return [
+        "services:",
+        f"  admin: {{tcp: [{_yaml_list(ports)}]}}      # sshd listens there",
+        "rules:",
+        f"  - {{from: any, to: self, source: [{sources}], services: [admin], action: accept}}",
+    ]
+
+
+def outbound_rules(inner: Iterable[str], outside: str) -> list[str]:
+    """Return the policy.yaml lines that accept and masquerade traffic from `inner` to
+    `outside`.
+    """
+    names = list(inner)
+    return ["rules:", *_accept(names, outside), *_masquerade(names, outside)]
+
+
+def _accept(inner: Iterable[str], outside: str) -> list[str]:
+    """Return a policy.yaml rule for each inner segment that accepts its traffic to `outside`."""
+    return [f"  - {{from: {name}, to: {outside}, action: accept}}" for name in inner]
+
+
+def _masquerade(inner: Iterable[str], outside: str | None) -> list[str]:
+    """Return the `nat:` section that masquerades each inner segment's traffic to `outside`."""
+    lines = [f"    - {{from: {name}, to: {outside}}}" for name in inner]
+    return ["nat:", "  masquerade:", *lines]
+
+
+def ssh_line(networks: Iterable[object]) -> str:
+    """Return the `ssh_from` line of policy.yaml for these networks."""
+    return f"ssh_from: [{_yaml_list(networks)}]"

@@ -1,0 +1,65 @@
+"""Conditions in the rows of the status document, and back. Pure."""
+
+from __future__ import annotations
+
+from hafw.conditions import Condition
+from hafw.conditions.catalogue import FROM_LEASED, UNFIT
+from hafw.conditions.model import UNCLASSIFIED, accept, received
+from hafw.messages import LeasedStatus
+from hafw.status.model import AlarmRow, ConditionColumns, NoteRow, ProblemRow, ReportRow
+
+CANNOT_FORWARD = "cannot forward: "
+
+
+def condition_columns(condition: Condition) -> ConditionColumns:
+    """Return the columns ``code`` and ``fields`` of a row."""
+    return {"code": condition.code, "fields": condition.fields}
+
+
+def condition_of(row: ProblemRow) -> Condition:
+    """Return the condition of a problem. A row from an older hafwd has only the text."""
+    return accept(Condition(row.get("code", ""), row.get("fields", {})), row["problem"])
+
+
+def condition_of_alarm(row: AlarmRow) -> Condition:
+    """Return the condition of an alarm. A row from an older hafwd has only the text."""
+    return accept(Condition(row.get("code", ""), row.get("fields", {})), row["alarm"])
+
+
+def alarm_row(node: str, source: str, alarm: Condition) -> AlarmRow:
+    """Return a row of the table ``alarms``."""
+    return {"node": node, "source": source, "alarm": str(alarm), **condition_columns(alarm)}
+
+
+def note_row(node: str, source: str, note: Condition) -> NoteRow:
+    """Return a row of the table ``notes``."""
+    return {"node": node, "source": source, "note": str(note), **condition_columns(note)}
+
+
+def problem_row(scope: str, condition: Condition, source: str = "") -> ProblemRow:
+    """Return a row of the table ``problems``. `source` is the daemon that raised the alarm."""
+    return {
+        "scope": scope,
+        "problem": (f"alarm of {source}: " if source else "") + headline(condition),
+        "severity": condition.severity.value,
+        "do": condition.remedy(scope),
+        **condition_columns(condition),
+    }
+
+
+def headline(condition: Condition) -> str:
+    """Return the text that status shows for a condition."""
+    return (CANNOT_FORWARD if condition.code in UNFIT else "") + condition.text
+
+
+def unfit_of_leased(leased: LeasedStatus) -> list[Condition]:
+    """Return the reasons why a node cannot forward, as its hafw-leased gives them."""
+    alarms = received(leased.alarms, leased.conditions, FROM_LEASED)
+    by_sentence = dict(zip(leased.alarms, alarms, strict=True))
+    return [by_sentence.get(text) or UNCLASSIFIED(text=text) for text in leased.unfit]
+
+
+def unfit_of_report(row: ReportRow) -> list[Condition]:
+    """Return the reasons why a node cannot forward, from its row of the table ``reports``."""
+    sent = [Condition(at["code"], at["fields"]) for at in row.get("unfit_conditions", ())]
+    return received(row["unfit"], sent)

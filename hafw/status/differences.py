@@ -1,0 +1,315 @@
+"""Find the settings that differ between the gateways, from the nodes' reports. Pure.
+
+A difference never moves a group, because operators change one node after the other. It is reported
+with a remedy, and shown before a planned move to that node.
+
+Each node is compared with the majority. In a tie, the ACTIVE node is taken to be right.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import combinations
+
+import msgspec
+
+from hafw.conditions import Condition, comparison
+from hafw.conditions.model import UNCLASSIFIED
+from hafw.status.model import ReportRow
+
+NAMES_MAX = 3
+"""The most routes or sysctls that a text names. The rest are only counted."""
+ALIKE = 1.1
+"""The ratio up to which two sysctls count as equal. Sizes that the kernel derives from the memory
+differ slightly between equal machines.
+"""
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """A setting in which `node` differs from `others`, with its text and remedy."""
+
+    node: str
+    others: tuple[str, ...]
+    what: str
+    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, or the ``MAC address``, which
+    should differ."""
+    text: str
+    do: str
+    loses: bool = False
+    """True if the node's flows would be dropped, for example because it lacks a route."""
+    condition: Condition = UNCLASSIFIED(text="")
+    """The difference as a condition, from which `text` and `do` are rendered."""
+
+
+def _difference(
+    node: str, others: tuple[str, ...], what: str, condition: Condition, *, loses: bool
+) -> Difference:
+    """Return a `Difference` whose text and remedy are rendered from a condition."""
+    return Difference(node, others, what, condition.text, condition.remedy(node), loses, condition)
+
+
+def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
+    """Return all differences between the nodes, given one report row for each."""
+    rows = sorted(reports, key=lambda row: row["of"])
+    gateways = [row for row in rows if row["role"] == "gateway"]
+    return [
+        *_find_outliers(rows, _file_key, _same_file, "cluster.yaml", _file_condition),
+        *_find_outliers([r for r in gateways if r["policy"]], _policy_key, _same_policy, "policy",
+              _policy_condition),
+        *_find_outliers([r for r in gateways if r["routes_hash"]], _routes_key, _never, "routes",
+              _routes_condition),
+        *_find_outliers([r for r in gateways if r["sizes"]], _sizes_key, _same_sizes, "sizes",
+              _sizes_condition),
+        *_find_outliers([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
+              _mtus_condition),
+        *_same_macs(rows),
+    ]  # fmt: skip
+
+
+def differences_of(reports: Iterable[ReportRow], node: str, other: str) -> list[Difference]:
+    """Return how `node` differs from `other`, or nothing if either has no report."""
+    pair = {row["of"]: row for row in reports if row["of"] in (node, other)}
+    if len(pair) < 2:
+        return []
+    # `other` holds the group, so it is the reference.
+    rows: list[ReportRow] = [{**pair[node], "roles": {}}, {**pair[other], "roles": {"": "ACTIVE"}}]
+    return [found for found in find_differences(rows) if found.node == node]
+
+
+def different_releases(reports: Iterable[ReportRow]) -> Condition | None:
+    """Return a note on which node runs which release, if they do not all run the same."""
+    nodes: dict[str, list[str]] = {}
+    for row in sorted(reports, key=lambda row: row["of"]):
+        if row["release"]:
+            nodes.setdefault(row["release"], []).append(row["of"])
+    if len(nodes) < 2:
+        return None
+    text = ", ".join(f"{release} on {' and '.join(at)}" for release, at in sorted(nodes.items()))
+    return comparison.RELEASES_DIFFER(text=text)
+
+
+def _same_macs(rows: list[ReportRow]) -> Iterator[Difference]:
+    """Yield a difference for each pair of nodes that share a MAC address.
+
+    This happens to machines cloned with their machine-id, from which systemd derives the addresses
+    of bonds and bridges. Switches then send the frames for both to whichever sent last.
+    """
+    for one, other in combinations(rows, 2):
+        for name, mac in sorted(one["macs"].items()):
+            if other["macs"].get(name) == mac:
+                row, usual = (one, other) if "ACTIVE" in other["roles"].values() else (other, one)
+                same = comparison.SAME_MAC(
+                    peer=row["of"], other=usual["of"], link=name, address=mac
+                )
+                yield _difference(row["of"], (usual["of"],), "MAC address", same, loses=True)
+                break
+
+
+def _find_outliers(
+    rows: list[ReportRow],
+    key: Callable[[ReportRow], object],
+    same: Callable[[ReportRow, ReportRow], bool],
+    what: str,
+    describe: Callable[[ReportRow, ReportRow], Condition],
+) -> list[Difference]:
+    """Return a difference for each node whose `key` is not that of the majority.
+
+    A node is exempt if `same` considers it equivalent to the majority.
+    """
+    if not rows:
+        return []
+    counts = Counter(key(row) for row in rows)
+    usual = max(
+        rows,
+        key=lambda row: (
+            counts[key(row)],
+            "ACTIVE" in row["roles"].values(),
+            row["role"] == "gateway",
+        ),
+    )
+    others = tuple(row["of"] for row in rows if key(row) == key(usual))
+    found = []
+    for row in rows:
+        if key(row) != key(usual) and not same(row, usual):
+            loses = what == "routes" and not set(usual["route_names"]) <= set(row["route_names"])
+            found.append(_difference(row["of"], others, what, describe(row, usual), loses=loses))
+    return found
+
+
+def _never(_one: ReportRow, _other: ReportRow) -> bool:
+    """Return False, for settings in which no difference is tolerated."""
+    return False
+
+
+# ---- cluster.yaml and policy --------------------------------------------------------------------
+
+
+def _file_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' cluster.yaml is compared."""
+    return row["cluster_hash"]
+
+
+def _same_file(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes' cluster.yaml are equivalent although their hashes differ.
+
+    Different releases may hash one file differently, and a witness needs no `on_role`.
+    """
+    if "witness" in (one["role"], other["role"]):
+        # The rows of an earlier release's hafwd lack the key.
+        hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (one, other)}
+        if len(hashes) == 1:
+            return True
+    return not one["cluster_hash"] or not other["cluster_hash"] or (
+        one["release"] != other["release"] and one["cluster_file"] == other["cluster_file"]
+    )  # fmt: skip
+
+
+def _file_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose cluster.yaml differs from that of `usual`."""
+    return comparison.CLUSTER_FILE_DIFFERS(peer=row["of"], other=usual["of"])
+
+
+def _policy_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' policies are compared."""
+    return row["policy"]
+
+
+def _same_policy(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes compiled their policies from identical files."""
+    source = one["policy_source"]
+    return bool(source) and source == other["policy_source"]
+
+
+def _policy_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose policy differs from that of `usual`."""
+    return comparison.POLICY_DIFFERS(
+        peer=row["of"],
+        other=usual["of"],
+        digest=(row["policy"] or "")[:12],
+        other_digest=(usual["policy"] or "")[:12],
+    )
+
+
+# ---- routes and sizes ---------------------------------------------------------------------------
+
+
+def _routes_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' routes are compared."""
+    return row["routes_hash"]
+
+
+def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition that names the routes which a node lacks or has in excess."""
+    node, other = row["of"], usual["of"]
+    own, wanted = set(row["route_names"]), set(usual["route_names"])
+    if len(own) != row["routes"] or len(wanted) != usual["routes"]:
+        return comparison.ROUTES_DIFFER(
+            peer=node, other=other, count=row["routes"] or 0, other_count=usual["routes"] or 0
+        )
+    missing, more = sorted(wanted - own), sorted(own - wanted)
+    first = (missing or more)[0]
+    command, route = _route_command(first), _name_some("route", [first])
+    if missing:
+        return comparison.ROUTES_LACKING(
+            peer=node,
+            other=other,
+            what=_name_some("route", missing),
+            text=_name_some("route", more) if more else "",
+            command=command,
+            route=route,
+        )
+    return comparison.ROUTES_EXTRA(
+        peer=node, other=other, what=_name_some("route", more), command=command, route=route
+    )
+
+
+def _route_command(name: str) -> str:
+    """Return the command that adds a route or rule; empty if it would differ from node to node."""
+    if name.startswith("rule "):
+        if re.search("own address| [io]if ", name):
+            return ""
+        family = "ip -6" if "IPv6" in name or ":" in name else "ip"
+        return f"{family} rule add {name.removeprefix('rule ').replace('all IPv6', 'all')}"
+    to, _, hop = name.partition(" via ")
+    if not hop or "," in hop or hop.startswith("fe80:"):
+        return ""
+    return f"{'ip -6' if ':' in hop else 'ip'} route add {to} via {hop}"
+
+
+def _name_some(thing: str, names: list[str]) -> str:
+    """Return a phrase that lists the first few names, such as ``5 routes (a, b, c and 2
+    more)``.
+    """
+    listed = ", ".join(names[:NAMES_MAX])
+    if len(names) == 1:
+        return f"the {listed}" if listed.startswith("rule ") else f"the {thing} {listed}"
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return f"{len(names)} {thing}s ({listed}{more})"
+
+
+def _sizes_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' sysctls are compared."""
+    return tuple(sorted(row["sizes"].items()))
+
+
+def _same_sizes(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes' sysctls are equal within the tolerance."""
+    return not _differing_sysctls(one, other)
+
+
+def _differing_sysctls(one: ReportRow, other: ReportRow) -> list[str]:
+    """Return the names of the sysctls that differ. One that a node lacks is ignored."""
+    return [
+        name
+        for name, size in sorted(one["sizes"].items())
+        if name in other["sizes"] and not _nearly_equal(float(size), float(other["sizes"][name]))
+    ]
+
+
+def _nearly_equal(one: float, other: float) -> bool:
+    """Return True if two numbers differ by at most the ratio `ALIKE`."""
+    return max(one, other) <= ALIKE * min(one, other)
+
+
+def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose sysctls differ from those of `usual`."""
+    names = _differing_sysctls(row, usual)
+    return comparison.SYSCTLS_DIFFER(
+        peer=row["of"],
+        other=usual["of"],
+        what=", ".join(f"{name} is {row['sizes'][name]}" for name in names[:NAMES_MAX]),
+        text=", ".join(str(usual["sizes"][name]) for name in names[:NAMES_MAX]),
+        count=len(names[NAMES_MAX:]),
+        sysctl=names[0],
+        size=usual["sizes"][names[0]],
+    )
+
+
+# ---- MTU ----------------------------------------------------------------------------------------
+
+
+def _mtus_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' MTUs are compared."""
+    return tuple(sorted(row["mtus"].items()))
+
+
+def _same_mtus(one: ReportRow, other: ReportRow) -> bool:
+    """Return True if two nodes have equal MTUs on all segments that they share."""
+    return not _segments_with_other_mtu(one, other)
+
+
+def _segments_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
+    """Return the shared segments on which two nodes have different MTUs."""
+    return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
+
+
+def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose MTUs differ from those of `usual`."""
+    node, other = row["of"], usual["of"]
+    names = _segments_with_other_mtu(row, usual)
+    pairs = ", ".join(
+        f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]
+    )
+    return comparison.MTUS_DIFFER(peer=node, other=other, what=pairs, count=len(names[NAMES_MAX:]))

@@ -1,0 +1,51 @@
+"""Combine the status tables of one or more nodes into the document of `hafwctl status`. Pure.
+
+This module is separate from `hafw.status.rows` so that a client which only asks for the
+tables does not import the code that builds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import cast
+
+from hafw.conditions import status
+from hafw.status.condition_rows import alarm_row, note_row
+from hafw.status.differences import different_releases
+from hafw.status.model import COLUMNS, StatusDocument, StatusTables
+from hafw.status.verdict import find_problems, newest_reports
+
+
+def empty_tables() -> StatusTables:
+    """Return all status tables, without rows."""
+    return cast(StatusTables, {name: [] for name in COLUMNS})
+
+
+def unknown_tables(node: str, reason: str) -> StatusTables:
+    """Return the tables of a node whose status is unavailable, with `reason` as an alarm."""
+    tables = empty_tables()
+    tables["nodes"].append(
+        {
+            "node": node, "id": None, "role": None, "state": None, "active_for": [],
+            "assembled_by": "hafwctl", "up": False,
+        }
+    )  # fmt: skip
+    tables["alarms"].append(alarm_row(node, "hafwctl", status.NODE_UNKNOWN(reason=reason)))
+    return tables
+
+
+def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -> StatusDocument:
+    """Concatenate the nodes' tables into one status document, and add the problems found.
+
+    With `alone`, the problems that other nodes report about themselves do not count.
+    """
+    # An older hafwd lacks some tables, and a newer one may send more.
+    by_node = cast(list[dict[str, list[object]]], list(parts))
+    tables = cast(
+        StatusTables,
+        {name: [row for part in by_node for row in part.get(name, [])] for name in COLUMNS},
+    )
+    problems = find_problems(tables, alone=alone)
+    if different := different_releases(newest_reports(tables)):
+        tables["notes"].append(note_row("-", "reports", different))
+    return {"cluster": cluster, "healthy": not problems, "problems": problems, **tables}

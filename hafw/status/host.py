@@ -1,0 +1,165 @@
+"""Read the settings that should be equal on all gateways, for the node's report. Shell.
+
+The routes and sysctls are those of the calling thread's network namespace.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import suppress
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from pathlib import Path
+from typing import get_args
+
+from hafw.config.model import ClusterConfig, Comparable
+from hafw.config.on_role_file import has_commands, without_commands
+from hafw.errors import KernelError
+from hafw.kernel import sysctl
+from hafw.kernel.device_list import mac_of, mtu_of
+from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
+from hafw.kernel.rules import RoutingRule, read_rules
+from hafw.status.facts import HostFacts
+from hafw.version import running_version
+
+TABLES_MAX = 8
+"""The most routing tables that are read besides the main one."""
+_ALL = {4: "0.0.0.0/0", 6: "::/0"}
+_BUILT_IN = (MAIN_TABLE, MAIN_TABLE - 1, MAIN_TABLE + 1)
+
+
+class HostReader:
+    """A reader of one node's routes, sysctls, MAC addresses, MTUs and configuration hashes.
+
+    cluster.yaml is hashed once, at construction, because hafwd keeps running with that version.
+    """
+
+    def __init__(self, config: ClusterConfig, config_file: Path | None, node: str) -> None:
+        self._config, self._node = config, node
+        self._cluster_file = ""
+        self._formatted: tuple[object, tuple[str, ...]] = None, ()
+        if config_file is not None:
+            with suppress(OSError):
+                self._cluster_file = _hash(config_file.read_bytes())
+        self._cluster_hash = _config_hash(config)
+        self._witness_hash = _config_hash(without_commands(config)) if has_commands(config) else ""
+        self._release = running_version()
+
+    def read(self) -> HostFacts:
+        """Return the current settings of the machine."""
+        sizes = {}
+        for name in get_args(Comparable):
+            if name not in self._config.may_differ.sysctls:
+                with suppress(KernelError, ValueError):  # Some are absent without IPv6.
+                    sizes[name] = int(sysctl.read(name.replace(".", "/")))
+        words, defaults = None, {}
+        with suppress(KernelError):
+            rules = read_rules()
+            tables = sorted({rule.table for rule in rules}.difference(_BUILT_IN))
+            routes = read_routes(tables[:TABLES_MAX])
+            defaults = {n: any(r.default and r.family == n for r in routes) for n in (4, 6)}
+            if self._formatted[0] != (routes, rules):
+                self._formatted = (routes, rules), self.words(routes, rules)
+            words = self._formatted[1]
+        node = self._config.nodes[self._node]
+        devices = {name: port.device for name, port in node.segments.items()}
+        mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
+        devices |= {name: port.device for name, port in node.links.items()}
+        macs = {name: mac for name, device in devices.items() if (mac := mac_of(device))}
+        return HostFacts(
+            self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
+            mtus, witness_hash=self._witness_hash,
+        )  # fmt: skip
+
+    def words(self, routes: list[KernelRoute], rules: list[RoutingRule]) -> tuple[str, ...]:
+        """Return the routes and rules that are compared between gateways, as text.
+
+        The connected routes of the node's own addresses are left out, even if added by hand.
+        """
+        config, node = self._config, self._node
+        ports = config.nodes[node].segments.values()
+        own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
+        texts = [
+            format_route(config, node, route)
+            for route in routes
+            if is_compared(config, route.to)
+            and not (route.on_link and (route.to, route.via) in own)
+        ]
+        return (
+            *texts,
+            *(
+                format_routing_rule(config, node, rule)
+                for rule in rules
+                if is_compared(config, rule.to or rule.source or _ALL[rule.family])
+            ),
+        )
+
+
+def is_compared(config: ClusterConfig, to: str) -> bool:
+    """Return True unless `may_differ` in cluster.yaml exempts routes to this network."""
+    wanted = ip_network(to)
+    return not any(_covers(network, wanted) for network in config.may_differ.routes)
+
+
+def _covers(network: IPv4Network | IPv6Network, to: IPv4Network | IPv6Network) -> bool:
+    """Return True if `network` contains `to`. A /0 network matches only the default route."""
+    if network.version != to.version or to.prefixlen < network.prefixlen:
+        return False
+    if network.prefixlen == 0:
+        return to.prefixlen == 0
+    return to.supernet(new_prefix=network.prefixlen) == network
+
+
+def format_route(config: ClusterConfig, node: str, route: KernelRoute) -> str:
+    """Format a route as `ip route` does, with segment and link names in place of interfaces.
+
+    Interface names may differ between gateways.
+    """
+    table = "" if route.table == MAIN_TABLE else f" table {route.table}"
+    if route.kind:
+        return f"{route.kind} {route.to}{table}"
+    to = "default" if route.default else route.to
+    if route.on_link:
+        places = _cluster_names(config, node)
+        via = ", ".join(places.get(device, device) for device in route.via)
+        return f"{to} dev {via}{table}"
+    return f"{to} via {', '.join(route.via)}{table}"
+
+
+def format_routing_rule(config: ClusterConfig, node: str, rule: RoutingRule) -> str:
+    """Format a routing rule as `ip rule` does, without node-specific interfaces or addresses."""
+    own = {
+        str(ip_network(address.ip)): f"its own address on {name}"
+        for name, port in config.nodes[node].segments.items()
+        for address in port.addresses
+    }
+    places = _cluster_names(config, node)
+    source = own.get(rule.source, rule.source or ("all" if rule.family == 4 else "all IPv6"))
+    parts = [
+        f"{'not ' if rule.inverted else ''}from {source}",
+        f"to {rule.to}" if rule.to else "",
+        f"fwmark {rule.mark}" if rule.mark else "",
+        f"iif {places.get(rule.iif, rule.iif)}" if rule.iif else "",
+        f"oif {places.get(rule.oif, rule.oif)}" if rule.oif else "",
+        f"lookup {rule.table}",
+    ]
+    return "rule " + " ".join(filter(None, parts))
+
+
+def _cluster_names(config: ClusterConfig, node: str) -> dict[str, str]:
+    """Map the node's interface names to their segment, link or device names in cluster.yaml."""
+    own = config.nodes[node]
+    places = {port.device: name for name, port in own.segments.items()}
+    places |= {link.device: name for name, link in own.links.items()}
+    return places | {device.on(node): name for name, device in config.devices.items()}
+
+
+def _config_hash(config: ClusterConfig) -> str:
+    """Hash the configuration without its defaults, because a later release has more keys."""
+    settings = config.model_dump(mode="json", exclude_defaults=True)
+    return _hash(json.dumps(settings, sort_keys=True).encode())
+
+
+def _hash(content: bytes) -> str:
+    """Return the first 16 hexadecimal digits of the SHA-256."""
+    return hashlib.sha256(content).hexdigest()[:16]

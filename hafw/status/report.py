@@ -1,0 +1,217 @@
+"""The report that each node sends to the others about itself, and its encoding. Pure.
+
+hafw-raftd relays reports (`cluster.raft.reports`), so that `hafwctl status` on any node shows all
+nodes and their differences. A report is a `NodeReport` in msgpack. Unknown fields are skipped and
+missing ones get their defaults, so different releases understand each other. The lease never
+depends on a report (ADR 0021).
+"""
+
+from __future__ import annotations
+
+import zlib
+
+import msgspec
+
+from hafw.conditions import Condition
+from hafw.conditions.fields import Value
+from hafw.conditions.model import accept, received, without_numbers
+from hafw.node.network.endpoints import PeerEndpoint
+
+REPORT_BYTES = 8192
+"""The largest size of an encoded report. `encode_report` says what is left out to fit."""
+
+
+class _Part(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The base of all parts of a report. Defaults are not sent, and unknown fields are skipped."""
+
+
+class GroupReport(_Part, frozen=True):
+    """A node's role and replication state for one group.
+
+    `role` is ``ACTIVE``, ``BACKUP``, ``-`` (not a candidate), or empty if hafw-leased does not
+    answer. `synced` is None if unknown. `lag` counts the holder's datagrams that are not applied
+    yet.
+    """
+
+    name: str
+    role: str = ""
+    synced: bool | None = None
+    reason: str = ""
+    lag: int | None = None
+
+
+class PolicyReport(_Part, frozen=True):
+    """The state and hashes of a node's policy, as in `hafw.messages.PolicyFacts`."""
+
+    state: str
+    hash: str = ""
+    source: str = ""
+    generation: int = 0
+    shares: bool = False
+    """True if the node's release supports cluster-wide policy generations."""
+
+
+class RouteReport(_Part, frozen=True):
+    """A node's configured routes: their hash, their number and, if there is room, their text."""
+
+    digest: str
+    count: int = 0
+    names: list[str] = []
+
+
+class ProblemReport(_Part, frozen=True):
+    """One of a node's own problems, with the columns of `hafw.status.model.ProblemRow`."""
+
+    scope: str
+    problem: str
+    severity: str = ""
+    do: str = ""
+    code: str = ""
+    fields: dict[str, Value] = {}
+
+
+class OwnerReport(_Part, frozen=True, array_like=True):
+    """The director's figures for one gateway of a balanced group.
+
+    The fields are those of `hafw.messages.OwnerStatus`. They are encoded by position to save
+    space, so add new ones at the end.
+    """
+
+    share: float = 0.0
+    flows: int = 0
+    packets: int = 0
+    load: float = 0.0
+    links: list[str] = []
+    why_not: str = ""
+
+
+class BalanceReport(_Part, frozen=True):
+    """A node's view of a balanced group: `hafw.messages.BalanceStatus` with node names.
+
+    `carried` is None if hafw-syncd does not report the group.
+    """
+
+    carried: int | None = None
+    owners: dict[str, OwnerReport] = {}
+    staying: dict[str, int] = {}
+
+
+class TrafficReport(_Part, frozen=True):
+    """A gateway's counters of sent packets and bytes, and its number of conntrack entries.
+
+    `at_s` is the time of the reading, by the gateway's own clock.
+    """
+
+    at_s: float
+    packets: int
+    bytes: int
+    entries: int | None = None
+
+
+class NodeReport(_Part, frozen=True):
+    """Everything that a node reports about itself to its peers.
+
+    `hafw.status.model.ReportRow` defines most fields. `defaults` tells, by family (4 and 6),
+    whether there is a default route. `problem_count` includes the problems that were left out.
+    `endpoints` has the addresses of WireGuard peers (`hafw.node.network.endpoints`).
+    """
+
+    node: str
+    role: str = ""
+    release: str = ""
+    up: bool = True
+    groups: list[GroupReport] = []
+    unfit: list[str] = []
+    policy: PolicyReport | None = None
+    cluster_hash: str = ""
+    cluster_file: str = ""
+    routes: RouteReport | None = None
+    defaults: dict[int, bool] = {}
+    sizes: dict[str, int] = {}
+    macs: dict[str, str] = {}
+    problems: list[ProblemReport] = []
+    problem_count: int = 0
+    endpoints: list[PeerEndpoint] = []
+    drills: list[dict[str, str]] = []
+    """The node's last and next scheduled drill."""
+    balance: dict[str, BalanceReport] = {}
+    """The groups that the node's cluster.yaml balances."""
+    traffic: TrafficReport | None = None
+    mtus: dict[str, int] = {}
+    """The MTU of its interface on each segment."""
+    witness_hash: str = ""
+    """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
+    unfit_conditions: list[Condition] = []
+    """`unfit` as conditions, in the same order. Older releases send none."""
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(NodeReport)
+
+
+def encode_report(report: NodeReport) -> bytes:
+    """Encode a report in at most `REPORT_BYTES`.
+
+    A report that is too long loses the text of its routes first, then the owners of balanced
+    groups, then problems. Hashes and counts stay.
+    """
+    packed = _encoder.encode(report)
+    if len(packed) > REPORT_BYTES and report.routes is not None:
+        routes = msgspec.structs.replace(report.routes, names=[])
+        report = msgspec.structs.replace(report, routes=routes)
+        packed = _encoder.encode(report)
+    for name, group in report.balance.items():
+        if len(packed) > REPORT_BYTES:
+            fewer = report.balance | {name: BalanceReport(group.carried)}
+            report = msgspec.structs.replace(report, balance=fewer)
+            packed = _encoder.encode(report)
+    while len(packed) > REPORT_BYTES and report.problems:
+        report = msgspec.structs.replace(report, problems=report.problems[:-1])
+        packed = _encoder.encode(report)
+    if len(packed) > REPORT_BYTES:  # Only with texts longer than any that hafw writes.
+        packed = _encoder.encode(NodeReport(report.node, report.role, report.release))
+    return packed
+
+
+def decode_report(packed: bytes) -> NodeReport | None:
+    """Decode a report, checking only its types. Return None if they are wrong.
+
+    A peer's report must go through `hafw.status.peer_report.accept_report`.
+    """
+    try:
+        return _decoder.decode(packed)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def change_checksum(report: NodeReport) -> int:
+    """Return a checksum that changes only when the peers should get the report at once.
+
+    Lags, counts and the numbers in texts are ignored; they go out with the next periodic report.
+    """
+    steady = msgspec.structs.replace(
+        report,
+        traffic=None,
+        groups=[msgspec.structs.replace(group, lag=None, reason="") for group in report.groups],
+        unfit=[],
+        unfit_conditions=[],
+        problems=[],
+        balance={name: _zero_or_nonzero(group) for name, group in report.balance.items()},
+    )
+    unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]
+    problems = [
+        (at.scope, accept(Condition(at.code, at.fields), at.problem).identity)
+        for at in report.problems
+    ]
+    return zlib.crc32(_encoder.encode((steady, unfit, problems)))
+
+
+def _zero_or_nonzero(group: BalanceReport) -> BalanceReport:
+    """Reduce a balanced group's figures to zero or nonzero, which is what a drain waits for."""
+    owners = {
+        name: OwnerReport(
+            at.share > 0, at.flows > 0, links=at.links, why_not=without_numbers(at.why_not)
+        )
+        for name, at in group.owners.items()
+    }
+    return BalanceReport(group.carried and 1, owners, dict.fromkeys(sorted(group.staying), 0))

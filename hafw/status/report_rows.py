@@ -1,0 +1,154 @@
+"""Build a node's report from its status tables, and turn reports into rows. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+
+from hafw.conditions import Condition
+from hafw.config.model import ClusterConfig
+from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
+from hafw.status.facts import HostFacts, NodeFacts
+from hafw.status.model import GroupRow, ProblemRow, ReportRow, StatusTables
+from hafw.status.report import GroupReport, NodeReport, PolicyReport, ProblemReport, RouteReport
+
+TEXT_CHARS = 300
+UNFIT_MAX = 8
+PROBLEMS_MAX = 12
+
+
+def own_report(
+    config: ClusterConfig, facts: NodeFacts, tables: StatusTables, problems: list[ProblemRow]
+) -> NodeReport:
+    """Return the report of the node whose tables and problems these are."""
+    node = tables["nodes"][0]
+    unfit = [] if facts.leased is None else unfit_of_leased(facts.leased)[:UNFIT_MAX]
+    return NodeReport(
+        node=node["node"],
+        role=config.nodes[facts.node].role,
+        release=facts.host.release,
+        up=node["up"],
+        groups=[_group(tables, row) for row in tables["groups"] if row["role"] != "-"],
+        unfit=[str(reason)[:TEXT_CHARS] for reason in unfit],
+        unfit_conditions=[_shortened(reason) for reason in unfit],
+        policy=_policy(facts),
+        cluster_hash=facts.host.cluster_hash,
+        cluster_file=facts.host.cluster_file,
+        witness_hash=facts.host.witness_hash,
+        routes=_routes(facts.host),
+        defaults=facts.host.defaults,
+        sizes=facts.host.sizes,
+        macs=facts.host.macs,
+        mtus=facts.host.mtus,
+        drills=facts.drills,
+        problems=[_problem(facts.node, row) for row in problems[:PROBLEMS_MAX]],
+        traffic=facts.traffic,
+        problem_count=len(problems),
+    )
+
+
+def _problem(node: str, row: ProblemRow) -> ProblemReport:
+    """Return a row of the table ``problems`` as it is sent to the peers."""
+    condition = _shortened(condition_of(row))
+    # Half a command is worse than none.
+    do = row["do"] if len(row["do"]) <= TEXT_CHARS else f"on {node}: hafwctl status"
+    text = _short(row["problem"])
+    return ProblemReport(row["scope"], text, row["severity"], do, condition.code, condition.fields)
+
+
+def _shortened(condition: Condition) -> Condition:
+    """Return the condition with each text in it cut to `TEXT_CHARS`."""
+    texts = {name: value for name, value in condition.fields.items() if isinstance(value, str)}
+    return condition.replace(**{name: _short(text) for name, text in texts.items()})
+
+
+def _short(text: str) -> str:
+    """Cut a text to `TEXT_CHARS` between words, and mark the cut with ``...``."""
+    if len(text) <= TEXT_CHARS:
+        return text
+    return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."
+
+
+def _group(tables: StatusTables, row: GroupRow) -> GroupReport:
+    """Return the node's role, sync state and lag for one group, for its report."""
+    synced = next((r for r in tables["sync"] if r["group"] == row["group"]), None)
+    stream = next((r for r in tables["streams"] if r["peer"] == row["holder"]), None)
+    return GroupReport(
+        row["group"],
+        row["role"] or "",
+        None if synced is None else synced["synced"],
+        "" if synced is None else synced["reason"][:TEXT_CHARS],
+        None if stream is None or row["role"] == "ACTIVE" else stream["lag_deltas"],
+    )
+
+
+def _policy(facts: NodeFacts) -> PolicyReport | None:
+    """Return the policy part of the node's report, or None if it has no policy."""
+    policy = facts.policy
+    if policy is None:
+        return None
+    return PolicyReport(
+        policy.state, policy.hash or "", policy.source, policy.generation or 0, shares=True
+    )
+
+
+def _routes(host: HostFacts) -> RouteReport | None:
+    """Return the routes part of the node's report, or None if the routes are unknown."""
+    if host.routes is None:
+        return None
+    digest = hashlib.sha256("\n".join(host.routes).encode()).hexdigest()[:16]
+    return RouteReport(digest, len(host.routes), list(host.routes))
+
+
+def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
+    """Return a report as a row of the table ``reports``. `node` is the node that was asked."""
+    policy, routes, traffic = report.policy, report.routes, report.traffic
+    lags = [group.lag for group in report.groups if group.lag is not None]
+    return {
+        "node": node,
+        "of": report.node,
+        "age_ms": round(age_ms, 1),
+        "role": report.role or None,
+        "release": report.release or None,
+        "up": report.up,
+        "roles": {group.name: group.role or None for group in report.groups},
+        "not_synced": {g.name: g.reason for g in report.groups if g.synced is False},
+        "synced": _all_known([group.synced for group in report.groups]),
+        "lag_deltas": max(lags, default=None),
+        "unfit": report.unfit,
+        "unfit_conditions": [condition_columns(at) for at in report.unfit_conditions],
+        "policy": None if policy is None else policy.hash or None,
+        "policy_state": None if policy is None else policy.state,
+        "policy_source": None if policy is None else policy.source,
+        "policy_generation": None if policy is None else policy.generation,
+        "cluster_hash": report.cluster_hash,
+        "cluster_file": report.cluster_file,
+        "witness_hash": report.witness_hash or report.cluster_hash,
+        "default_routes": [family for family, there in sorted(report.defaults.items()) if there],
+        "routes": None if routes is None else routes.count,
+        "routes_hash": None if routes is None else routes.digest,
+        "route_names": [] if routes is None else routes.names,
+        "sizes": report.sizes,
+        "macs": report.macs,
+        "mtus": report.mtus,
+        "balanced": list(report.balance),
+        "problems": report.problem_count,
+        "problem_texts": [
+            {
+                "scope": at.scope, "problem": at.problem, "severity": at.severity, "do": at.do,
+                "code": at.code, "fields": at.fields,
+            }
+            for at in report.problems
+        ],
+        "drills": report.drills,
+        "traffic": None if traffic is None else {
+            "at_s": traffic.at_s, "packets": traffic.packets, "bytes": traffic.bytes,
+            "entries": traffic.entries,
+        },
+    }  # fmt: skip
+
+
+def _all_known(claims: list[bool | None]) -> bool | None:
+    """Return False if any value is False, None if any is None or there are none, else True."""
+    if False in claims:
+        return False
+    return None if None in claims or not claims else True

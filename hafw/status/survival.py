@@ -1,0 +1,226 @@
+"""Predict whether the cluster would survive losing one node, link or segment now. Pure.
+
+The prediction uses one node's view: which peers its hafw-leased reaches, which of them vote, and
+which could carry each group without losing flows. The peers' reports add why they are unfit and
+how they differ from the holder. A loss is survived if some node forwards the group afterwards and
+no published flow is lost. Simultaneous losses are not considered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from hafw.conditions import Condition
+from hafw.conditions.model import as_condition
+from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.messages import GroupLeaseStatus, LeasedStatus, PeerStatus
+from hafw.status.condition_rows import unfit_of_leased
+from hafw.status.differences import Difference
+from hafw.status.model import SurvivalRow
+
+
+class SurvivalVerdict(NamedTuple):
+    """Whether a loss would be survived, and why.
+
+    `differs` is True if the successor differs from the holder. `dead` is True if the holder would
+    keep the group on a segment without carrier.
+    """
+
+    survives: bool
+    cause: str
+    differs: bool = False
+    dead: bool = False
+
+    @property
+    def why(self) -> str:
+        """The cause, with what would become of the segment."""
+        return ("dead there: " if self.dead else "") + self.cause
+
+
+def survival_rows(
+    config: ClusterConfig,
+    node: str,
+    leased: LeasedStatus,
+    unfit: Mapping[str, Sequence[Condition | str]] | None = None,
+    differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
+) -> list[SurvivalRow]:
+    """Return a row of the table ``survival`` for each group and each possible single loss.
+
+    `unfit` has the reasons why other nodes cannot forward. `differ` returns how a successor
+    differs from the holder.
+    """
+    view = _ClusterView(
+        config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ
+    )
+    rows: list[SurvivalRow] = []
+    for status in leased.groups:
+        names = [name for name, group in config.groups.items() if group.index == status.group]
+        for name in names:
+            rows += [
+                {
+                    "node": node, "group": name, "kind": kind, "losing": losing,
+                    "survives": verdict.survives, "why": verdict.why, "cause": verdict.cause,
+                    "differs": verdict.differs,
+                }
+                for kind, losing, verdict in view.losses(config.groups[name], status)
+            ]  # fmt: skip
+    return rows
+
+
+class _ClusterView:
+    """One node's view of the cluster, from which the effect of each loss is predicted."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        leased: LeasedStatus,
+        unfit: Mapping[str, Sequence[Condition | str]],
+        differ: Callable[[str, str], Sequence[Difference]],
+    ) -> None:
+        self._differ = differ
+        self._unfit = {
+            name: as_condition(reasons[0]).text for name, reasons in unfit.items() if reasons
+        }
+        self._config = config
+        self._node = node
+        self._peers = {config.node_name(peer.node_id): peer for peer in leased.peers}
+        self._own = {group.group: group for group in leased.groups}
+        self._votes = leased.may_vote
+        voters = config.voters.members if leased.voters is None else leased.voters.members
+        self._members = [config.node_name(node_id) for node_id in voters]
+        self._two_node = leased.two_node
+        self._majority = 1 if self._two_node else len(voters) // 2 + 1
+
+    def losses(
+        self, group: GroupConfig, status: GroupLeaseStatus
+    ) -> Iterable[tuple[str, str, SurvivalVerdict]]:
+        """Yield the kind, name and verdict of each node, link and segment that could be lost."""
+        own = self._config.nodes[self._node]
+        holder = self._config.node_name(status.holder_id) if status.holder_id else ""
+        for name in self._config.nodes:
+            yield "node", name, self._without_nodes({name}, group, status.group, holder)
+        for link in own.links:
+            yield "link", link, self._without_path(link, group, status.group, holder)
+        for segment in own.segments:
+            yield "segment", segment, self._without_segment(segment, group, status.group, holder)
+
+    # ---- nodes --------------------------------------------------------------------------------
+
+    def _without_nodes(
+        self, lost: set[str], group: GroupConfig, index: int, holder: str
+    ) -> SurvivalVerdict:
+        """Return whether the group would survive the loss of these nodes."""
+        left = [name for name in self._members if name not in lost and self._can_vote(name)]
+        if len(left) < self._majority:
+            there = ", ".join(left) or "nobody"
+            return SurvivalVerdict(
+                False, f"no quorum: {there} of {len(self._members)} voters would vote"
+            )
+        if holder and holder not in lost:
+            return SurvivalVerdict(True, f"{holder} stays ACTIVE")
+        return self._successor(group, index, holder, lambda name: name not in lost)
+
+    def _successor(
+        self, group: GroupConfig, index: int, holder: str, stays: Callable[[str], bool]
+    ) -> SurvivalVerdict:
+        """Return whether a candidate for which `stays` is true could take the group over."""
+        candidates = [name for name in group.order if stays(name)]
+        for name in candidates:
+            if self._synced(name, index) and name not in self._unfit:
+                found = self._differ(name, holder)
+                if lost := [one.text for one in found if one.loses]:
+                    return SurvivalVerdict(False, lost[0])
+                what = " and ".join(one.what for one in found)
+                but = f", which differs from the ACTIVE node in {what}" if what else ""
+                return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
+        for name in candidates:
+            if self._is_available(name) and name in self._unfit:
+                return SurvivalVerdict(
+                    False, f"no fit successor: {name} cannot forward ({self._unfit[name]})"
+                )
+        for name in candidates:
+            if self._is_available(name):
+                return SurvivalVerdict(
+                    False, f"no synced successor: {name} is {self._why_not_synced(name, index)}"
+                )
+        if not candidates:
+            return SurvivalVerdict(False, "no successor: the group has no other candidate")
+        return SurvivalVerdict(
+            False,
+            f"no successor: {', '.join(candidates)} not heard, or not able to carry groups",
+        )
+
+    # ---- links and segments -------------------------------------------------------------------
+
+    def _without_path(
+        self, path: str, group: GroupConfig, index: int, holder: str
+    ) -> SurvivalVerdict:
+        """Return whether the group would survive the loss of one of this node's heartbeat
+        paths.
+        """
+        cut = {
+            name
+            for name, peer in self._peers.items()
+            if peer.alive and not any(at.alive and at.name != path for at in peer.links)
+        }
+        if cut and self._two_node:
+            return SurvivalVerdict(
+                False, f"the only path to {', '.join(sorted(cut))}: both nodes would forward"
+            )
+        if cut:
+            worst = self._without_nodes(cut, group, index, holder)
+            return worst._replace(
+                cause=f"the only path to {', '.join(sorted(cut))}: {worst.cause}"
+            )
+        if not any(peer.alive for peer in self._peers.values()):
+            return self._without_nodes(set(), group, index, holder)
+        spare = min(
+            sum(at.alive and at.name != path for at in peer.links)
+            for peer in self._peers.values()
+            if peer.alive
+        )
+        return SurvivalVerdict(True, f"every peer is heard over {spare} or more other paths")
+
+    def _without_segment(
+        self, segment: str, group: GroupConfig, index: int, holder: str
+    ) -> SurvivalVerdict:
+        """Return whether the group would survive this node losing carrier on a segment."""
+        heard = self._without_path(segment, group, index, holder)
+        if not heard.survives or segment not in group.segments or holder != self._node:
+            return heard
+        moved = self._successor(group, index, holder, lambda name: name != self._node)
+        return moved._replace(dead=not moved.survives)
+
+    # ---- facts --------------------------------------------------------------------------------
+
+    def _peer(self, name: str) -> PeerStatus | None:
+        """Return a peer's status if it is reachable and has proven its session, else None."""
+        peer = self._peers.get(name)
+        return peer if peer is not None and peer.alive and peer.proven else None
+
+    def _can_vote(self, name: str) -> bool:
+        """Return True if a node is reachable and may vote."""
+        if name == self._node:
+            return self._votes
+        peer = self._peer(name)
+        return peer is not None and peer.votes
+
+    def _is_available(self, name: str) -> bool:
+        """Return True for this node, and for a reachable peer that could carry groups."""
+        peer = self._peer(name)
+        return name == self._node or (peer is not None and peer.able)
+
+    def _synced(self, name: str, index: int) -> bool:
+        """Return True if a node is reachable and synced for the group with this index."""
+        if name == self._node:
+            return self._own[index].synced
+        peer = self._peer(name)
+        return peer is not None and peer.able and peer.synced.get(index, False)
+
+    def _why_not_synced(self, name: str, index: int) -> str:
+        """Return the phrase that says why a node is not synced for a group."""
+        peer = self._peer(name)
+        reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
+        return f"not synced ({reason or 'it gives no reason'})"

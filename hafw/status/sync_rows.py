@@ -1,0 +1,151 @@
+"""Build the rows of `hafwctl sync` from hafw-syncd's answers and the status document. Pure."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypedDict, cast
+
+import msgspec
+
+from hafw.config.model import ClusterConfig
+from hafw.messages import ResyncReply, VerifyReply
+from hafw.status.model import GroupRole, GroupRow, StatusDocument, StreamRow, SyncRow
+
+
+class SyncSummaryRow(TypedDict):
+    """A row of `hafwctl sync status`. Most fields are those of `SyncRow` and `StreamRow`."""
+
+    node: str
+    group: str
+    role: GroupRole | None
+    flows: int | None
+    """The flows owned on the ACTIVE node, and the replicas on the other nodes."""
+    in_sync: bool
+    reason: str
+    lag_deltas: int | None
+    delay_p50_ms: float | None
+    delay_p99_ms: float | None
+    clean_s: float | None
+    differing: int | None
+    repairs: int | None
+    repaired: int | None
+    liberal: int | None
+    codec: str | None
+
+
+class VerifyRow(TypedDict):
+    """A row of `hafwctl sync verify`. If the node did not answer, most fields are None."""
+
+    node: str
+    group: str | None
+    role: GroupRole | None
+    verdict: Literal["equal", "differs", "unknown"]
+    flows: int | None
+    """The flows that hafw-syncd knows."""
+    entries: int | None
+    """The group's entries in the kernel."""
+    missing: int | None
+    """The flows that the kernel lacks."""
+    stale: int | None
+    """The kernel's entries that are out of date."""
+    left_over: int | None
+    """The kernel's entries that hafw-syncd does not know."""
+    differing: int | None
+    """The digest buckets that differ from the ACTIVE node's."""
+    seq: int | None
+    """The position in the ACTIVE node's stream at which the digests were compared."""
+    took_s: float | None
+    error: str
+    """Why the verdict is ``unknown``."""
+
+
+SYNC_KEYS = tuple(SyncSummaryRow.__annotations__)
+VERIFY_KEYS = tuple(VerifyRow.__annotations__)
+
+
+def _names(config: ClusterConfig) -> dict[int, str]:
+    """Map group indexes to group names."""
+    return {group.index: name for name, group in config.groups.items()}
+
+
+def encode_verify_reply(config: ClusterConfig, reply: VerifyReply) -> dict[str, Any]:
+    """Encode hafw-syncd's answer to a verify request for hafwd's API, with group names."""
+    names = _names(config)
+    return {
+        "groups": [
+            {**msgspec.to_builtins(one), "group": names.get(one.group, str(one.group))}
+            for one in reply.groups
+        ]
+    }
+
+
+def encode_resync_reply(config: ClusterConfig, reply: ResyncReply) -> dict[str, Any]:
+    """Encode hafw-syncd's answer to a resync request for hafwd's API, with group names."""
+    names = _names(config)
+    return {
+        "groups": [names.get(group, str(group)) for group in reply.groups],
+        "refused": {names.get(group, str(group)): why for group, why in reply.refused.items()},
+    }
+
+
+def verify_rows(node: str, groups: list[dict[str, Any]]) -> list[VerifyRow]:
+    """Return a row for each group in a node's answer, as `encode_verify_reply` has encoded it."""
+    rows: list[VerifyRow] = []
+    for one in groups:
+        faults = one["missing"] + one["stale"] + one["left_over"] + (one["differing"] or 0)
+        rows.append(
+            {
+                "node": node, "group": one["group"],
+                "role": "ACTIVE" if one["active"] else "BACKUP",
+                "verdict": "differs" if faults else "unknown" if one["error"] else "equal",
+                "flows": one["flows"], "entries": one["entries"], "missing": one["missing"],
+                "stale": one["stale"], "left_over": one["left_over"],
+                "differing": one["differing"], "seq": one["seq"],
+                "took_s": round(one["took_s"], 3), "error": one["error"],
+            }
+        )  # fmt: skip
+    return rows
+
+
+def unverified_row(node: str, error: str) -> VerifyRow:
+    """Return the row of a node whose flows could not be verified at all."""
+    unknown = cast(VerifyRow, dict.fromkeys(VERIFY_KEYS))
+    return {**unknown, "node": node, "verdict": "unknown", "error": error}
+
+
+def sync_rows(document: StatusDocument) -> list[SyncSummaryRow]:
+    """Summarize the replication of each group on each gateway in a status document."""
+    gateways = {row["node"] for row in document["nodes"] if row["role"] != "witness"}
+    states = {(row["node"], row["group"]): row for row in document["sync"]}
+    streams = {(row["node"], row["peer"]): row for row in document["streams"]}
+    return [
+        _summary_row(
+            group,
+            states.get((group["node"], group["group"])),
+            streams.get((group["node"], group["holder"] or "")),
+        )
+        for group in document["groups"]
+        if group["node"] in gateways
+    ]
+
+
+def _summary_row(
+    group: GroupRow, state: SyncRow | None, stream: StreamRow | None
+) -> SyncSummaryRow:
+    """Combine a group's replication state with the lag of the stream from its holder."""
+    row = cast(SyncSummaryRow, dict.fromkeys(SYNC_KEYS))
+    row |= {"node": group["node"], "group": group["group"], "role": group["role"]}
+    active = group["role"] == "ACTIVE"
+    if state is None:
+        row |= {"in_sync": False, "reason": "hafw-syncd did not answer"}
+    else:
+        row |= {
+            "flows": state["owned"] if active else state["replicas"], "in_sync": state["synced"],
+            "reason": state["reason"], "clean_s": state["clean_s"],
+            "differing": state["differing"], "repairs": state["repairs"],
+            "repaired": state["repaired"], "liberal": state["liberal"],
+            "codec": state.get("codec"),
+        }  # fmt: skip
+    if stream is not None and not active:
+        row["lag_deltas"] = stream["lag_deltas"]
+        row["delay_p50_ms"], row["delay_p99_ms"] = stream["delay_p50_ms"], stream["delay_p99_ms"]
+    return row

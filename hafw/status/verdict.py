@@ -1,0 +1,390 @@
+"""Find the problems in the status rows of one node or of several. Pure.
+
+Only the rows of `hafw.status.rows` are used, so `hafwctl` needs no configuration to judge
+what the daemons report. The kernel's deadlines count before what a daemon believes. For nodes that
+were not asked, the problems are those that they report themselves (table ``reports``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from hafw.conditions import Condition, comparison, fitness, hafwd, leased, status
+from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.conditions.model import UNCLASSIFIED
+from hafw.status.condition_rows import (
+    CANNOT_FORWARD,
+    condition_columns,
+    condition_of,
+    condition_of_alarm,
+    problem_row,
+    unfit_of_report,
+)
+from hafw.status.differences import find_differences
+from hafw.status.model import DaemonRow, ProblemRow, ReportRow, StatusTables
+
+CAUSE_CHARS_LONG = 60
+SAID_ABOVE = "as said above"
+REPORT_MS_MAX = 15_000.0
+"""Three times as long as a node waits between two reports (`cluster.raft.reports.REPEAT_S`)."""
+RETURNS_MIN = 3
+"""How often a link must come back within five minutes to count as flapping. A cable that is moved
+by hand does so once or twice."""
+
+HOLDER_MISSING = frozenset(
+    kind.code
+    for kind in (
+        status.NO_ACTIVE_NODE,
+        status.NO_MAJORITY,
+        status.HOLDER_UNKNOWN,
+        status.GATES_UNKNOWN,
+    )
+)
+"""The codes for a group that has no ACTIVE node, or none that is known."""
+
+
+class _Found(NamedTuple):
+    """A condition, the node or group that has it, and the daemon that raised it as an alarm."""
+
+    scope: str
+    condition: Condition
+    source: str = ""
+
+
+class _Minority(NamedTuple):
+    """A node that cannot reach a majority of the voters."""
+
+    node: str
+    voters: int
+    unreachable: list[str]
+
+
+def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemRow]:
+    """Return the rows of the table ``problems``; there are none if all is healthy.
+
+    With `alone`, only the problems of the nodes that were asked count.
+    """
+    found = [
+        _Found(row["node"], _daemon_condition(row))
+        for row in tables["daemons"]
+        if row["state"] != "up"
+    ]
+    for name in dict.fromkeys(row["group"] for row in tables["groups"]):
+        found += [_Found(name, condition) for condition in _group_conditions(name, tables)]
+    found += _fitness_problems(tables)
+    found += _device_problems(tables)
+    found += _peer_problems(tables)
+    found += _vote_problems(tables)
+    found += _sync_problems(tables)
+    found += _policy_problems(tables)
+    unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
+    found += [
+        _Found(row["node"], condition_of_alarm(row), row["source"])
+        for row in tables["alarms"]
+        if (row["node"], row["alarm"]) not in unfit  # Those are among the fitness problems.
+    ]
+    found = [*_without_repeated_errors(found), *_difference_problems(tables)]
+    problems = [problem_row(*each) for each in found]
+    return problems if alone else problems + _reported_problems(tables, problems)
+
+
+def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:
+    """Replace a long error by `SAID_ABOVE` if an earlier problem of the same scope quotes it.
+
+    The tables of daemons and alarms keep the full text.
+    """
+    quoted: dict[str, list[str]] = {}
+    for scope, condition, source in found:
+        earlier = quoted.setdefault(scope, [])
+        for name, value in condition.fields.items():
+            if FIELD_TYPES[name] is FieldType.TEXT and len(text := str(value)) >= CAUSE_CHARS_LONG:
+                repeated = text if any(text in each for each in earlier) else ""
+                repeated = repeated or next((each for each in earlier if each in text), "")
+                earlier.append(text)
+                if repeated and name != "file":
+                    condition = condition.replace(**{name: text.replace(repeated, SAID_ABOVE)})
+        yield _Found(scope, condition, source)
+
+
+def _daemon_condition(row: DaemonRow) -> Condition:
+    """Return the condition of a daemon that is not up."""
+    daemon, state, reason = row["daemon"], row["state"], row["reason"]
+    program = daemon if daemon == "hafwd" else f"hafw-{daemon}"
+    if row.get("stopped"):
+        return status.DAEMON_STOPPED(daemon=daemon, program=program, pid=row["pid"] or 0)
+    if state not in ("down", "silent"):
+        return status.DAEMON_NOT_READY(daemon=daemon, program=program, state=state, reason=reason)
+    if daemon == "hafwd":
+        return (status.HAFWD_DOWN if state == "down" else status.HAFWD_SILENT)(reason=reason)
+    kind = status.DAEMON_DOWN if state == "down" else status.DAEMON_SILENT
+    return kind(daemon=daemon, reason=reason)
+
+
+# ---- groups ------------------------------------------------------------------------------------
+
+
+def _group_conditions(name: str, tables: StatusTables) -> Iterator[Condition]:
+    """Yield what is wrong with who holds the group: nobody, two nodes, or a disagreement."""
+    rows = [row for row in tables["groups"] if row["group"] == name]
+    asked = {row["node"] for row in rows}
+    # The kernel decides who is ACTIVE; hafw-leased counts only where the gate cannot be read.
+    active = [
+        row["node"]
+        for row in rows
+        if row["gate"] == "open" or (row["gate"] is None and row["role"] == "ACTIVE")
+    ]
+    views = {row["node"]: row["holder"] for row in rows if row["holder"] is not None}
+    elsewhere = {holder for holder in views.values() if holder != "-" and holder not in asked}
+    if not views:  # No hafw-leased was asked, so the peers' reports are all there is.
+        elsewhere = {
+            row["of"]
+            for row in newest_reports(tables)
+            if row["of"] not in asked and row["roles"].get(name) == "ACTIVE"
+        }
+    if len(active) > 1:
+        yield comparison.SPLIT_BRAIN(peers=active, peer=active[-1])
+    elif not (active or elsewhere or views) and len(asked) == 1 and rows[0]["gate"] is not None:
+        yield status.HOLDER_UNKNOWN(peer=rows[0]["node"])
+    elif not (active or elsewhere or views) and all(row["gate"] is None for row in rows):
+        yield status.GATES_UNKNOWN()
+    elif not active and not elsewhere:
+        yield _no_holder(tables)
+    for row in rows:
+        if row["role"] == "ACTIVE" and row["gate"] not in ("open", None):
+            yield status.ACTIVE_GATE_CLOSED(peer=row["node"], text=row["gate"])
+    for row in rows:
+        if row["gate"] == "open" and row["role"] != "ACTIVE":
+            yield status.BACKUP_GATE_OPEN(peer=row["node"], answers=row["role"] is not None)
+    if not _agree(views, without=_filtering_nodes(tables)):
+        yield comparison.HOLDER_DISPUTED(
+            text=", ".join(
+                f"{node} says {'nobody' if holder == '-' else holder}"
+                for node, holder in views.items()
+            ),
+            peers=[node for node in views if _agree(views, without={node})],
+        )
+
+
+def _agree(views: dict[str, str], *, without: set[str]) -> bool:
+    """Return True if all nodes, except some, name the same holder."""
+    return len({holder for node, holder in views.items() if node not in without}) <= 1
+
+
+def _no_holder(tables: StatusTables) -> Condition:
+    """Return the condition of a group for which no node that was asked knows a holder."""
+    minorities, filtering = _minorities(tables), _filtering_nodes(tables)
+    # If a node's own packet filter drops the heartbeats, the other voters need no attention.
+    advised = next((at for at in minorities if at.node not in filtering), _Minority("", 0, []))
+    observer, voters, peers = advised
+    asked = {row["node"] for row in tables["nodes"]}
+    if minorities and not asked.issuperset(minorities[0].unreachable):
+        # The voters that were not asked may have a majority and a holder.
+        peer = minorities[0].node
+        return status.NO_MAJORITY(peer=peer, observer=observer, voters=voters, peers=peers)
+    return status.NO_ACTIVE_NODE(observer=observer, voters=voters, peers=peers)
+
+
+def _minorities(tables: StatusTables) -> list[_Minority]:
+    """Return the asked nodes, best connected first, if none reaches a majority of the voters."""
+    found = []
+    for row in tables["lease"]:
+        voters = row["voters"] or []
+        peers = {at["peer"] for at in tables["peers"] if at["node"] == row["node"] and at["alive"]}
+        missing = [name for name in voters if name != row["node"] and name not in peers]
+        if len(voters) <= 2 or 2 * len(missing) < len(voters):
+            return []
+        found.append(_Minority(row["node"], len(voters), missing))
+    return sorted(found, key=lambda at: (len(at.unreachable), at.node))
+
+
+def _filtering_nodes(tables: StatusTables) -> set[str]:
+    """Return the nodes whose own packet filter drops the heartbeats of their peers."""
+    codes = hafwd.CHAIN_DROPS_HEARTBEATS.code, hafwd.IPTABLES_DROPS_HEARTBEATS.code
+    return {row["node"] for row in tables["alarms"] if row.get("code") in codes}
+
+
+# ---- nodes -------------------------------------------------------------------------------------
+
+
+def _fitness_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the reasons why the nodes that were asked cannot forward."""
+    for row in tables["reports"]:
+        for reason in unfit_of_report(row) if row["of"] == row["node"] else ():
+            if reason.kind is UNCLASSIFIED:
+                yield _Found(row["of"], UNCLASSIFIED(text=CANNOT_FORWARD + reason.text))
+            elif reason.kind is fitness.DEFAULT_ROUTE_MISSING:
+                router = _default_router(tables, 6 if reason.fields["ipv6"] else 4)
+                yield _Found(row["of"], reason.replace(router=router))
+            else:
+                yield _Found(row["of"], reason)
+
+
+def _default_router(tables: StatusTables, family: int) -> str:
+    """Return the default router that some gateway reports, or an empty string."""
+    for row in newest_reports(tables):
+        for route in row["route_names"]:
+            with suppress(ValueError):  # Any other route, or one with several next hops.
+                router = ip_address(route.removeprefix("default via "))
+                # A link-local IPv6 router needs an interface, whose name differs by gateway.
+                if router.version == family and not (family == 6 and router.is_link_local):
+                    return str(router)
+    return ""
+
+
+def _device_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the virtual MAC interfaces that are missing, down or without the gate."""
+    without_parent = {
+        (row["node"], row["fields"]["segment"])
+        for row in tables["alarms"]
+        if row.get("code") == hafwd.INTERFACE_MISSING.code
+    }
+    for row in tables["devices"]:
+        if row["present"] is False:
+            if (row["node"], row["segment"]) in without_parent:
+                continue
+            kind = status.DEVICE_MISSING
+        elif row["up"] and row["gated"] is False:
+            kind = status.DEVICE_UP_UNGATED
+        elif row["present"] and row["gated"] is False:
+            kind = status.DEVICE_UNGATED
+        elif row["up"] is False:
+            kind = status.DEVICE_DOWN
+        else:
+            continue
+        yield _Found(row["node"], kind(interface=row["device"]))
+
+
+def _peer_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the peers and the links from which no heartbeats arrive, and links that flap."""
+    dead = [(row["node"], row["peer"]) for row in tables["peers"] if not row["alive"]]
+    for node, peer in dead:
+        yield _Found(node, status.PEER_UNREACHABLE(peer=peer))
+    returns: dict[str, dict[str, int]] = {}
+    for row in tables["links"]:
+        if not row["alive"] and (row["node"], row["peer"]) not in dead:
+            yield _Found(row["node"], status.LINK_UNREACHABLE(peer=row["peer"], link=row["link"]))
+        if row.get("returns", 0) >= RETURNS_MIN:
+            counts = returns.setdefault(row["node"], {})
+            counts[row["link"]] = max(counts.get(row["link"], 0), row["returns"])
+    for node, counts in returns.items():
+        most, several = max(counts.values()), len(counts) > 1
+        yield _Found(node, status.LINK_FLAPPING(links=counts, count=most, several=several))
+
+
+def _vote_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the nodes that do not vote, with the voter set if they are not in it."""
+    outside = {
+        row["node"]: row["fields"]
+        for row in tables["notes"]
+        if row.get("code") == leased.NOT_A_VOTER.code
+    }
+    for row in tables["lease"]:
+        if not row["may_vote"] and row["votes_in_ms"]:
+            yield _Found(row["node"], status.VOTE_PENDING())
+        elif not row["may_vote"]:
+            fields = outside.get(row["node"], {"voter_set": 0, "peers": []})
+            yield _Found(row["node"], status.CANNOT_VOTE(**fields))
+
+
+def _sync_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the groups for which a node is not synced, or has stale entries."""
+    for row in tables["sync"]:
+        if not row["synced"]:
+            yield _Found(row["node"], status.NOT_SYNCED(group=row["group"], reason=row["reason"]))
+    for row in tables["sync"]:
+        if row["synced"] and row["stale"]:
+            yield _Found(row["node"], status.STALE_ENTRIES(group=row["group"], count=row["stale"]))
+
+
+def _policy_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the nodes on which the newest policy is not in force."""
+    for row in tables["policy"]:
+        error, file = row["error"], row["file"] or ""
+        match row["state"]:
+            case "in force" | "recorded":
+                continue
+            case "kept":
+                generation = row.get("cluster_generation") or 0
+                condition = status.POLICY_KEPT(generation=generation, file=file, error=error)
+            case "gone":
+                condition = status.POLICY_GONE(error=error)
+            case "loading":
+                condition = status.POLICY_LOADING(error=error)
+            case _:
+                condition = status.POLICY_MISSING(file=file, error=error)
+        yield _Found(row["node"], condition)
+
+
+# ---- reports -----------------------------------------------------------------------------------
+
+
+def newest_reports(tables: StatusTables) -> list[ReportRow]:
+    """Return the newest report of each node, unless it is too old to describe the present."""
+    newest: dict[str, ReportRow] = {}
+    for row in sorted(tables["reports"], key=lambda row: row["age_ms"]):
+        if row["age_ms"] <= REPORT_MS_MAX:
+            newest.setdefault(row["of"], row)
+    return list(newest.values())
+
+
+def _difference_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield what differs between the nodes. Different policies are one problem of the cluster."""
+    reports = newest_reports(tables)
+    found = find_differences(reports)
+    if odd := next((at.condition.fields for at in found if at.what == "policy"), None):
+        hashes = sorted((row["of"], row["policy"][:12]) for row in reports if row["policy"])
+        text = ", ".join(f"{node} {digest}" for node, digest in hashes)
+        yield _Found(
+            "policy", comparison.POLICIES_DIFFER(text=text, peer=odd["peer"], other=odd["other"])
+        )
+    yield from (_Found(at.node, at.condition) for at in found if at.what != "policy")
+
+
+def _reported_problems(tables: StatusTables, known: list[ProblemRow]) -> list[ProblemRow]:
+    """Return the problems that the nodes which were not asked report, unless they are known."""
+    asked = {row["node"] for row in tables["nodes"]}
+    seen = {(problem["scope"], problem["problem"]) for problem in known}
+    judged = {row["group"] for row in tables["groups"] if row["holder"] is not None}
+    problems = []
+    for report in newest_reports(tables):
+        if report["of"] in asked:
+            continue
+        # Who is ACTIVE is known here as well as there, or better.
+        rows: list[ProblemRow] = [
+            {**row, **condition_columns(condition_of(row))}
+            for row in report["problem_texts"]
+            if not (row["scope"] in judged and _lacks_holder(report, row))
+        ]
+        problems += [row for row in rows if (row["scope"], row["problem"]) not in seen]
+        seen |= {(row["scope"], row["problem"]) for row in rows}
+        if (left := report["problems"] - len(report["problem_texts"])) > 0:
+            more = comparison.MORE_PROBLEMS(count=left, several=left > 1)
+            problems.append(problem_row(report["of"], more))
+    return problems + _missing_reports(tables, asked)
+
+
+def _lacks_holder(report: ReportRow, problem: ProblemRow) -> bool:
+    """Return True if a peer's problem with a group is that it knows of no holder.
+
+    An older release sends no code. Unless it is ACTIVE itself, that is what it means.
+    """
+    kind = condition_of(problem).kind
+    if kind is UNCLASSIFIED:
+        return report["roles"].get(problem["scope"]) != "ACTIVE"
+    return kind.code in HOLDER_MISSING
+
+
+def _missing_reports(tables: StatusTables, asked: set[str]) -> list[ProblemRow]:
+    """Return the nodes whose hafwd has stopped reporting, although their heartbeats arrive."""
+    ages: dict[str, float] = {}
+    for row in tables["reports"]:
+        ages[row["of"]] = min(ages.get(row["of"], row["age_ms"]), row["age_ms"])
+    alive = {row["peer"] for row in tables["peers"] if row["alive"]}
+    return [
+        problem_row(node, comparison.REPORTS_MISSING(age_s=age_ms / 1e3))
+        for node, age_ms in sorted(ages.items())
+        if age_ms > REPORT_MS_MAX and node in alive - asked
+    ]

@@ -1,0 +1,377 @@
+"""Compute the worst-case outage after each kind of fault from the rules of the lease. Pure.
+
+Each outage is a sum of terms. Each term names the rule that it comes from, so that an operator can
+check it and see what would shorten it. Round trips are measured from loop to loop and include the
+delay of the voter's loop. Simultaneous faults and the switch's delay are not covered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from cluster.lease.candidacy import UNSYNCED_LEASES
+from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
+from hafw.config.model import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, ClusterConfig, LeaseConfig
+from hafw.status.model import LeaseRow, PeerRow
+
+PROFILES = {
+    "default": LeaseConfig(),
+    "fast": LeaseConfig(heartbeat_ms=10, lease_ms=40),
+    "experimental": LeaseConfig(heartbeat_ms=5, lease_ms=20),
+}
+ASSUMED_MS = 1.0
+"""The round trip that is assumed if none was measured."""
+
+
+class MeasuredDelays(msgspec.Struct, frozen=True):
+    """The measured delays that outages are computed from.
+
+    `round_trip_ms` is the p99 round trip to the voters needed, or an assumed value. `loop_ms` is
+    the p99 delay of the slowest lease loop, or 0 if it was not measured.
+    """
+
+    round_trip_ms: float
+    loop_ms: float = 0.0
+
+
+class OutageTerm(msgspec.Struct, frozen=True):
+    """One term in the sum of an outage: its duration and its reason."""
+
+    ms: float
+    why: str
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """A kind of fault, and the terms that add up to its worst-case outage.
+
+    `least_ms` is the best case. `until` says what must happen before any node forwards again, and
+    is empty if the timers alone end the outage.
+    """
+
+    fault: str
+    terms: tuple[OutageTerm, ...]
+    least_ms: float
+    note: str
+    until: str = ""
+
+    @property
+    def worst_ms(self) -> float:
+        """The worst-case outage."""
+        return sum(term.ms for term in self.terms)
+
+
+class Votes(msgspec.Struct, frozen=True):
+    """The names of the voters, and which of them can vote now.
+
+    `source` says whether they come from the voter set in force or from cluster.yaml.
+    """
+
+    members: tuple[str, ...]
+    voting: frozenset[str]
+    source: str
+
+    @property
+    def majority(self) -> int:
+        """The number of votes that a lease needs."""
+        return len(self.members) // 2 + 1
+
+    @property
+    def spare(self) -> int:
+        """The number of working voters that can be lost without losing the majority."""
+        return len(self.voting) - self.majority
+
+
+class Relation(msgspec.Struct, frozen=True):
+    """An inequality that the timers must satisfy: `left_ms` is at most `right_ms`."""
+
+    relation: str
+    left_ms: float
+    right_ms: float
+
+    @property
+    def holds(self) -> bool:
+        """True if the inequality is satisfied."""
+        return self.left_ms <= self.right_ms
+
+
+def profile_of(lease: LeaseConfig) -> str:
+    """Return the name of the profile that has these lease timers, or ``own``."""
+    for name, profile in PROFILES.items():
+        if (profile.heartbeat_ms, profile.lease_ms) == (lease.heartbeat_ms, lease.lease_ms):
+            return name
+    return "own"
+
+
+def votes_of(
+    config: ClusterConfig,
+    lease: Iterable[LeaseRow] = (),
+    peers: Iterable[PeerRow] = (),
+) -> Votes:
+    """Determine the voters, and which of them vote, from the status tables.
+
+    The node with the newest voter set is believed. Without any rows, the initial voters of
+    cluster.yaml are returned, all voting.
+    """
+    known = [row for row in lease if row.get("voters") is not None]
+    if not known:
+        founders = tuple(map(config.node_name, config.voters.members))
+        return Votes(founders, frozenset(founders), "cluster.yaml")
+    newest = max(known, key=lambda row: row["voters_id"])
+    members = tuple(newest["voters"] or ())
+    voting = {
+        row["peer"]
+        for row in peers
+        if row["node"] == newest["node"] and row.get("alive") and row.get("votes")
+    }
+    voting |= {newest["node"]} if newest.get("may_vote") else set()
+    return Votes(members, frozenset(voting & set(members)), f"set {newest['voters_id']} in force")
+
+
+def round_trip_needed(
+    config: ClusterConfig, votes: Votes, measured: Mapping[str, Mapping[str, float]]
+) -> float | None:
+    """Return the worst round trip that a gateway needs for a majority after losing one voter.
+
+    `measured` has the p99 by node and peer. Return None if there are too few measurements.
+    """
+    needed = votes.majority - 1
+    worst: float | None = None
+    for node, heard in measured.items():
+        if node not in votes.members or node not in config.nodes:
+            continue
+        if config.nodes[node].role != "gateway":
+            continue
+        peers = {peer: ms for peer, ms in heard.items() if peer in votes.members}
+        for lost in peers:
+            left = sorted(ms for peer, ms in peers.items() if peer != lost)
+            if 0 < needed <= len(left):
+                worst = max(worst or 0.0, left[needed - 1])
+    return worst
+
+
+def needed_ms(lease: LeaseConfig, measured: MeasuredDelays) -> float:
+    """Return the shortest lease that a holder can renew in time if one round trip is lost."""
+    return lease.heartbeat_ms + 2 * measured.round_trip_ms + measured.loop_ms
+
+
+def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]:
+    """Return the inequalities that the lease timers must satisfy, with their values."""
+    lease = config.lease
+    beats = 4 if config.quorum == "two-node" else 3
+    return [
+        Relation(
+            f"heartbeat_ms * {beats} <= lease_ms", lease.heartbeat_ms * beats, lease.lease_ms
+        ),
+        Relation(
+            "heartbeat_ms + 2 round trips + loop delay <= lease_ms",
+            needed_ms(lease, measured),
+            lease.lease_ms,
+        ),
+        Relation(
+            "worst planned move <= lease left to the old node (else packets may be lost)",
+            sum(term.ms for term in _hand_over(config, measured)),
+            _accept_left_ms(config, measured),
+        ),
+        Relation("lease_ms <= longest lease of this release", lease.lease_ms, LEASE_MS_MAX),
+        Relation("longest lease <= restart wait of a voter", LEASE_MS_MAX, RESTART_WAIT_MS),
+    ]
+
+
+def _claim(measured: MeasuredDelays) -> tuple[OutageTerm, ...]:
+    """Return the terms of the time that a node needs to acquire a free lease."""
+    return (
+        OutageTerm(2 * measured.round_trip_ms, "2 round trips: prepare, propose"),
+        OutageTerm(measured.loop_ms, "the claimant's loop wakes late"),
+    )
+
+
+def _hand_over(config: ClusterConfig, measured: MeasuredDelays) -> tuple[OutageTerm, ...]:
+    """Return the terms of the time that a planned hand-over takes."""
+    return (
+        OutageTerm(
+            float(POSITION_BEATS * config.lease.heartbeat_ms),
+            f"its syncd says its position: at most {POSITION_BEATS} heartbeats",
+        ),
+        OutageTerm(measured.round_trip_ms / 2, "release, one way"),
+        *_claim(measured),
+        OutageTerm(
+            float(config.sync.beacon_ms), "a beacon: the new node's syncd has applied it all"
+        ),
+    )
+
+
+def _accept_left_ms(config: ClusterConfig, measured: MeasuredDelays) -> float:
+    """Return the least time for which a holder accepts packets after starting a hand-over.
+
+    That is the rest of its lease, which it stops renewing.
+    """
+    lease = config.lease
+    return lease.lease_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
+
+
+_PATH_LOST = Fault(
+    "one of several links, or a segment's heartbeats, cut",
+    (),
+    0.0,
+    "nothing moves: heartbeats go over every link and segment at once",
+)
+
+
+_PARTITION = (
+    Fault(
+        "all links and segments between two nodes without a witness cut",
+        (),
+        0.0,
+        "both forward, until one hears the other again",
+    ),
+)
+
+
+def _during_a_load(
+    late: OutageTerm, claim: tuple[OutageTerm, ...], fastest_ms: float, until: str
+) -> Fault:
+    """Return the outage if the ACTIVE node fails while it has the long lease of a policy load."""
+    longest = LEASE_MS_MAX * (1 + DRIFT)
+    return Fault(
+        "power cut or freeze while the ACTIVE node loads a policy, or within a second after",
+        (OutageTerm(longest, f"long lease of {LEASE_MS_MAX} ms + 1 % drift"), late, *claim),
+        fastest_ms,
+        "so that a load that holds up the lease loop moves nothing",
+        until,
+    )
+
+
+def _receives_nothing(
+    lease: LeaseConfig, claim: tuple[OutageTerm, ...], trip_ms: float, until: str
+) -> Fault:
+    """Return the outage if the ACTIVE node can send heartbeats but receives none."""
+    own_ms = lease.lease_ms * (1 - DRIFT)
+    return Fault(
+        "the ACTIVE node hears nobody, and is heard",
+        (
+            OutageTerm(own_ms, f"lease of {lease.lease_ms} ms - 1 % drift, as the holder counts"),
+            OutageTerm(
+                float(lease.heartbeat_ms), "it gives up what voters still grant: a heartbeat"
+            ),
+            OutageTerm(trip_ms / 2, "release, one way"),
+            *claim,
+        ),
+        own_ms - lease.heartbeat_ms - trip_ms + trip_ms / 2 + 2 * trip_ms,
+        "the voters granted all that it asked for; if no release arrives, as long again",
+        until,
+    )
+
+
+def _cold_start(config: ClusterConfig, claim: tuple[OutageTerm, ...], fastest_ms: float) -> Fault:
+    """Return the time from a start of the whole cluster until a node is ACTIVE."""
+    lease = config.lease
+    better = max(len(group.order) for group in config.groups.values()) - 1
+    return Fault(
+        "start of the whole cluster",
+        (
+            OutageTerm(RESTART_WAIT_MS * (1 + DRIFT), "a voter that has started waits"),
+            OutageTerm(
+                float(UNSYNCED_LEASES * lease.lease_ms),
+                f"{UNSYNCED_LEASES} leases: nobody is synced yet",
+            ),
+            OutageTerm(
+                float(better * lease.lease_ms),
+                "a lease for each node before it in the order that is heard",
+            ),
+            *claim,
+        ),
+        RESTART_WAIT_MS * (1 + DRIFT) + fastest_ms,
+        "from the start of the last of a majority of hafw-leased to the first ACTIVE node",
+    )
+
+
+def _needed_to_recover(config: ClusterConfig, votes: Votes) -> str:
+    """Return what must happen to end an outage if no voter can be spared, or else ""."""
+    if votes.spare > 0 or config.quorum == "two-node":
+        return ""
+    return (
+        f"a lost voter is back: of {len(votes.members)} ({votes.source}) "
+        f"{len(votes.voting)} vote, and {votes.majority} are needed"
+    )
+
+
+def _other_voter_lost(until: str) -> Fault:
+    """Return the outage if a BACKUP or the witness fails."""
+    note = "the ACTIVE node cannot renew its lease" if until else "nothing moves"
+    return Fault("a BACKUP or the witness lost", (), 0.0, note, until)
+
+
+def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> list[Fault]:
+    """Return the worst-case outage for each kind of fault, the common faults first."""
+    until = _needed_to_recover(config, votes)
+    lease, trip = config.lease, measured.round_trip_ms
+    voters_hold = OutageTerm(
+        lease.lease_ms * (1 + DRIFT), f"lease of {lease.lease_ms} ms + 1 % drift, as voters count"
+    )
+    late = OutageTerm(
+        trip, "the last renewal under way, and the refusal of the voter it reached last"
+    )
+    claim, hand_over = _claim(measured), _hand_over(config, measured)
+    fastest = 2 * trip
+    accept_ms = max(0.0, _accept_left_ms(config, measured))
+    return [
+        Fault(
+            "power cut or freeze of the ACTIVE node",
+            (voters_hold, late, *claim),
+            lease.lease_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
+            f"a frozen node's gate is shut {lease.lease_ms * (1 - DRIFT):.0f} ms after its last "
+            "renewal was sent, before anybody can claim",
+            until,
+        ),
+        Fault(
+            "hafw-leased of the ACTIVE node dies or hangs",
+            (
+                OutageTerm(
+                    2 * DRIFT * lease.lease_ms, "drift: from the gate's end to the voters'"
+                ),
+                late,
+                *claim,
+            ),
+            2 * DRIFT * lease.lease_ms + fastest,
+            "the node forwards until its gate shuts",
+            until,
+        ),
+        *(() if config.quorum == "two-node" else (_receives_nothing(lease, claim, trip, until),)),
+        Fault(
+            "a segment of the ACTIVE node loses its carrier",
+            (OutageTerm(measured.loop_ms, "the ACTIVE node's loop wakes late"), *hand_over),
+            trip / 2 + fastest,
+            "if another node is synced and has carrier there; else nobody moves",
+        ),
+        Fault(
+            "planned move, drain",
+            hand_over,
+            trip / 2 + fastest,
+            f"no packet is lost as long as this is below {accept_ms:.0f} ms, for which the old "
+            "node still takes in what is under way; packets of the difference may be. A syncd "
+            "that does not say its position in time calls the move off",
+        ),
+        Fault(
+            "hafw-syncd of the ACTIVE node stays silent",
+            hand_over[1:-1],
+            trip / 2 + fastest,
+            f"after {SYNCD_SILENT_MS / 1000:.0f} s in which it forwards as before",
+        ),
+        *(() if config.quorum == "two-node" else (_during_a_load(late, claim, fastest, until),)),
+        _PATH_LOST,
+        _other_voter_lost(until),
+        *(_PARTITION if config.quorum == "two-node" else ()),
+        _cold_start(config, claim, fastest),
+    ]
+
+
+def worst_round_trips(rows: Iterable[PeerRow]) -> dict[str, dict[str, float]]:
+    """Return the p99 round trip by node and reachable peer, from the table ``peers``."""
+    measured: dict[str, dict[str, float]] = {}
+    for row in rows:
+        p99_ms = row.get("rtt_p99_ms")
+        if row.get("alive") and p99_ms is not None:
+            measured.setdefault(row["node"], {})[row["peer"]] = float(p99_ms)
+    return measured

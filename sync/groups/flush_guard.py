@@ -1,0 +1,228 @@
+"""Restores held flows after a flush of the conntrack table, and publishes other deletions. Shell.
+
+Operators end flows with ``conntrack -D``, singly or by a filter, and the peers must be told. But
+they also run ``conntrack -F`` by habit, because on other firewalls connections survive it. Here
+TCP tracking is strict, so every connection would hang. Both commands cause the same events
+(`nf_ct_delete` reports only the netlink port of the caller).
+
+A *sentinel* tells them apart: one entry per address family that matches no packet and no sensible
+filter. If the sentinel is still there when the deletions stop, they were deliberate. If it is
+gone, the table was flushed: the flows are restored from their DESTROY events, and the peers are
+not told. On a busy machine a flush may pause before it reaches the sentinel. So the sentinel is
+checked again a second later, and flows that were treated as deliberate deletions are then restored
+too.
+
+A DESTROY event has the tuples, status, mark, timeout and TCP state. The registry has the rare
+attributes. The window scales are lost, so the largest are used: the kernel then overestimates
+windows, and never underestimates them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from hafw.errors import KernelError
+from hafw.flow import (
+    IPS_ASSURED,
+    IPS_CONFIRMED,
+    IPS_SEEN_REPLY,
+    SENTINELS,
+    FlowEntry,
+    TcpState,
+    inverse,
+    mark_group,
+)
+from sync.conntrack.applier import Applier
+from sync.conntrack.operations import Pristine
+from sync.conntrack.replies import CtEvent, EventKind
+from sync.conntrack.requests import build_create, build_delete, build_update
+from sync.flows.registry import FlowRegistry
+from sync.groups.holder_state import HeldGroupState
+from sync.groups.publisher import PublishEffect, Publisher, with_known
+
+QUIET_S = 0.03
+"""The silence after which a series of deletions is complete. A bulk delete does not pause."""
+FLUSH_RECHECK_S = 1.0
+"""How long a deletion that seemed deliberate may still turn out to be part of a flush."""
+WAIT_S_MAX = 2.0
+"""The longest wait for deletions to stop. A flush of a million entries takes 1.2 s."""
+SENTINEL_S = 86_400
+"""The sentinels' timeout. Every pass renews it."""
+ALARM_S = 60.0
+FLOWS_PER_SLICE = 100
+_UNKNOWN_SCALES = 0x03, 14
+"""IP_CT_TCP_FLAG_WINDOW_SCALE and _SACK_PERM; TCP_MAX_WSCALE."""
+
+
+class FlushGuard:
+    """Holds back deletions of held flows, then undoes a table flush or publishes the deletions."""
+
+    def __init__(
+        self,
+        registry: FlowRegistry,
+        applier: Applier,
+        publisher: Publisher,
+        say: Callable[[list[PublishEffect]], None],
+    ) -> None:
+        self._registry = registry
+        self._applier = applier
+        self._publisher = publisher
+        self._publish = say
+        self._armed: set[int] = set()
+        self._missed_at: dict[int, float] = {}
+        self._waiting: list[FlowEntry] = []
+        self._first_at = self._last_at = 0.0
+        self._published: list[FlowEntry] = []
+        self._recheck_at = float("inf")
+        """When the sentinels are checked a second time."""
+        self._classified: deque[tuple[FlowEntry, bool]] = deque()
+        """Deleted entries to process, each with True if a flush deleted it."""
+        self._restored_count = 0
+        """The number of flows restored after the last flush."""
+        self._unlogged = False
+        self._flushed_at = float("-inf")
+        self.counters: Counter[str] = Counter()
+
+    # -- the sentinels
+
+    def arm(self, *, now: float) -> None:
+        """Create or renew the sentinel entries, by which a flush is told from other deletions."""
+        for family, key in SENTINELS.items():
+            status = (
+                IPS_ASSURED | IPS_SEEN_REPLY | IPS_CONFIRMED
+            )  # A full table does not evict it.
+            entry = FlowEntry(key, inverse(key.orig), status, SENTINEL_S)
+            renewal = build_update(key, timeout_s=SENTINEL_S)
+            made, renewed = self._applier.ask([build_create(entry), renewal])
+            if made == 0 and family in self._armed:
+                self._missed_at[family] = now  # The events of this flush are still to be read.
+            if renewed == 0:
+                self._armed.add(family)
+
+    def _disarm(self) -> None:
+        """Delete the sentinel entries."""
+        self._applier.ask([build_delete(SENTINELS[family]) for family in sorted(self._armed)])
+        self._armed.clear()
+
+    def _flushed_families(self, now: float) -> set[int]:
+        """Return the address families whose sentinel has disappeared, which means a flush."""
+        missed, self._missed_at = self._missed_at, {}
+        gone = {family for family, at in missed.items() if now - at <= WAIT_S_MAX}
+        with suppress(KernelError):
+            gone |= {f for f in self._armed if self._applier.get(SENTINELS[f]) is None}
+        return gone
+
+    # -- events
+
+    def holds_back(self, event: CtEvent, *, now: float) -> bool:
+        """Return True if the event is a user's deletion of a replicated flow, and queue it.
+
+        Such an event is not published until it is known whether the table was flushed.
+        """
+        if event.kind is not EventKind.DESTROY or not event.pid:
+            return False
+        record = self._registry.get(event.entry.key)
+        if record is None:
+            return False
+        if not self._waiting:
+            self._first_at = now
+        self._last_at = now
+        entry = replace(with_known(event.entry, record.rich), sctp=record.rich.sctp)
+        self._waiting.append(entry)
+        return True
+
+    # -- work
+
+    @property
+    def busy(self) -> bool:
+        """Whether classified deletions are waiting to be restored or published."""
+        return bool(self._classified)
+
+    @property
+    def undecided(self) -> bool:
+        """Whether some deleted flows may yet be restored, so that a dump would miss them."""
+        return bool(self._waiting or self._classified)
+
+    def times(self) -> list[float]:
+        """Return the times at which `work` must be called."""
+        return [self._due(), self._recheck_at] if self._waiting else [self._recheck_at]
+
+    def _due(self) -> float:
+        """Return when the queued deletions are classified."""
+        return min(self._last_at + QUIET_S, self._first_at + WAIT_S_MAX)
+
+    def work(self, held: Mapping[int, HeldGroupState], *, now: float) -> None:
+        """Classify the queued deletions if they are due, then restore or publish a batch of
+        them.
+        """
+        if not held and self._armed:
+            self._disarm()
+        if self._waiting and now >= self._due():
+            found, self._waiting = self._waiting, []
+            self._classify(found, now)
+        elif now >= self._recheck_at:
+            self._recheck_at = float("inf")
+            self._classify([], now)
+            self._published = []
+        for _ in range(min(FLOWS_PER_SLICE, len(self._classified))):
+            entry, by_flush = self._classified.popleft()
+            one = held.get(mark_group(entry.mark))
+            if one is None:
+                continue  # The group's new holder decides about its flows.
+            if by_flush:
+                self._restore(entry, one)
+            else:
+                self._publish_deletion(entry, one)
+
+    def _classify(self, found: list[FlowEntry], now: float) -> None:
+        """Check the sentinels, and mark each deleted entry as flushed or deliberately deleted."""
+        flushed = self._flushed_families(now)
+        if flushed:
+            found += [entry for entry in self._published if entry.key.orig.family in flushed]
+            self._published = []
+            self.arm(now=now)
+            self._missed_at.clear()
+            if now - self._flushed_at > WAIT_S_MAX:
+                self._restored_count = 0
+                self.counters["table_flushes"] += 1
+            self._flushed_at, self._unlogged = now, True
+        if flushed or found:
+            self._recheck_at = now + FLUSH_RECHECK_S
+        self._classified += [(entry, entry.key.orig.family in flushed) for entry in found]
+
+    def _publish_deletion(self, entry: FlowEntry, held: HeldGroupState) -> None:
+        """Publish a deliberate deletion, or the new flow if packets have recreated the entry."""
+        now = self._applier.look_up(entry.key)
+        if now is not None:  # Its packets have created a new entry.
+            self._publish(self._publisher.publish(now, held.epoch, looked_up=True))
+            return
+        self._published.append(entry)
+        held.liberal.on_destroyed(entry.key)
+        self._publish(self._publisher.destroyed(entry.key, held.epoch))
+
+    def _restore(self, entry: FlowEntry, held: HeldGroupState) -> None:
+        """Recreate a flushed entry in the kernel, as a liberal entry if it is TCP."""
+        if entry.tcp is not None:
+            flags, scale = _UNKNOWN_SCALES
+            entry = replace(entry, tcp=TcpState(entry.tcp.state, flags, flags, scale, scale))
+        self._applier.apply([Pristine(entry)])
+        # Another flow may have had the tuple for a moment, and been published.
+        self._publish(self._publisher.publish(entry, held.epoch, looked_up=True))
+        if entry.tcp is not None:
+            held.liberal.add(entry.key)
+        self._restored_count += 1
+        self.counters["flushed_flows_put_back"] += 1
+
+    def recently_restored(self, *, now: float) -> int:
+        """Return the number of flows restored after a flush within `ALARM_S`, for the status."""
+        return self._restored_count if now - self._flushed_at <= ALARM_S else 0
+
+    def take_restored_count(self) -> int:
+        """Return the number of restored flows once per flush, when all are back; otherwise 0."""
+        if not self._unlogged or self._classified:
+            return 0
+        self._unlogged = False
+        return self._restored_count

@@ -1,0 +1,66 @@
+"""Probes the two hosts of a TCP connection to learn whether it is still open. Shell.
+
+A host answers an out-of-window segment with an ACK that has its current sequence numbers, and a
+segment of an unknown connection with a RST (RFC 9293, section 3.10.7). Each probe has the other
+host's address as its source, so the answer passes through this gateway, whose kernel learns from
+it.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import struct
+from contextlib import suppress
+
+from hafw.flow import AF_INET, HOST_PROBE_MARK, FlowEntry, Tuple
+
+_SO_MARK = 36
+_ACK = 0x10
+_HOPS = 64
+
+
+def build_ack_probe(of: Tuple, seq: int, ack: int) -> bytes:
+    """Build an IP packet with a bare TCP ACK. The kernel fills in the IPv4 length and checksum."""
+    ends = of.src + of.dst
+    tcp = struct.pack("!HHIIBBHHH", of.sport, of.dport, seq, ack, 5 << 4, _ACK, 0, 0, 0)
+    pseudo = ends + struct.pack("!II", len(tcp), socket.IPPROTO_TCP)
+    # RFC 1071: a one's complement sum is a sum modulo 2^16 - 1.
+    total = sum(struct.unpack(f"!{len(pseudo + tcp) // 2}H", pseudo + tcp))
+    tcp = tcp[:16] + struct.pack("!H", 0xFFFF - total % 0xFFFF) + tcp[18:]
+    if of.family == AF_INET:
+        return struct.pack("!BBHHHBBH", 0x45, 0, 0, 0, 0, _HOPS, 6, 0) + ends + tcp
+    return struct.pack("!IHBB", 6 << 28, len(tcp), 6, _HOPS) + ends + tcp
+
+
+class TcpHostProber:
+    """Sends TCP ACK probes to the hosts of a connection, from raw sockets that bypass conntrack.
+
+    The chain raw_output in `hafw.policy.compiler.cluster_rules` exempts the probes from tracking.
+    """
+
+    def __init__(self) -> None:
+        self._sockets: dict[int, socket.socket] = {}
+        for family in (socket.AF_INET, socket.AF_INET6):
+            with suppress(OSError):  # Without IPv6 or permission, no probes are sent.
+                sock = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
+                sock.setblocking(False)
+                sock.setsockopt(socket.SOL_SOCKET, _SO_MARK, HOST_PROBE_MARK)
+                self._sockets[int(family)] = sock
+
+    def close(self) -> None:
+        for sock in self._sockets.values():
+            sock.close()
+
+    def ask(self, entry: FlowEntry) -> None:
+        """Send a probe to both hosts of a connection, each with the tuple it sees behind any
+        NAT.
+        """
+        for one in (entry.key.orig, entry.reply):
+            # The host that sends `one` expects packets with the inverse tuple.
+            inbound = Tuple(one.family, one.proto, one.dst, one.src, one.dport, one.sport)
+            sock = self._sockets.get(one.family)
+            if sock is not None:
+                packet = build_ack_probe(inbound, secrets.randbits(32), secrets.randbits(32))
+                with suppress(OSError):
+                    sock.sendto(packet, (socket.inet_ntop(one.family, inbound.dst), 0))

@@ -1,0 +1,239 @@
+"""An upgrade or a downgrade never opens a closed gate, and never interrupts an open one.
+
+The earlier releases run from this checkout's history, while packets flow through the gate."""
+
+import mmap
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager, suppress
+
+import pytest
+
+from cluster.gate import attachment
+from cluster.gate.deadlines import pinned_map_id
+from cluster.gate.open_mark import attached_programs, mark_open
+from cluster.gate.program import (
+    GATE_OPEN_MARK,
+    MAP_BYTES,
+    SLOT_BYTES,
+    Hook,
+    open_mark_name,
+    program_name,
+)
+from hafw._compat import gate_programs as released
+from hafw._compat.bpf_assembler import assemble, mov_imm
+from hafw.kernel import bpf
+from hafw.node.network.setup import check_node, prepare_node, teardown_node
+from tests.support.earlier_release import ROOT
+from tests.support.gate_env import GROUP, MAC, VIP4, built_net
+from tests.support.waiting import wait_20s
+
+pytestmark = pytest.mark.integration
+SETUP_MODULES = {
+    "17b8730": ("hafw", "node", "setup"),
+    "52ede1a": ("hafw", "node", "machine", "setup"),
+}
+"""The set-up worker of each release, in parts, because these names must never be rewritten."""
+DEVICE, GATEWAY, CLIENT = "hv7-lan", "192.0.2.1", "192.0.2.10"
+ETHERTYPE, PORT, SO_RCVMARK, SO_RCVBUFFORCE = 0x88B5, 5000, 75, 33
+STATES = pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory):
+    yield from built_net(tmp_path_factory)
+
+
+@pytest.fixture
+def net(built):
+    with built.inside("gw1"):
+        yield built
+        teardown_node(built.config, "gw1")
+
+
+@pytest.fixture(scope="module", params=SETUP_MODULES)
+def earlier_setup(request, built, tmp_path_factory):
+    """Return a function that prepares gw1 with an earlier release, and returns its output."""
+    tree = tmp_path_factory.mktemp(request.param)
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", request.param]
+    archive = subprocess.check_output([*git, "hafw", "cluster", "sync"])
+    subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
+    module = ".".join(SETUP_MODULES[request.param])
+    command = [sys.executable, "-m", module, "--node", "gw1", "--config", built.file]
+    return lambda: subprocess.check_output(built.command("gw1", *command), cwd=tree, text=True)
+
+
+def set_gate(net, *, is_open):
+    """Open the gate without a deadline, so that a busy machine cannot close it."""
+    with (
+        bpf.closing(bpf.open_pin(net.paths("gw1").bpf / "gate")) as fd,
+        mmap.mmap(fd, MAP_BYTES) as page,
+    ):
+        struct.pack_into("=QQ", page, GROUP * SLOT_BYTES, *[is_open << 62] * 2)
+
+
+def program_ids():
+    index = socket.if_nametoindex(DEVICE)
+    return [bpf.query_tcx(index, hook.value, DEVICE)[0][0] for hook in Hook]
+
+
+def drain(receiver):
+    """Return the ancillary data of each waiting datagram."""
+    found = []
+    while True:
+        try:
+            found.append(receiver.recvmsg(64, 64, socket.MSG_DONTWAIT)[1])
+        except BlockingIOError:
+            return found
+
+
+class Traffic(threading.Thread):
+    """A stream of packets in and out through the gate, and in through the open-mark program."""
+
+    def __init__(self, net):
+        super().__init__()
+        self.rounds, self.stopping = 0, False
+        self._sockets: list[socket.socket] = []
+        self._inside = self._open(socket.AF_INET, socket.SOCK_DGRAM, (VIP4, PORT))
+        self._marked = self._open(socket.AF_INET, socket.SOCK_DGRAM, (GATEWAY, PORT))
+        self._marked.setsockopt(socket.SOL_SOCKET, SO_RCVMARK, 1)
+        self._egress = self._open(socket.AF_PACKET, socket.SOCK_DGRAM, (DEVICE, 0))
+        net.ip("client", f"neigh replace {VIP4} lladdr {MAC} dev eth0")
+        assert net.ping(GATEWAY, count=25)
+        with net.inside("client"):
+            self._client = self._open(socket.AF_INET, socket.SOCK_DGRAM, (CLIENT, PORT))
+            self._outside = self._open(socket.AF_PACKET, socket.SOCK_DGRAM, ("eth0", ETHERTYPE))
+
+    def _open(self, family, kind, address):
+        self._sockets.append(opened := socket.socket(family, kind))
+        opened.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 27)
+        opened.bind(address)
+        return opened
+
+    def run(self):
+        while not self.stopping:
+            self._client.sendto(b"", (VIP4, PORT))
+            self._client.sendto(b"", (GATEWAY, PORT))
+            with suppress(OSError):  # The gate has dropped it, or the device is down.
+                self._egress.sendto(bytes(46), (DEVICE, ETHERTYPE, 0, 0, b"\xff" * 6))
+            self.rounds += 1
+            time.sleep(0.0001)
+
+    def passed(self):
+        """Return how many more packets came in, went out, and were marked as open."""
+        marks = [int.from_bytes(data[0][2], sys.byteorder) for data in drain(self._marked)]
+        return len(drain(self._inside)), len(drain(self._outside)), marks.count(GATE_OPEN_MARK)
+
+    def close(self):
+        for one in self._sockets:
+            one.close()
+
+
+@contextmanager
+def flowing(net, *, is_open):
+    """Send packets during the block, and require that all of them pass, or none."""
+    set_gate(net, is_open=is_open)
+    page = pinned_map_id(net.paths("gw1"))
+    with closing(Traffic(net)) as traffic:
+        traffic.start()
+        try:
+            wait_20s("traffic", lambda: traffic.rounds > 20)
+            yield
+            rounds = traffic.rounds
+            wait_20s("more traffic", lambda: traffic.rounds > rounds + 20)
+        finally:
+            traffic.stopping = True
+            traffic.join()
+        assert traffic.passed() == (traffic.rounds * is_open,) * 3
+    assert pinned_map_id(net.paths("gw1")) == page
+
+
+def mark_lan(net):
+    return mark_open(net.paths("gw1"), {"lan0": GROUP})
+
+
+def attach_other_build(net):
+    """Replace the programs with equivalent ones that have one more instruction."""
+    paths, prefix = net.paths("gw1"), assemble([mov_imm(0, 0)])
+    index = socket.if_nametoindex("lan0")
+    with bpf.closing(bpf.open_pin(paths.bpf / "gate")) as page:
+        for hook in Hook:
+            name = program_name(hook, GROUP, always_pass=False)
+            code = prefix + released.program_bytes(hook, GROUP, page, always_pass=False)
+            with bpf.closing(released.load_program(name, code)) as fd:
+                attachment.replace_program(paths, GROUP, hook, fd)
+        code = prefix + released.open_mark_program(GROUP, page)
+        with bpf.closing(released.load_program(open_mark_name(GROUP), code)) as fd:
+            for old_fd, _ in attached_programs(index, "lan0"):
+                bpf.tcx_replace(old_fd, fd, index, bpf.TCX_INGRESS, "lan0")
+
+
+def prepare_downgrade(net):
+    net.run("gw1", sys.executable, "-m", "hafw._compat.downgrade", "--node", "gw1")
+
+
+@STATES
+def test_an_upgrade_keeps_the_released_gate_so_a_rollback_finds_it(net, earlier_setup, is_open):
+    earlier_setup()
+    mark_lan(net)
+    programs = program_ids()
+    with flowing(net, is_open=is_open):
+        prepare_node(net.config, "gw1")
+        assert check_node(net.config, "gw1") == []
+        assert "attached" not in earlier_setup()
+    assert program_ids() == programs
+
+
+@STATES
+def test_a_prepared_downgrade_changes_the_programs_and_nothing_else(net, earlier_setup, is_open):
+    prepare_node(net.config, "gw1")
+    mark_lan(net)
+    compiled = program_ids()
+    with flowing(net, is_open=is_open):
+        prepare_downgrade(net)
+        assembled = program_ids()
+        assert (prepare_node(net.config, "gw1"), mark_lan(net)) == ([], []), "hafwd keeps them"
+        assert "attached" not in earlier_setup()
+    assert program_ids() == assembled
+    assert not set(compiled) & set(assembled)
+
+
+def test_an_unprepared_downgrade_never_opens_a_closed_gate(net, earlier_setup):
+    prepare_node(net.config, "gw1")
+    with flowing(net, is_open=False):
+        assert f"took {DEVICE} down" in earlier_setup()
+    assert attachment.attached(net.paths("gw1"), DEVICE, enforcing=True)
+
+
+@STATES
+def test_programs_of_another_compiler_are_replaced_atomically(net, is_open):
+    prepare_node(net.config, "gw1")
+    mark_lan(net)
+    with flowing(net, is_open=is_open):
+        for _ in range(10):
+            attach_other_build(net)
+            assert check_node(net.config, "gw1") != []
+            assert prepare_node(net.config, "gw1") == ["replaced the gate's programs"]
+            assert mark_lan(net) == ["lan0"]
+    assert (check_node(net.config, "gw1"), mark_lan(net)) == ([], [])
+
+
+def test_an_interrupted_replacement_is_completed_without_loss(net, monkeypatch):
+    prepare_node(net.config, "gw1")
+    mark_lan(net)
+    attach_other_build(net)
+
+    def interrupt(*_):
+        raise InterruptedError
+
+    with flowing(net, is_open=True):
+        with monkeypatch.context() as patch:
+            patch.setattr(attachment, "_pin_program", interrupt)
+            with pytest.raises(InterruptedError):
+                prepare_node(net.config, "gw1")
+        assert prepare_node(net.config, "gw1") == ["replaced the gate's programs"]
+    assert check_node(net.config, "gw1") == []

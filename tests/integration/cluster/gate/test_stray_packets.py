@@ -1,0 +1,88 @@
+"""Packets that stray to a gateway that does not hold their group are dropped."""
+
+import socket
+
+import pytest
+
+from hafw.flow import hafw_mark
+from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
+from tests.support.policy_namespaces import (
+    CLIENT,
+    OWN_LAN,
+    SERVER,
+    VIP_LAN,
+    datagram,
+    run,
+    send_frame,
+    silent,
+)
+from tests.support.waiting import wait_5s
+
+pytestmark = pytest.mark.integration
+POLICY = """
+zones: {lan: [lan], wan: [wan]}
+rules: [{from: any, to: any, action: accept}, {from: any, to: self, action: accept}]
+"""
+WATCHER = """table inet watcher {
+    counter tracked {}
+    chain mark_open { type filter hook prerouting priority -400; udp dport 10 meta mark set %d; }
+    chain after_conntrack { type filter hook prerouting priority -199; udp dport 9 counter name tracked; }
+}"""  # noqa: E501
+WAYS = {
+    "own_next_hop": lambda text: text.rstrip() + "\n    own_next_hop: [lan]\n",
+    "tunnel": lambda text: (
+        text.replace("device: lan0", "device: lan9")
+        + 'devices: {vpn: {device: "lan0*", group: main}}\n'
+    ),
+}
+
+
+@pytest.fixture(autouse=True)
+def _clean(site):
+    yield
+    site.close_sockets()
+    site.nft("flush ruleset")
+
+
+def send(site, family, to, port):
+    """Send a datagram from the client to the gateway's own MAC."""
+    mac = run("ip", "netns", "exec", site.gateway, "cat", "/sys/class/net/lan0/address")
+    text = datagram(family, CLIENT[family], to, 9, port, b"hi")
+    send_frame(
+        site.client, family, CLIENT[family], to, 17, text, bytes.fromhex(mac.replace(":", ""))
+    )
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_shut_gate_drops_before_conntrack_all_but_the_nodes_own(
+    site, way, tmp_path, monkeypatch
+):
+    cluster = tmp_path / "cluster.yaml"
+    cluster.write_text(WAYS[way](site.cluster.read_text()))
+    monkeypatch.setattr(site, "cluster", cluster)
+    assert site.apply(POLICY).error == ""
+    run("ip", "netns", "exec", site.gateway, "nft", WATCHER % GATE_OPEN_MARK)
+
+    for family in (4, 6):
+        send(site, family, SERVER[family], 9)
+        send(site, family, VIP_LAN[family], 9)
+    wait_5s("all are dropped", lambda: site.counter("held_elsewhere") == 4)
+    assert site.counter("tracked", "watcher") == 0
+    for family in (4, 6):
+        for space, to, port in ((site.gateway, OWN_LAN, 9), (site.server, SERVER, 10)):
+            listener = site.socket(space, family, socket.SOCK_DGRAM, to[family], port)
+            send(site, family, to[family], port)
+            assert listener.recv(9) == b"hi"
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_only_a_flows_owner_forwards_what_comes_to_its_own_mac(site, family):
+    assert site.apply(POLICY).error == ""
+    for port, owner in ((11, 1), (12, 2)):
+        listener = site.socket(site.server, family, socket.SOCK_DGRAM, SERVER[family], port)
+        entry = f"-p udp -s {CLIENT[family]} -d {SERVER[family]} --sport 9 --dport {port}"
+        entry += f" -t 60 -u SEEN_REPLY -m {hafw_mark(1, owner, owner)}"
+        run("ip", "netns", "exec", site.gateway, "conntrack", "-I", *entry.split())
+        send(site, family, SERVER[family], port)
+        assert listener.recv(9) == b"hi" if owner == 1 else silent(listener)
+    assert site.counter("other_way") == 1

@@ -1,0 +1,201 @@
+"""What a gateway needs to forward is lost and comes back: the kernel tells leased at once."""
+
+import os
+import select
+import subprocess
+import threading
+from contextlib import closing
+
+import pytest
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.needs import ForwardingRequirements, RequiredInterface
+from cluster.health.watch import CHECKS_PER_WINDOW_MAX, HealthMonitor
+from cluster.lease.events import OwnFaults
+from cluster.leased.daemon import now_boottime_ns
+from hafw.kernel.netns import entered
+from hafw.kernel.nft.tables import OWN_TABLES
+from hafw.lab.timeouts import IdleTimeout
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+SPACE = f"hafw-t-machine-{os.getpid()}"
+TOLD_S = 3.0
+TABLES = "; ".join(f"add table inet {name}" for name in OWN_TABLES)
+MAC = "00:00:5e:00:01:01"
+OWN = (bytes([192, 0, 2, 1]), 24)
+OWN6 = (bytes.fromhex("20010db8000100000000000000000001"), 64)
+
+
+def run(*argv):
+    subprocess.run(["ip", "netns", "exec", SPACE, *argv], check=True, capture_output=True)
+
+
+def ip(words):
+    run("ip", *words.split())
+
+
+def sysctl(words):
+    run("sysctl", "-w", words)
+
+
+@pytest.fixture
+def space():
+    """A gateway with all that it needs."""
+    subprocess.run(["ip", "netns", "add", SPACE], check=True)
+    try:
+        ip("link add lan0 index 70 type veth peer name far index 71")
+        ip("link add hv1-lan link lan0 type macvlan mode private")
+        for device in ("far", "lan0", "hv1-lan"):
+            ip(f"link set {device} up")
+        put_back()
+        yield
+    finally:
+        subprocess.run(["ip", "netns", "del", SPACE], check=False)
+
+
+def put_back():
+    ip("address replace 192.0.2.1/24 dev lan0")
+    ip("address replace 2001:db8:1::1/64 dev lan0 nodad")
+    ip("address replace fe80::1/64 dev lan0 nodad")
+    ip(f"link set hv1-lan address {MAC}")
+    ip("route replace 192.0.2.0/24 dev lan0")
+    ip("-6 route replace 2001:db8:1::/64 dev lan0")
+    ip("route replace default via 192.0.2.9")
+    ip("-6 route replace default via 2001:db8:1::9")
+    sysctl("net.ipv4.ip_forward=1")
+    sysctl("net.ipv6.conf.all.forwarding=1")
+    run("nft", TABLES)
+
+
+@pytest.fixture
+def watch(space):
+    ports = (
+        RequiredInterface("lan0", 1, frozenset((OWN, OWN6)), virtual=False),
+        RequiredInterface(
+            "hv1-lan", 1, frozenset(), virtual=True, mac=bytes.fromhex(MAC.replace(":", ""))
+        ),
+    )
+    with entered(SPACE):
+        made = HealthMonitor(
+            ForwardingRequirements({"lan": "lan0"}, ports, {1: frozenset((4, 6))})
+        )
+        made.poll([], now_boottime_ns())
+        assert made.faults == OwnFaults()
+        yield made
+        made.close()
+
+
+def await_faults(watch, wanted, what):
+    """Woken by the kernel alone."""
+    patience = IdleTimeout(TOLD_S)
+    while not wanted(watch.faults):
+        assert not patience.is_over, f"{what}: {watch.faults}"
+        ready, _, _ = select.select(watch.descriptors(), [], [], 0.05)
+        watch.poll(ready, now_boottime_ns())
+
+
+def reported(code, **fields):
+    return lambda faults: any(
+        why.code == code and fields.items() <= why.fields.items() for _, why in faults.unfit
+    )
+
+
+@pytest.mark.parametrize(
+    ("lose", "seen"),
+    [
+        ("ip link set far down", lambda faults: faults.dead == {"lan"}),
+        ("ip link set lan0 down", lambda faults: faults.dead == {"lan"}),
+        ("sysctl -w net.ipv4.ip_forward=0", reported("forwarding_off", ipv6=False)),
+        ("sysctl -w net.ipv6.conf.all.forwarding=0", reported("forwarding_off", ipv6=True)),
+        ("ip address del 192.0.2.1/24 dev lan0", reported("address_missing", family=4)),
+        ("ip address del 2001:db8:1::1/64 dev lan0", reported("address_missing", family=6)),
+        ("ip -6 address flush dev lan0 scope link", reported("link_local_missing")),
+        ("ip route del 192.0.2.0/24 dev lan0",
+         reported("route_missing", network="192.0.2.0/24")),
+        ("ip -6 route flush 2001:db8:1::/64 dev lan0",
+         reported("route_missing", network="2001:db8:1::/64")),
+        ("ip link set hv1-lan address 02:00:00:00:00:05", reported("vmac_wrong_mac")),
+        ("ip link set hv1-lan down", reported("vmac_down")),
+        ("nft flush ruleset", lambda faults: faults.unfiltered),
+        ("nft delete table inet hafw_state", lambda faults: faults.unfiltered),
+        ("ip route del default", lambda faults: faults.routeless == {4}),
+        ("ip -6 route del default", lambda faults: faults.routeless == {6}),
+        ("ip address flush dev lan0", lambda faults: faults.routeless == {4}),
+    ],
+)  # fmt: skip
+def test_a_loss_is_told_and_so_is_the_repair(watch, lose, seen):
+    run(*lose.split())
+    await_faults(watch, seen, lose)
+    for device in ("far", "lan0", "hv1-lan"):
+        ip(f"link set {device} up")
+    put_back()
+    await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
+
+
+def test_a_device_that_is_renamed_or_removed_is_missing(watch):
+    ip("link set lan0 name other")
+    await_faults(watch, lambda faults: faults.dead == faults.absent == {"lan"}, "renamed")
+    ip("link set other name lan0")
+    await_faults(watch, lambda faults: not faults.dead, "named as before")
+    ip("link del hv1-lan")
+    await_faults(watch, reported("vmac_missing"), "removed")
+
+
+def test_rules_that_lead_to_no_route_are_told(watch):
+    """IPv6 asks the main table whatever its rules are, until one is added. On 7.3 IPv4 too."""
+    ip("rule add table 9")
+    ip("rule flush")
+    await_faults(watch, lambda faults: faults.routeless == {4}, "flushed")
+    ip("rule add table main")
+    await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
+
+
+def test_lost_messages_are_made_up_for(watch):
+    words = "link set lan0 mtu 1400\nlink set lan0 mtu 1500\n" * 400  # More than its buffer holds.
+    batch = ["ip", "netns", "exec", SPACE, "ip", "-batch", "-"]
+    subprocess.run(batch, input=words, text=True, check=True)
+    ip("link set far down")
+    await_faults(watch, lambda faults: faults.dead == {"lan"}, "after many")
+
+
+def test_others_routes_and_rules_wake_nobody(watch):
+    while ready := select.select(watch.descriptors(), [], [], 0.05)[0]:
+        watch.poll(ready, now_boottime_ns())  # What its own start has told.
+    ip("route add 198.51.100.0/24 via 192.0.2.9")
+    ip("-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
+    assert select.select(watch.descriptors(), [], [], 0.05)[0] == []
+
+
+def test_a_dump_that_waits_holds_nobody_up(space):
+    errands, lock_is_free = BlockingCallExecutor(), threading.Event()
+    with (
+        entered(SPACE),
+        closing(HealthMonitor(ForwardingRequirements({"lan": "lan0"}, (), {}), errands)) as watch,
+    ):
+        errands.start(lambda: lock_is_free.wait(30))
+        watch.poll([], now_boottime_ns())
+        ip("link set far down")
+        watch.poll(watch.descriptors(), now_boottime_ns())
+        assert not watch.faults.dead
+        lock_is_free.set()
+        await_faults(watch, lambda faults: faults.dead == {"lan"}, "dumped")
+        ip("link set far up")
+        await_faults(watch, lambda faults: not faults.dead, "told again")
+
+
+def test_a_storm_of_transactions_is_looked_at_a_few_times(watch, monkeypatch):
+    asked: list[int] = []
+
+    def exist(_kept):
+        asked.append(1)
+        return True
+
+    monkeypatch.setattr("cluster.health.watch.own_tables_exist", exist)
+    now_ns = now_boottime_ns()
+    for turn in range(50):
+        run("nft", f"add table inet other{turn}")
+        ready, _, _ = select.select(watch.descriptors(), [], [], 0)
+        watch.poll(ready, now_ns)  # All within one window.
+    assert 0 < len(asked) <= CHECKS_PER_WINDOW_MAX
+    watch.poll([], now_ns + 10**9)
+    assert len(asked) > 1

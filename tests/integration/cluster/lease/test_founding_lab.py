@@ -1,0 +1,79 @@
+"""A cluster is founded without a node that did not come, and the node is added when it does."""
+
+import json
+import re
+import shutil
+
+import pytest
+
+from hafw.lab.lab import Lab
+from tests.support.commands import hafwctl, told
+from tests.support.running import Running, in_force
+from tests.support.waiting import wait_15s as wait_for
+
+pytestmark = [
+    pytest.mark.integration, pytest.mark.timed, pytest.mark.long, pytest.mark.timeout(600),
+]  # fmt: skip
+
+GATEWAYS = ("gw1", "gw2")
+
+
+def restart(lab, text, *nodes):
+    """With this cluster.yaml."""
+    for node in nodes:
+        lab.power_off(node)
+    lab.config_file.write_text(text)
+    for node in nodes:
+        lab.start(node)
+
+
+def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
+    lab = Lab()
+    lab.up()
+    lab.wait_ready(30)
+    cluster = Running(lab)
+    whole = lab.config_file.read_text()
+    for node in lab.config.nodes:
+        lab.power_off(node)
+    for node in lab.config.nodes:
+        shutil.rmtree(lab.paths(node).lib)  # None has ever run.
+    for node in GATEWAYS:
+        lab.start(node)
+    for node in GATEWAYS:
+        wait_for(
+            f"{node} says who is missing and what to do",
+            lambda node=node: (  # type: ignore[misc]
+                ("voters_unknown", {"peers": ["wit"]})
+                in [
+                    (row["code"], row["fields"])
+                    for row in json.loads(hafwctl("status", "--json", "--node", node).stdout)[
+                        "problems"
+                    ]
+                ]
+            ),
+        )
+    assert cluster.holders() == []
+
+    without, count = re.subn(r"(?ms)^  wit:\n.*?(?=^\S)", "", whole)
+    assert count == 1
+    restart(lab, without, *GATEWAYS)
+    active = cluster.active()
+    for node in GATEWAYS:
+        assert (found := cluster.leased(node).voters) is not None
+        assert (found.id, found.members) == (1, [1, 2])
+
+    for node in GATEWAYS:
+        restart(lab, whole, node)
+        cluster.active()
+    lab.start("wit")
+    wait_for(
+        "the witness' hafw-raftd answers, and its leader's state has it",
+        lambda: '"wit"' in hafwctl("cluster", "members", "--node", "wit", "--json").stdout,
+        30,
+    )
+    active = cluster.active()
+    token = hafwctl("cluster", "token", "--node", active).stdout.strip()
+    said = told("node", "join", "--node", "wit", token).splitlines()
+    assert "wit votes: voter set 2 is in force" in said
+    in_force(cluster, *GATEWAYS, "wit")
+    lab.wait_ready(30)

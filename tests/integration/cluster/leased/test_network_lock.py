@@ -1,0 +1,35 @@
+"""Whoever changes a device holds one lock of the whole kernel (RTNL): a driver that resets its
+card, for a second or two. Here it is the removal of thousands of bridges."""
+
+import os
+import subprocess
+import time
+
+import pytest
+
+from hafw.kernel.netns import empty_namespace, entered
+from tests.support.running import Running
+
+pytestmark = [pytest.mark.integration, pytest.mark.alone]
+CPU = str(min(os.sched_getaffinity(0)))
+"""Not that of the lease loop."""
+HELD_S = 1.3
+"""The gate's programs are looked at once a second."""
+
+
+def hold_the_lock(bridges):
+    """For how many seconds."""
+    made = "".join(f"link add b{n} group 7 type bridge\n" for n in range(bridges))
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "-batch", "-"], input=made, text=True, check=True)
+        began = time.monotonic()
+        subprocess.run(["taskset", "-c", CPU, "ip", "link", "del", "group", "7"], check=True)
+        return time.monotonic() - began
+
+
+def test_the_lease_holds_while_somebody_has_the_lock(shared_lab):
+    cluster = Running(shared_lab)
+    node = cluster.active()
+    epoch = cluster.epoch(node)
+    assert any(hold_the_lock(30 << n) > HELD_S for n in range(10))
+    assert (cluster.holders(), cluster.epoch(node)) == ([node], epoch)

@@ -1,0 +1,61 @@
+"""The lease loop's sockets follow a device that was made anew, without a call that waits."""
+
+import os
+import subprocess
+import threading
+from collections import Counter
+from contextlib import closing
+from ipaddress import IPv4Address
+
+import pytest
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.leased.heartbeat_paths import PathPlan
+from cluster.leased.sockets import AnnouncementSender, LinkSockets
+from hafw.attraction.virtual_mac import arp_frames
+from hafw.kernel.netns import empty_namespace, entered
+
+pytestmark = pytest.mark.integration
+MAKE = "link add a0 up type veth peer name b0\nlink set b0 up\n"
+GROUP = "224.0.0.181"
+
+
+def ip(lines):
+    return subprocess.check_output(["ip", "-batch", "-"], input=lines, text=True)
+
+
+@pytest.fixture(autouse=True)
+def _space():
+    with empty_namespace() as space, entered(space):
+        ip(MAKE)
+        yield
+
+
+def test_a_path_leaves_and_joins_its_group_beside_the_loop():
+    errands, lock_is_free = BlockingCallExecutor(), threading.Event()
+    plans = [PathPlan("a", "a0", {})]
+    links = LinkSockets(plans, multicast=GROUP, port=7000, counters=Counter(), errands=errands)
+    links.check(1)
+    (old,) = links.descriptors()
+    errands.start(lambda: lock_is_free.wait(30))
+    ip(f"link del a0\n{MAKE}")
+    links.check(10**9)
+    (new,) = links.descriptors()
+    assert new != old, "the old one is still open"
+    assert GROUP not in ip("maddress show dev a0\n")
+    lock_is_free.set()
+    assert not errands.submit(os.path.exists, f"/proc/self/fd/{old}").result()
+    assert GROUP in ip("maddress show dev a0\n")
+    links.close()
+
+
+def test_announcements_keep_their_socket():
+    frames = arp_frames("00:00:5e:00:01:01", IPv4Address("192.0.2.254"))
+    with closing(AnnouncementSender({"a0": frames})) as announcer:
+        assert announcer.announce() == 2
+        first = announcer._sockets["a0"]
+        ip("link del a0\n")
+        assert announcer.announce() == 0
+        ip(MAKE)
+        assert announcer.announce() == 2
+        assert announcer._sockets["a0"] is first

@@ -1,0 +1,63 @@
+"""hafwctl beside a balanced lab: weights move flows, every node says where they are, and a drain
+waits for them. With ``--node`` a command knows what it would on a machine of its own."""
+
+import json
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from hafw.kernel.netns import entered
+from tests.support.commands import hafwctl, table, told
+from tests.support.own_lab import own_lab
+from tests.support.waiting import wait_20s as wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+BALANCED = """\
+    balance: syn-owner
+    weights: {gw2: 0}
+    handoff_packets: 4
+lease: {heartbeat_ms: 100, lease_ms: 1000}"""
+
+
+def connect(stack, family, server):
+    with entered("hafw-server"):
+        door = stack.enter_context(socket.create_server((server, 7777), family=family))
+    with entered("hafw-client"):
+        near = stack.enter_context(socket.create_connection((server, 7777), 10))
+    far = stack.enter_context(door.accept()[0])
+    far.settimeout(10)
+    return near, far
+
+
+def test_flows_are_moved_found_explained_and_drained(tmp_path):
+    with own_lab(tmp_path, BALANCED), ExitStack() as stack:
+        four = connect(stack, socket.AF_INET, "198.51.100.10")
+        six = connect(stack, socket.AF_INET6, "2001:db8:2::10")
+
+        def owners():
+            for one, other in [four, four[::-1], six, six[::-1]] * 5:
+                one.send(b"x")
+                assert other.recv(1) == b"x"
+            return [row["owner"] for row in table("flows", "--port", "7777", "--node", "gw2")]
+
+        def shares():
+            rows = json.loads(hafwctl("status", "--json", "--node", "wit").stdout)["balance"]
+            return [(row["flows"], row["why_not"]) for row in rows]
+
+        wait_for("both with the director", lambda: owners() == ["gw1", "gw1"])
+        told("group", "weights", "main", "gw1=0", "gw2=1", "--node", "wit")
+        wait_for("both handed off", lambda: owners() == ["gw2", "gw2"])
+        wait_for("the witness knows", lambda: shares() == [(0, ""), (2, "")])
+        [counted] = table("flows", "--summary", "--owner", "gw2", "--address", "192.0.2.0/25")
+        assert (counted["flows"], counted["handed_off"]) == (1, True)
+
+        [flow] = table("explain", "198.51.100.10:7777", "{}:{}".format(*four[1].getpeername()))
+        assert (flow["src"], flow["owner"], flow["replicas"]) == ("192.0.2.10", "gw2", ["gw1"])
+        [flow] = table("explain", "[2001:db8:2::10]:7777", "--node", "gw2")
+        assert flow["replicas_presumed"] == ["gw1"]
+        assert flow["since_s"] is not None
+
+        assert "carries no flow" in told("node", "drain", "gw2", "--node", "wit")
+        assert shares()[1] == (0, "drained")
+        assert owners() == ["gw1", "gw1"]

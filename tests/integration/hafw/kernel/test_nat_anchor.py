@@ -1,0 +1,89 @@
+"""A connection through DNAT goes on although somebody flushes all of nftables."""
+
+import os
+import socket
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from hafw.errors import KernelError
+from hafw.kernel.netns import entered
+from hafw.kernel.nft.foreign_chains import foreign_base_chains
+from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE, create_nat_anchor
+from hafw.kernel.nft.tables import inet_table_exists
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+CLIENT, GATEWAY, SERVER = (f"hafw-t-nat-{end}{os.getpid()}" for end in "cgs")
+DNAT = """
+table inet nat {
+  chain pre {
+    type nat hook prerouting priority -100
+    ip daddr 192.0.2.1 tcp dport 80 dnat ip to 198.51.100.2
+    ip6 daddr 2001:db8:1::1 tcp dport 80 dnat ip6 to 2001:db8:2::2
+  }
+}
+"""
+ENDS = ((CLIENT, "c0", "192.0.2", "2001:db8:1::"), (SERVER, "s0", "198.51.100", "2001:db8:2::"))
+ANSWER_S = 3.0
+
+
+def run(space, words, read=""):
+    argv = ["ip", "netns", "exec", space, *words.split()]
+    subprocess.run(argv, check=True, capture_output=True, text=True, input=read)
+
+
+@pytest.fixture
+def spaces():
+    names = (CLIENT, GATEWAY, SERVER)
+    try:
+        for name in names:
+            subprocess.run(["ip", "netns", "add", name], check=True)
+        for space, device, four, six in ENDS:
+            run(GATEWAY, f"ip link add {device} type veth peer name e0 netns {space}")
+            for where, at, octet in ((GATEWAY, device, 1), (space, "e0", 2)):
+                run(where, f"ip addr add {four}.{octet}/24 dev {at}")
+                run(where, f"ip addr add {six}{octet}/64 dev {at} nodad")
+                run(where, f"ip link set {at} up")
+            run(space, f"ip route add default via {four}.1")
+            run(space, f"ip -6 route add default via {six}1")
+        run(GATEWAY, "sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")
+        run(GATEWAY, "nft -f -", read=DNAT)
+        yield
+    finally:
+        for name in names:
+            subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
+
+
+@pytest.mark.parametrize(
+    ("vip", "inside"), [("192.0.2.1", "198.51.100.2"), ("2001:db8:1::1", "2001:db8:2::2")]
+)
+def test_an_established_connection_outlives_a_flush(spaces, vip, inside):
+    with entered(GATEWAY):
+        anchor = create_nat_anchor()
+    family = socket.AF_INET6 if ":" in vip else socket.AF_INET
+    with entered(SERVER):
+        listening = socket.create_server((inside, 80), family=family)
+    with entered(CLIENT):
+        client = socket.create_connection((vip, 80), ANSWER_S)
+    server, _ = listening.accept()
+    with closing(anchor), listening, client, server:
+        server.settimeout(ANSWER_S)
+        run(GATEWAY, "nft flush ruleset")
+        for _ in range(3):
+            client.send(b"ask")
+            assert server.recv(3) == b"ask"
+            server.send(b"answer")
+            assert client.recv(6) == b"answer"
+
+
+def test_the_table_is_ours_and_goes_with_its_socket(spaces):
+    with entered(GATEWAY):
+        anchor = create_nat_anchor()
+        assert inet_table_exists(ANCHOR_TABLE)
+        assert foreign_base_chains(("nat", ANCHOR_TABLE)) == []
+        with pytest.raises(KernelError, match=ANCHOR_TABLE):
+            create_nat_anchor()
+        anchor.close()
+        assert not inet_table_exists(ANCHOR_TABLE)
+        create_nat_anchor().close()

@@ -1,0 +1,242 @@
+"""Metrics, top and watch beside a lab, with a real Prometheus on its LAN."""
+
+import asyncio
+import json
+import os
+import pty
+import re
+import select
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from hafw.kernel import sysctl
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.kernel.nft.tables import open_query_socket
+from hafw.lab.drills.faults import FaultInjector
+from hafw.metrics.catalogue import METRICS
+from hafw.metrics.endpoint import CLIENTS_MAX
+from hafw.metrics.rules import RuleCounters
+from tests.support.commands import hafwctl, well
+from tests.support.own_lab import own_lab
+from tests.support.running import Running
+from tests.support.waiting import wait_20s as wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
+MORE = """\
+    balance: syn-owner
+lease: {heartbeat_ms: 100, lease_ms: 1000}
+metrics: {listen: [127.0.0.1, lan], rules_max: 60, graphite: {host: "::1", each_s: 1}}"""
+POLICY = """\
+zones: {lan: [lan], wan: [wan]}
+nat: {masquerade: [{from: lan, to: wan}]}
+services:
+  metrics: {tcp: [7414]}
+rules:
+  - {from: lan, to: self, services: [metrics], action: accept, comment: "für {us}"}
+""" + "".join(
+    f"  - {{from: lan, to: wan, destination: [198.51.100.{n}], action: accept, comment: {name}}}\n"
+    for n, name in enumerate(["mapped", "other"] * 20, 10)
+)
+
+
+@pytest.fixture(scope="module")
+def lab(lab_alone, tmp_path_factory):
+    with own_lab(tmp_path_factory.mktemp("metrics"), MORE, POLICY) as made:
+        yield made
+
+
+def get(host="192.0.2.1", path="/metrics", port=7414):
+    """From the LAN; empty if nobody listens."""
+    with (
+        suppress(ConnectionError),
+        entered("hafw-client"),
+        closing(HTTPConnection(host, port, timeout=20)) as asking,
+    ):
+        asking.request("GET", path)
+        return asking.getresponse().read().decode()
+    return ""
+
+
+def problems(node):
+    return str(json.loads(hafwctl("status", "--json", "--node", node).stdout)["problems"])
+
+
+@contextmanager
+def ended(process):
+    with process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def read_until(fd, pattern, meanwhile=int):
+    said = bytearray()
+
+    def has_come():
+        meanwhile()
+        if select.select([fd], [], [], 0.1)[0]:
+            said.extend(os.read(fd, 65536))
+        return re.search(pattern, said.decode(errors="replace"))
+
+    wait_for(pattern, has_come, 60)
+    return said.decode(errors="replace")
+
+
+def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
+    active = Running(lab).active()
+    for node in lab.gateways:
+        with entered(f"hafw-{node}"):
+            sysctl.write("net/netfilter/nf_conntrack_acct", "1")
+    with ExitStack() as stack:
+        with entered("hafw-server"):
+            stack.enter_context(socket.create_server(("198.51.100.10", 7777)))
+        with entered("hafw-client"):
+            near = stack.enter_context(socket.create_connection(("198.51.100.10", 7777), 20))
+        ours, its = pty.openpty()
+        for fd in (ours, its):
+            stack.callback(os.close, fd)
+        terminal = os.environ | {"TERM": "xterm", "COLUMNS": "100", "LINES": "30"}
+        top = subprocess.Popen([*HAFWCTL, "top"], stdin=its, stdout=its, stderr=its, env=terminal)
+        stack.enter_context(ended(top))
+        row = r"[\d.]+k +\d+ +\S+  gw. ESTABLISHED tcp 192.0.2.10:\d+ to 198.51.100.10:7777"
+        read_until(ours, row, lambda: near.send(bytes(100)))
+        os.write(ours, b"q")
+        read_until(ours, r"\[\?1049l")  # It gives the screen back.
+        assert top.wait(20) == 0
+    counted = r'hafw_rule_packets_total.*rule="mapped"} [1-9]'
+    wait_for("it is counted", lambda: re.search(counted, get(f"2001:db8:1::{active[-1]}")))
+    page = well("metrics", "show", "--node", active)
+    assert 'rule="other"} 0' in page
+    assert 'rule="für {us}"}' in page
+
+
+def test_of_too_many_names_some_are_left_out_and_another_policy_is_searched_anew():
+    async def read(counters):
+        running = asyncio.create_task(counters.run())
+        for chain, wanted in (("x", (["x"], 0)), ("y", (["x", "y"], 0)), ("z", (["x", "y"], 1))):
+            rule = f'counter packets 2 bytes 9 comment "{chain}";'
+            table = f"table ip6 hafw_nft_t {{ chain {chain} {{ {rule} {rule} }}; }}"
+            subprocess.run(["nft", table], check=True)
+            while not (tables := await counters.tables(chain)):
+                assert not running.done()
+                await asyncio.sleep(0.01)
+            rules = tables["rules"]
+            assert ([row["rule"] for row in rules], tables["walk"][0]["left_out"]) == wanted
+            assert {(row["packets"], row["bytes"]) for row in rules} == {(4, 18)}
+
+    with empty_namespace() as space, entered(space), open_query_socket() as kept:
+        asyncio.run(read(RuleCounters(kept, 2)))
+
+
+def test_slow_and_wrong_clients_keep_no_scraper_out(lab):
+    with ExitStack() as stack, entered("hafw-gw1"):
+        clients = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", 7414), 8))
+            for _ in range(CLIENTS_MAX + 1)
+        ]
+        assert clients[0].recv(1) == b""
+        clients[-1].send(b"\xff\n\n")
+        assert clients[-1].recv(99).startswith(b"HTTP/1.1 405")
+        clients[-2].send(b"x" * 9000)
+        assert "hafw_fit{" in get()
+        assert get(path="/") == "hafw's metrics are at /metrics\n"
+
+
+def test_graphite_is_missed_and_then_fed(lab):
+    wait_for("it is said", lambda: "Graphite at ::1 port 2003 is not reached" in problems("gw1"))
+    with entered("hafw-gw1"), socket.create_server(("::1", 2003), family=socket.AF_INET6) as door:
+        door.settimeout(20)
+        with door.accept()[0] as fed, fed.makefile() as lines:
+            assert re.search(r"\nhafw.lab.gw1.link_up.gw2.sync0 [01] \d{10}\n", lines.read())
+        wait_for("it is over", lambda: "Graphite" not in problems("gw1"))
+
+
+def test_watch_tells_of_a_move_and_its_reason(lab):
+    command = [*HAFWCTL, "watch", "--json", "--node", "wit"]
+    wait_for(
+        "Raft has the first take",
+        lambda: "main" in hafwctl("cluster", "history", "--node", "wit").stdout,
+    )
+    lab.wait_ready(60)
+    with ended(subprocess.Popen(command, stdout=subprocess.PIPE)) as watch:
+        read_until(watch.stdout.fileno(), '"event": "cluster".*\n')
+        target = Running(lab).backup()
+        well("group", "move", "main", target, "--yes")
+        said = read_until(watch.stdout.fileno(), "hafwctl group move.*\n")
+    assert target in [json.loads(line).get("to") for line in said.splitlines()]
+
+
+@pytest.mark.long
+def test_hafwd_mends_what_no_event_tells_of(lab):
+    key = "net/netfilter/nf_conntrack_tcp_loose"
+    with entered("hafw-gw1"):
+        for _ in range(2):  # Once might be the look of each minute.
+            sysctl.write(key, "1")
+            wait_for("TCP is strict again", lambda: sysctl.read(key) == "0")
+
+
+@pytest.mark.long
+def test_a_taken_port_stops_no_gateway(lab):
+    lab.hold("gw2")
+    os.kill(lab.pids("gw2")["hafwd"], signal.SIGKILL)
+    wait_for("the port is free", lambda: "hafwd" not in lab.pids("gw2") and not get("192.0.2.2"))
+    with entered("hafw-gw2"):
+        taken = socket.create_server(("192.0.2.2", 7414))
+    with taken:
+        lab.release("gw2")
+        wait_for("it is said", lambda: "cannot listen at 192.0.2.2" in problems("gw2"))
+        wait_for("it is fit", lambda: re.search("hafw_fit{.*} 1", get("2001:db8:1::2")))
+    wait_for("it listens", lambda: "hafw_fit" in get("192.0.2.2"))
+
+
+@pytest.mark.long
+def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
+    (tmp_path / "hafw.yml").write_text(well("metrics", "alerts"))
+    targets = [{"targets": ["192.0.2.1:7414", "[2001:db8:1::2]:7414"]}]
+    (tmp_path / "prometheus.yml").write_text(json.dumps({
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": ["hafw.yml"],
+        "scrape_configs": [{"job_name": "hafw", "static_configs": targets}],
+    }))  # fmt: skip
+    command = [
+        str(Path(sys.prefix) / "prometheus/usr/bin/prometheus"),
+        f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data",
+        "--web.listen-address=127.0.0.1:9090", "--log.level=warn",
+    ]  # fmt: skip
+
+    def has(query):
+        query = query.replace("$cluster", "lab").replace("$__rate_interval", "1m")
+        path = f"/api/v1/query?query={quote(query)}"
+        wait_for(query, lambda: '"value"' in get("127.0.0.1", path, 9090), 40)
+
+    with ended(lab.spawn("client", command)):
+        well("policy", "apply", str(lab.config_file.with_name("policy.yaml")))
+        with entered("hafw-client"), socket.socket(type=socket.SOCK_DGRAM) as sending:
+            sending.sendto(b"x", ("198.51.100.10", 9))
+        for panel in json.loads(well("metrics", "dashboard"))["panels"]:
+            has(panel["targets"][0]["expr"])
+        for name in {at.name for at in METRICS} - {
+            "hafw_unfit",
+            "hafw_conditions",
+            "hafw_accounting_missed_total",
+        }:
+            has(name)
+        active = Running(lab).active()
+        faults = FaultInjector(lab)
+        faults.unplug(active, "wan0")
+        try:
+            has(f'ALERTS{{alertname="HafwUnfit",node="{active}",reason=~".*wan.*"}}')
+            has('ALERTS{alertname="HafwGroupMoved",alertstate="firing"}')
+        finally:
+            faults.plug_in(active, "wan0")
+            lab.wait_ready(60)

@@ -1,0 +1,538 @@
+"""One policy for the cluster and live lists, in a lab, as an operator types it. What is in force
+is read from the kernels: each policy has its name in a comment."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import contextmanager, suppress
+from ipaddress import ip_address
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from hafw.kernel import netns
+from hafw.lab.drills.conductor import Conductor
+from hafw.lab.drills.machine_faults import MachineFaults
+from hafw.lab.probes.loop import now_ns
+from hafw.lab.probes.plan import lab_addresses
+from hafw.policy.store.files import PolicyStore
+from tests.support.earlier_release import TODAY, first_release_lab
+from tests.support.own_lab import FOLDER, own_lab
+from tests.support.running import Running
+from tests.support.waiting import wait_20s as wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timed]
+long = pytest.mark.long
+HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
+KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "dnat tcp-echo"})
+
+
+def policy(name, rules=""):
+    first = f"rules:\n  - {{from: any, source: banned, action: drop, comment: is-{name}}}\n"
+    text = (FOLDER / "policy.yaml").read_text().replace("rules:\n", first + rules)
+    return text + "addresses:\n  banned: {live: true}\n"
+
+
+class Cluster(Running):
+    def __init__(self, lab, folder):
+        super().__init__(lab)
+        self.folder, self.configured = folder, lab.config_file.with_name("policy.yaml")
+
+    def current_files(self):
+        """Drop the unapplied edits that an earlier test has left."""
+        for node in self.gateways:
+            self.type(node, f"policy show --to {self.configured.parent}")
+
+    def file(self, name, more="", rules=""):
+        file = self.folder / f"{name}.yaml"
+        file.write_text(policy(name, rules) + more)
+        return file
+
+    def begin(self, node, words):
+        return self.lab.spawn(node, [HAFWCTL, *words.split()], stdout=-1, stderr=-1, text=True)
+
+    def type(self, node, words, code=0):
+        process = self.begin(node, words)
+        out, err = process.communicate(timeout=200)
+        assert "Traceback" not in err, err
+        assert code in (None, process.returncode), out + err
+        return json.loads(out) if "--json" in words else out + err
+
+    def has(self, node):
+        listing = self.run(node, "nft", "-t", "list", "table", "inet", "hafw_policy")[1]
+        return "".join(set(re.findall(r"is-([\w-]+)", listing)))
+
+    def all_have(self, name):
+        return all(self.has(node) == name for node in self.gateways)
+
+    def lists(self, node, address, name="banned"):
+        where = f"inet hafw_policy live_{name}_{ip_address(address).version}"
+        return self.run(node, "nft", f"get element {where} {{ {address} }}")[0] == 0
+
+    def pings(self, address):
+        return self.run("client", "ping", "-c1", "-W0.3", address)[0] == 0
+
+    def ledger(self, node):
+        return PolicyStore(self.lab.paths(node)).ledger()
+
+    def status(self, node):
+        return self.type(node, "status -v", None).replace("\n", " ")
+
+    def signal(self, node, daemon, number=signal.SIGKILL):
+        os.kill(self.lab.pids(node)[daemon], number)
+
+    def whole(self):
+        self.lab.heal_all()
+        for node in self.lab.config.nodes:
+            self.lab.release(node)
+        self.lab.wait_ready(40)
+        for node in self.gateways:
+            wait_for(node, lambda node=node: "in force" in self.type(node, "policy show", None))
+
+    @contextmanager
+    def refusing(self, node):
+        """This kernel refuses policies: a process owns a table that each load removes."""
+        with self.lab.spawn(node, ["nft", "-i"], stdin=-1, stdout=subprocess.DEVNULL) as owner:
+            owner.stdin.write(b"add table inet hafw_cluster { flags owner; }\n")
+            owner.stdin.flush()
+            wait_for(
+                "the table", lambda: "hafw_cluster" in self.run(node, "nft", "list", "tables")[1]
+            )
+            yield
+
+    @contextmanager
+    def session(self, source, address, port, node="gw1"):
+        """From the client to what listens as sshd does."""
+        with netns.entered(netns.path_of(f"hafw-{node}")):
+            sshd = socket.create_server(("", 22), family=socket.AF_INET6, dualstack_ipv6=True)
+        with sshd:
+            with netns.entered(netns.path_of("hafw-client")):
+                ssh = socket.create_connection((address, port), 10, (source, 0))
+            with ssh, sshd.accept()[0]:
+                yield
+
+    def undisturbed(self, act):
+        """With flows through SNAT and DNAT, and 1 kHz of UDP of which nothing may be lost."""
+
+        def step(_active):
+            before_ns = now_ns()
+            act()
+            return before_ns
+
+        active = self.active()
+        epoch = self.epoch(active)
+        with Conductor(
+            self.lab, print, octets_s=0, frames=False, kinds=KINDS, lossless=True
+        ) as run:
+            run.establish()
+            run.fault("policy", step, takeover="never")
+            assert "\n".join(run.finish("policy", "").reasons) == ""
+        assert (self.holders(), self.epoch(active)) == ([active], epoch)
+
+
+@pytest.fixture(scope="class")
+def built(lab_alone, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("lab")
+    with own_lab(folder, "", policy("first")) as lab:
+        yield Cluster(lab, folder)
+
+
+@pytest.fixture
+def cluster(built):
+    built.whole()
+    return built
+
+
+class TestWithAWitness:
+    def test_a_trial_ends_with_what_was_in_force_though_its_file_was_edited(self, cluster):
+        before = cluster.has("gw1")
+        cluster.configured.write_text(policy("slip"))
+        assert "+  - {from: any, source: banned" in cluster.type(
+            "gw1", "policy diff --exit-code", 1
+        )
+        assert "unless: hafwctl policy confirm" in cluster.type("gw1", "policy apply --confirm 4s")
+        assert cluster.all_have("slip")
+        wait_for("the way back", lambda: cluster.all_have(before))
+        assert "not confirmed in 4 s" in cluster.type("gw2", "policy confirm", 1)
+
+    def test_apply_confirm_and_roll_back_cost_no_lease_and_no_packet(self, cluster):
+        before, file = cluster.has("gw1"), cluster.file("new", "  office: {file: office.txt}\n")
+        file.with_name("office.txt").write_text("198.18.0.0/24\n")
+
+        def act():
+            rows = cluster.type("gw2", f"policy apply {file} --confirm 60s --json")
+            assert [(row["node"], row["file"]) for row in rows] == [
+                (node, str(file)) for node in cluster.gateways
+            ]
+            assert {"hash", "generation", "rules", "seconds"} < rows[0].keys()
+            assert cluster.all_have("new")
+            assert "is on trial" in cluster.status("gw1")
+            assert "is on trial" in cluster.type("gw1", "policy apply", 1)
+            cluster.type("gw1", "policy confirm")
+            cluster.type("gw1", "policy rollback")
+            assert cluster.all_have(before)
+
+        cluster.undisturbed(act)
+        *_, new, last = cluster.type("gw1", "policy history --json")
+        assert (new["state"], last["state"]) == ("replaced", "in force")
+        cluster.type("gw1", f"policy show {new['generation']} --to {cluster.folder}/copy")
+        assert (cluster.folder / "copy/office.txt").read_text() == "198.18.0.0/24\n"
+
+    @pytest.mark.parametrize(
+        ("client", "server"), [("192.0.2.10", "192.0.2.1"), ("2001:db8:1::10", "2001:db8:1::1")]
+    )
+    def test_who_shuts_ssh_out_is_told_while_the_session_lasts(self, cluster, client, server):
+        shut, lets_in = cluster.file("shut"), cluster.file("open", f"ssh_from: '{client}'\n")
+        warning = f"no new ssh login from {client} reach gw1"
+        cluster.type("gw1", f"policy apply {lets_in}")
+        with cluster.session(client, server, 22):
+            assert "ssh" not in cluster.type("gw1", f"policy check {lets_in}")
+            assert warning in cluster.type("gw1", f"policy check {shut}")
+            assert warning in cluster.type("gw1", f"policy apply {shut}")
+            assert "ssh" not in cluster.type("gw1", "policy rollback")
+        assert "ssh" not in cluster.type("gw1", f"policy apply {shut}"), "nobody is logged in"
+
+    def test_a_login_by_a_translated_port_is_judged_as_it_came(self, cluster):
+        hidden = cluster.file("hidden")
+        dnat = "  dnat:\n    - {on: lan, protocol: tcp, ports: 2222, to: '192.0.2.254:22'}\n"
+        hidden.write_text(hidden.read_text().replace("  dnat:\n", dnat))
+        cluster.type("gw1", f"policy apply {hidden}")
+        node = cluster.active()
+        with cluster.session("192.0.2.10", "192.0.2.254", 2222, node):
+            assert "ssh" not in cluster.type(node, f"policy check {hidden}")
+            assert "no new ssh" in cluster.type(node, f"policy check {cluster.file('shut')}")
+
+    def test_an_edit_of_an_older_generation_is_refused(self, cluster):
+        cluster.current_files()
+        copy = cluster.folder / "working-copy/policy.yaml"
+        cluster.type("gw2", f"policy show --to {copy.parent}")
+        rule = "  - {from: lan, source: 192.0.2.66, action: drop}\n"
+        [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
+        assert rule in cluster.configured.read_text()
+        copy.write_text(copy.read_text() + "log_refused: true\n")
+        assert "based on an older generation" in cluster.type("gw2", f"policy apply {copy}", 1)
+        assert cluster.all_have("newer")
+        assert "reverts changes" in cluster.type("gw2", f"policy apply {copy} --force")
+        assert cluster.configured.read_text() == copy.read_text()
+        shown = cluster.type("gw2", "policy show")
+        assert re.search(rf"[0-9a-f]{{12}}\W+{row['cluster_generation'] + 1}\b", shown), shown
+
+    @long
+    def test_flows_that_only_a_trial_let_in_end_with_it(self, cluster):
+        active, server = cluster.active(), lab_addresses(cluster.lab.config)[0].server
+        rule = "  - {from: lan, to: wan, services: ping, action: drop}\n"
+        cluster.type(active, f"policy apply {cluster.file('no-ping', rules=rule)}")
+        wrong = cluster.file("wrong")
+
+        def has_flow(protocol="icmp"):
+            return server in cluster.run(active, "conntrack", "-L", "-p", protocol)[1]
+
+        cluster.type(active, f"policy apply {wrong} --confirm 1m")
+        assert cluster.pings(server)
+        cluster.type(cluster.backup(), "policy rollback --flush-changed")
+        assert not has_flow()
+
+        cluster.type(active, f"policy apply {wrong} --confirm 4s")
+        assert cluster.pings(server)
+        cluster.run("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
+        wait_for("the flow ends", lambda: not has_flow())
+        assert has_flow("udp"), "both policies let it in"
+        cluster.type(active, "policy rollback")
+
+    def test_what_one_kernel_refuses_is_in_force_nowhere(self, cluster):
+        before = cluster.type("gw1", "policy show --json"), cluster.has("gw1")
+        with cluster.refusing("gw2"):
+            said = cluster.type("gw1", f"policy apply {cluster.file('refused')}", 1)
+        assert re.search(r"error: gw2: .*nothing was changed", said)
+        assert cluster.type("gw1", "policy show --json") == before[0], "not even for a moment"
+        assert cluster.all_have(before[1])
+
+    def test_lists_stop_packets_and_spare_the_nodes(self, cluster):
+        backup, vips = cluster.backup(), ("192.0.2.254", "2001:db8:1::fe")
+        assert "--yes" in cluster.type(backup, "set add blocked 192.0.0.0/2", code=1)
+        assert "0 entries" in cluster.type(backup, "set del blocked 192.0.3.0/24")
+        assert "own addresses" in cluster.type(backup, "set add blocked 0.0.0.0/0 ::/0 --yes")
+        assert not any(map(cluster.pings, vips))
+        assert all(peer.alive for peer in cluster.leased(backup).peers)
+        assert "hafwctl set list blocked" in cluster.status(cluster.active())
+        cluster.type(backup, "set del blocked 0.0.0.0/0 ::/0")
+        assert "blocked" not in cluster.status(backup)
+        wait_for("pings", lambda: all(map(cluster.pings, vips)))
+        assert "there is no live list" in cluster.type(backup, "set add band 192.0.2.1", 1)
+
+    def test_who_was_away_has_policy_and_lists_before_it_may_be_active(self, cluster):
+        active, away = cluster.active(), cluster.backup()
+        cluster.type(away, "set add banned 198.18.0.0/24 2001:db8:66::/48")
+        cluster.lab.power_off(away)
+        cluster.type(active, "set del banned 198.18.0.7")
+        assert f"{away} is not" in cluster.type(active, f"policy apply {cluster.file('missed')}")
+        cluster.lab.start(away)
+        wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(away))
+        assert cluster.has(away) == "missed"
+        for node in cluster.gateways:
+            found = [
+                cluster.lists(node, at) for at in ("198.18.0.6", "198.18.0.7", "2001:db8:66::")
+            ]
+            assert found == [True, False, True]
+
+    @long
+    def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
+        cluster.type("gw1", f"policy apply {cluster.file('cold')}")
+        cluster.type("gw1", "set add banned 198.19.0.1 --timeout 1h")
+        cluster.type("gw1", f"policy apply {cluster.file('unconfirmed')} --confirm 1h")
+        for node in cluster.lab.config.nodes:
+            cluster.lab.power_off(node)
+        deaf = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
+        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {deaf} }}") == (0, "")
+        shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # As a new member has it.
+        for node in ("gw2", "wit"):
+            cluster.lab.start(node)
+        assert cluster.has(cluster.active()) == "cold"
+        assert "Raft has no leader (nothing" in cluster.type("gw2", "policy apply", 1)
+        cluster.run("wit", "nft", "delete table ip no_raft")
+        cluster.whole()
+        assert cluster.all_have("cold")
+        assert all(cluster.lists(node, "198.19.0.1") for node in cluster.gateways)
+
+    @long
+    def test_the_way_back_needs_nobody(self, cluster):
+        before = cluster.has("gw2")
+        cluster.type("gw1", f"policy apply {cluster.file('lonely')} --confirm 6s")
+        for node in ("gw1", "wit"):
+            cluster.lab.power_off(node)
+        cluster.signal("gw2", "hafwd")
+        assert cluster.has("gw2") == "lonely"
+        wait_for("the way back", lambda: cluster.has("gw2") == before)
+
+    @long
+    def test_a_reload_loads_an_edited_file_here_and_an_old_one_not(self, cluster):
+        cluster.configured.write_text(policy("old"))
+        [_, row] = cluster.type("gw1", f"policy apply {cluster.file('agreed')} --json")
+        cluster.signal("gw2", "hafwd", signal.SIGHUP)
+        wait_for(
+            "a load",
+            lambda: (
+                cluster.type("gw2", "policy show --json", None)[0]["generation"]
+                > row["generation"]
+            ),
+        )
+        assert cluster.has("gw2") == "agreed"
+        assert "is not the policy in force" in str(cluster.type("gw2", "status --json", None))
+        cluster.configured.write_text(policy("stale"))
+        cluster.signal("gw2", "hafwd", signal.SIGHUP)
+        wait_for("a refusal", lambda: "the reload did not load" in cluster.status("gw2"))
+        assert cluster.has("gw2") == "agreed"
+        cluster.current_files()
+        cluster.configured.write_text(policy("edited"))
+        cluster.signal("gw2", "hafwd", signal.SIGHUP)
+        wait_for("the edited file", lambda: cluster.ledger("gw2").own_file)
+        cluster.type("gw1", f"policy apply {cluster.file('local')} --node gw1")
+        cluster.lab.power_off("gw2")
+        cluster.signal("gw1", "hafwd")
+        cluster.whole()
+        assert (cluster.has("gw1"), cluster.has("gw2")) == ("local", "edited")
+        cluster.type("gw1", "policy rollback")
+        assert cluster.all_have("agreed")
+
+    @long
+    def test_who_cannot_load_it_takes_no_group_unless_it_is_the_last(self, cluster):
+        active, other = cluster.active(), cluster.backup()
+        with cluster.refusing(other):
+            cluster.type(active, f"policy apply {cluster.file('forced')} --without {other}")
+            wait_for("unfit", lambda: "lacks the cluster's" in str(cluster.leased(other).unfit))
+            wait_for("it says so", lambda: "kept" in cluster.type(other, "policy show", None))
+            cluster.lab.power_off(active)
+            assert cluster.active() == other
+        wait_for("it follows", lambda: cluster.has(other) == "forced", 40)
+
+    @long
+    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
+        node, config = cluster.backup(), cluster.lab.config_file
+        text = config.read_text()
+        cluster.current_files()
+        config.write_text(text + "devices: {spare: {device: spare0}}\n")
+        cluster.configured.write_text(policy("former").replace("[lan]", "[lan]\n  more: [spare]"))
+        try:
+            cluster.type("gw1", "policy apply")
+        finally:
+            config.write_text(text)
+        assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
+        cluster.lab.power_off(node)
+        cluster.lab.start(node)
+        wait_for(
+            "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
+        )
+        [row] = cluster.type(node, "policy show --json", 1)
+        assert (row["state"], row["cluster_generation"]) == ("failed", None)
+        assert cluster.has(node) == "", "no older policy, which may be more open"
+        cluster.configured.write_text(policy("mended"))
+        wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
+        assert cluster.has(node) == "mended"
+        wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
+        cluster.type(node, "policy apply")
+        assert cluster.all_have("mended")
+
+    @long
+    def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_told(self, cluster):
+        active, rule = cluster.active(), "  - {from: lan, to: wan, services: ping, action: drop}\n"
+        file, server = (
+            cluster.file("strict", rules=rule),
+            lab_addresses(cluster.lab.config)[0].server,
+        )
+        assert len(cluster.type(active, f"policy check {file} --json")) == 2
+        assert cluster.pings(server)
+        cluster.type(active, f"policy apply {file} --confirm 1m")
+        assert server in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
+        cluster.type(cluster.backup(), "policy confirm --flush-changed")
+        assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
+
+    @long
+    def test_two_operators_at_once(self, cluster):
+        for names in (("same", "same"), ("one", "other")):
+            files = dict(zip(cluster.gateways, map(cluster.file, names), strict=True))
+            both = [cluster.begin(node, f"policy apply {file}") for node, file in files.items()]
+            said = [process.communicate(timeout=60) for process in both]
+            won = [name for name, one in zip(names, both, strict=True) if not one.returncode]
+            assert len(won) == 2 or "has come in between" in str(said)
+            assert len(won) == 2 or names[0] != "same"
+            assert any(map(cluster.all_have, won))
+
+    @long
+    def test_100000_entries_and_a_flushed_ruleset(self, cluster):
+        file, first = cluster.folder / "feed.txt", ip_address("100.64.0.0")
+        file.write_text("".join(f"{first + 3 * n} ; x\r\n" for n in range(100_000)), "utf-16")
+        cluster.undisturbed(
+            lambda: cluster.type("gw1", f"set add banned --from {file} --timeout 1h")
+        )
+        rows = cluster.type("gw2", "set list banned 100.64.0.0/10 --json")
+        assert len(rows) == 100_000
+        assert 3500 < rows[0]["left_s"] <= 3600
+        backup = cluster.backup()
+        cluster.run(backup, "nft", "flush", "ruleset")
+        wait_for("the rules", lambda: cluster.has(backup))
+        assert all(cluster.lists(node, rows[-1]["entry"]) for node in cluster.gateways)
+        cluster.type("gw2", "set del banned 100.64.0.0/10")
+        assert not cluster.lists("gw1", rows[-1]["entry"])
+
+    @long
+    def test_a_full_disk_refuses_and_can_be_left_out(self, cluster):
+        before, file, disks = cluster.has("gw1"), cluster.file("full"), MachineFaults(cluster.lab)
+        disks.shrink_disk("gw2")
+        disks.fill_disk("gw2")
+        assert "No space left" in cluster.type("gw1", f"policy apply {file}", 1)
+        assert cluster.all_have(before)
+        cluster.type("gw1", f"policy apply {file} --without gw2")
+        wait_for("it follows all the same", lambda: cluster.all_have("full"))
+        assert "not kept for a boot" in str(cluster.type("gw2", "status --json", 1))
+        disks.free_disks()
+        store = PolicyStore(cluster.lab.paths("gw2"))
+        wait_for("the disk", lambda: all(map(store.on_disk, ("ledger", store.ledger().head.pack))))
+
+
+@long
+class TestKills:
+    """Typed on gw1."""
+
+    @pytest.mark.parametrize(
+        ("victim", "step"),
+        [
+            *product(["gw1", "gw2"], ["tried", "offered", "agreed", "put"]),
+            *product(["raftd"], ["tried", "offered", "agreed"]),
+            *product(["worker"], ["tried", "put"]),
+            ("hafwctl", "tried"),
+        ],
+    )
+    def test_the_old_or_the_new_one_everywhere(self, cluster, victim, step):
+        old, new, before = cluster.has("gw1"), f"{victim}-{step}", cluster.ledger("gw2")
+        active = cluster.active()
+        epoch, begun = cluster.epoch(active), cluster.lab.paths("gw2").load_begun
+        reached = {
+            "tried": lambda: self.workers(cluster),
+            "offered": lambda: cluster.ledger("gw2") != before,
+            "agreed": lambda: cluster.ledger("gw1").head.step > before.head.step,
+            "put": begun.exists,
+        }
+        typed = cluster.begin("gw1", f"policy apply {cluster.file(new)}")
+        pids = {node: cluster.lab.pids(node) for node in cluster.lab.config.nodes}
+        victims = {"hafwctl": [typed.pid], "raftd": [of["raftd"] for of in pids.values()]}
+        victims |= {node: [of["hafwd"]] for node, of in pids.items()}
+        wait_for(step, reached[step])
+        for pid in victims.get(victim) or wait_for("a worker", lambda: self.workers(cluster)):
+            os.kill(pid, signal.SIGKILL)
+        _, said = typed.communicate(timeout=60)
+        cluster.whole()
+        wait_for("Raft", lambda: cluster.type("gw1", "status --json", None)["raft"][0:1])
+        allowed = {old, new}
+        if typed.returncode == 0 or victim == "hafwctl":
+            allowed = {new}
+        elif "nothing was changed" in said or "of before is in force" in said:
+            allowed = {old}
+        time.sleep(1)  # hafwd looks at Raft once a second.
+        wait_for(f"{allowed}: {said}", lambda: any(map(cluster.all_have, allowed)))
+        wait_for("its end", lambda: not self.workers(cluster))
+        assert (cluster.holders(), cluster.epoch(active)) == ([active], epoch)
+
+    def workers(self, cluster):
+        found = []
+        for pid in cluster.lab.all_pids("gw2"):
+            with suppress(OSError):
+                found += [pid] * (b"--staged" in Path(f"/proc/{pid}/cmdline").read_bytes())
+        return found
+
+
+@long
+@pytest.mark.alone
+class TestLarge:
+    @pytest.mark.parametrize("more", ["", "except_source: 10.0.0.1, "], ids=["a map", "rules"])
+    def test_udp_loses_nothing_while_80000_rules_are_applied(self, cluster, more):
+        first = ip_address("198.18.0.0")
+        rules = "".join(
+            f"  - {{from: lan, to: wan, destination: {first + n}, {more}action: {action}}}\n"
+            for n, action in enumerate(["drop", "accept"] * 40_000)
+        )
+        file = cluster.file("large", rules=rules)
+        cluster.undisturbed(lambda: cluster.type(cluster.active(), f"policy apply {file}"))
+        assert cluster.all_have("large")
+        assert (cluster.type("gw1", "policy history --json")[-1]["rules"] > 80_000) == bool(more)
+
+
+@long
+def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_path):
+    pair = re.sub(r"(?s)  wit:.*groups:", "groups:", (FOLDER / "cluster.yaml").read_text())
+    with own_lab(tmp_path, "quorum: two-node\nrepair_policy: false", policy("first"), pair) as lab:
+        cluster = Cluster(lab, tmp_path)
+        lab.power_off("gw2")
+        cluster.type("gw1", f"policy apply {cluster.file('alone')} --confirm 1m")
+        cluster.type("gw1", "policy confirm")
+        cluster.whole()
+        assert cluster.all_have("alone")
+        cluster.run("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
+        wait_for("an alarm", lambda: "drift" in cluster.status("gw2"))
+        assert "more" in cluster.has("gw2")
+        cluster.type("gw2", f"policy apply {cluster.file('alone')}")
+        assert cluster.all_have("alone")
+
+
+@long
+def test_beside_the_first_release(lab_alone, tmp_path):
+    """A gateway of it is loaded by hand, as ever; a witness of it agrees like any other."""
+    with first_release_lab(tmp_path / "first") as lab:
+        cluster, said = Cluster(lab, tmp_path), []
+        for node in lab.gateways:
+            lab.choose(node, TODAY)
+            lab.power_off(node)
+            lab.start(node)
+            lab.wait_ready(60)
+            said.append(cluster.type(node, f"policy apply {cluster.file(node)}"))
+            assert cluster.has(node) == node
+        assert "apply it on each" in said[0]
+        assert cluster.all_have("gw2")
+        lab.power_off("gw1")  # Now Raft takes the witness.
+        assert "Generation 2 is" in cluster.type("gw2", f"policy apply {cluster.file('last')}")

@@ -1,0 +1,89 @@
+"""The kernel's word that somebody changed what hafwd has set, in a namespace of its own."""
+
+import asyncio
+import subprocess
+
+import pytest
+
+from hafw.kernel import sysctl
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.node.kernel_events import KernelEvents
+
+pytestmark = pytest.mark.integration
+
+WAIT_S = 10.0
+
+
+@pytest.fixture
+def space():
+    with empty_namespace() as path:
+        yield path
+
+
+def heard_after(space, change):
+    """What is called back until the first of it was, and what came with it."""
+
+    async def listen():
+        heard: list[str] = []
+        first = asyncio.Event()
+
+        def hear(what):
+            heard.append(what)
+            first.set()
+
+        events = KernelEvents(
+            ("hafw_policy", "hafw_state"),
+            on_settings=lambda: hear("settings"),
+            on_devices=lambda: hear("devices"),
+            on_tables=lambda author: hear(f"tables by {author}"),
+            on_others=lambda: hear("others"),
+        )
+        try:
+            change()
+            async with asyncio.timeout(WAIT_S):
+                await first.wait()
+        finally:
+            events.close()
+        return heard
+
+    with entered(space):
+        return asyncio.run(listen())
+
+
+def command(*words):
+    subprocess.run(words, check=True, timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("key", ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"])
+def test_forwarding_is_told_in_both_families(space, key):
+    assert "settings" in heard_after(space, lambda: sysctl.write(key, "1"))
+
+
+def test_a_device_is_told(space):
+    assert heard_after(space, lambda: command("ip", "link", "set", "lo", "up"))[0] == "devices"
+
+
+def test_who_changes_our_tables_is_named_and_other_tables_do_not_matter(space):
+    def change():
+        command("nft", "add", "table", "inet", "mine")
+        command("nft", "add", "table", "ip", "hafw_policy")
+        command("nft", "add", "table", "inet", "hafw_state")
+
+    (heard,) = heard_after(space, change)
+    assert heard.startswith("tables by nft (pid ")
+
+
+def test_a_chain_of_others_is_told_and_what_is_in_their_sets_is_not(space):
+    def change():
+        command("nft", "add table ip x; add set ip x s { type ipv4_addr ; }")
+        command("nft", "add element ip x s { 192.0.2.1 }")
+        command("nft", "add chain ip x f")
+
+    assert heard_after(space, change) == ["others"]
+
+
+def test_a_flush_is_told(space):
+    with entered(space):
+        command("nft", "add", "table", "inet", "hafw_policy")
+    (heard,) = heard_after(space, lambda: command("nft", "flush", "ruleset"))
+    assert heard.startswith("tables by nft (pid ")

@@ -1,0 +1,101 @@
+"""Who is answered by a gateway's hafwd, in a namespace that has both gateways' addresses."""
+
+import asyncio
+import os
+import subprocess
+
+import pytest
+
+from hafw.config.load import load_cluster
+from hafw.instance import write_atomically
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.keyring import Keyring, RingKey, encode_keyring
+from hafw.node.policy.channel import CONNECTIONS_MAX, PolicyChannel
+from hafw.paths import NodePaths
+from tests.support.own_lab import FOLDER
+
+pytestmark = pytest.mark.integration
+SYNC, NEXT, RAFT = b"s" * 32, b"n" * 32, b"r" * 32
+ROTATING = encode_keyring(Keyring((RingKey(0, SYNC), RingKey(1, NEXT)), 0, bytes(32)))
+
+
+@pytest.mark.parametrize(
+    ("sync", "raft", "answered"),
+    [(SYNC, RAFT, True), (NEXT, RAFT, True), (RAFT, RAFT, False), (SYNC, SYNC, False)],
+    ids=["the same keys", "in a rotation", "a witness's keys", "the sync key alone"],
+)
+def test_megabytes_over_the_second_link(tmp_path, monkeypatch, sync, raft, answered):
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    config, request, heard = load_cluster(FOLDER / "cluster.yaml"), os.urandom(8 << 20), []
+
+    async def answer(said):
+        heard.append(said)
+        return said[::-1]
+
+    def channel(node, sync, raft):
+        paths = NodePaths(node)
+        paths.etc.mkdir()
+        write_atomically(paths.sync_key, sync, mode=0o600)
+        write_atomically(paths.raft_key, raft, mode=0o600)
+        address = config.nodes[node].links["sync1"].address.ip
+        subprocess.run(["ip", "address", "add", str(address), "dev", "lo"], check=True)
+        return PolicyChannel(config, paths, answer)
+
+    async def ask():
+        server = channel("gw1", ROTATING, RAFT)
+        await server.listen()
+        said = await channel("gw2", sync, raft).ask("gw1", request, 20)
+        server.close()
+        return said == request[::-1], len(heard), server.refused
+
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        assert asyncio.run(ask()) == ((True, 1, 0) if answered else (False, 0, 1))
+
+
+def test_idle_connections_make_room_for_a_gateway(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    monkeypatch.setattr("hafw.node.policy.channel.GREET_S", 60)
+    config = load_cluster(FOLDER / "cluster.yaml")
+    addresses = {
+        node: str(config.nodes[node].links["sync1"].address.ip) for node in ("gw1", "gw2")
+    }
+
+    async def ask():
+        asked, may_answer = asyncio.Event(), asyncio.Event()
+
+        async def answer(said):
+            if said == b"before":
+                asked.set()
+                await may_answer.wait()
+            return said
+
+        async def idle():
+            reader, writer = await asyncio.open_connection(addresses["gw1"], config.raft.port)
+            await reader.read(1)
+            return reader, writer
+
+        server, client = (PolicyChannel(config, NodePaths(node), answer) for node in addresses)
+        await server.listen()
+        slow = asyncio.create_task(client.ask("gw1", b"before", 20))
+        await asked.wait()
+        idlers = [await idle() for _ in range(2 * CONNECTIONS_MAX)]
+        answers = [await client.ask("gw1", b"after", 20)]
+        may_answer.set()
+        answers.append(await slow)
+        async with asyncio.timeout(5):
+            await idlers[0][0].read()  # The oldest was closed.
+        for _, writer in idlers:
+            writer.close()
+        server.close()
+        return answers
+
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        for node, address in addresses.items():
+            paths = NodePaths(node)
+            paths.etc.mkdir()
+            write_atomically(paths.sync_key, SYNC, mode=0o600)
+            write_atomically(paths.raft_key, RAFT, mode=0o600)
+            subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
+        assert asyncio.run(ask()) == [b"after", b"before"]

@@ -1,0 +1,140 @@
+"""Drawn changes of a live list, beside a table of every address and in a real kernel."""
+
+import asyncio
+import json
+import os
+import random
+import subprocess
+from contextlib import nullcontext
+from functools import reduce
+from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
+
+import pytest
+
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.kernel.nft.batch import send_batch
+from hafw.node.policy import live_lists
+from hafw.node.policy.manager import PolicyManager
+from hafw.paths import NodePaths
+from hafw.policy.store import kernel_sets
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.spans import (
+    DELETED,
+    FOREVER,
+    REMEMBER_S,
+    active_spans,
+    merged,
+    range_of,
+    spans_of,
+    stamped_update,
+)
+
+pytestmark = pytest.mark.integration
+NOW, HOUR, SIZE = 1_800_000_000_000, 3_600_000, 40
+
+
+def nft(*words):
+    return subprocess.run(["nft", *words], capture_output=True, check=True).stdout
+
+
+def in_kernel(name):
+    """Until when, by address."""
+    found = {}
+    listing = json.loads(nft("-j", f"list set inet hafw_policy {name}"))
+    for element in listing["nftables"][1]["set"].get("elem", []):
+        until = FOREVER
+        if "elem" in element:
+            until, element = NOW + 1000 * element["elem"]["timeout"], element["elem"]["val"]
+        if "prefix" in element:
+            ends = ip_network("{addr}/{len}".format(**element["prefix"]))
+        else:
+            ends = [*map(ip_address, [element] if isinstance(element, str) else element["range"])]
+        found |= dict.fromkeys(range(int(ends[0]), int(ends[-1]) + 1), until)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("family", "low"), [(4, 0), (4, 2**32 - SIZE), (6, 0), (6, 2**128 - SIZE)]
+)
+def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
+    monkeypatch.setattr(kernel_sets, "STEP_SPANS", 2)
+    monkeypatch.setattr(kernel_sets, "LATE_MS_MAX", HOUR // 2)
+    rng, name = random.Random(low + family), f"live_x_{family}"
+    spans, table, changes = [], {}, []
+    with empty_namespace() as space, entered(space):
+        flags = f"type ipv{family}_addr; flags interval, timeout;"
+        nft(f"add table inet hafw_policy; add set inet hafw_policy {name} {{ {flags} }}")
+        assert kernel_sets.live_sets() == [name]
+        for turn in range(60):
+            first = low + max(0, rng.randrange(-3, SIZE))
+            last = min(first + rng.choice((0, 1, 5, 20)), low + SIZE - 1)
+            until = rng.choice((DELETED, DELETED, NOW + HOUR, NOW + 2 * HOUR, FOREVER))
+            clock = NOW + rng.randint(-50, 50)  # Of any gateway.
+            changes.append(
+                stamped_update(spans, spans_of([(first, last)], family, (clock, until)))
+            )
+            old, spans = active_spans(spans, NOW), merged(spans, changes[-1], NOW)
+            former = dict(table)
+            for address in range(first, last + 1):
+                table[address] = until and max(until, table.get(address, 0))
+            new = active_spans(spans, NOW)
+            batches = kernel_sets.transactions(name, old, new, NOW)
+            for batch in batches if turn % 9 else [kernel_sets.refill(name, new, NOW)]:
+                send_batch(batch)
+                there = in_kernel(name)
+                assert all(there.get(a, 0) in (former.get(a, 0), table[a]) for a in table)
+            assert kernel_sets.read_set(name, new, NOW) == new
+            assert in_kernel(name) == {address: until for address, until in table.items() if until}
+    rng.shuffle(changes)
+    assert reduce(lambda have, more: merged(have, more, NOW), changes * 2, []) == spans
+    later = merged(spans, [], NOW + 3 * HOUR + 1000 * REMEMBER_S)
+    assert [*map(range_of, later)] == [range_of(span) for span in spans if span[2][1] == FOREVER]
+
+
+def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_differs(
+    tmp_path, monkeypatch
+):
+    """A long one holds a CPU for longer than any lease."""
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    sizes, name, hosts = [], "live_x_4", [(n, n) for n in range(3, 18_000, 3)]
+    monkeypatch.setattr(live_lists, "send_batch", lambda b: (sizes.append(len(b)), send_batch(b)))
+    policy = SimpleNamespace(
+        in_force=True, loading=False, loads=0, own_change=lambda **_: nullcontext()
+    )
+
+    def started():
+        return live_lists.LiveLists(None, PolicyStore(NodePaths("gw1")), policy)
+
+    async def run():
+        lists = started()
+        for ranges, until in ((hosts, FOREVER), ([(0, 18_000)], FOREVER), (hosts, DELETED)):
+            wanted = {name: spans_of(ranges, 4, (kernel_sets.now_ms(), until))}
+            await lists.merge(await lists.stamped(wanted))
+        assert max(sizes) < 50_000 < sum(sizes) / 10
+        sizes.clear()
+        nft(f"add element inet hafw_policy {name} {{ 192.0.2.7 }}")
+        await started().refresh()
+        assert 0 < sum(sizes) < 200
+
+    with empty_namespace() as space, entered(space):
+        flags = "type ipv4_addr; flags interval, timeout;"
+        nft(f"add table inet hafw_policy; add set inet hafw_policy {name} {{ {flags} }}")
+        asyncio.run(run())
+        assert in_kernel(name).keys() == {*range(18_001)} - {n for n, _ in hosts}
+
+
+def test_nothing_is_compared_until_a_transaction_has_come(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    runs = tmp_path / "runs"
+    keeper = PolicyManager(
+        NodePaths("gw1"), configured=runs, config_file=runs, in_kernel=lambda: True,
+        command=["sh", "-c", f"""echo '{{"ok": true}}' | tee -a {runs}"""],
+        cpus=frozenset(os.sched_getaffinity(0)),
+    )  # fmt: skip
+    with empty_namespace() as space, entered(space):
+        for words, wanted in (("list tables", 1), ("list tables", 1), ("add table t", 2)):
+            nft(words)
+            asyncio.run(keeper.verify(if_changed=True))
+            assert len(runs.read_text().splitlines()) == wanted

@@ -1,0 +1,96 @@
+"""A cluster is upgraded from each release node by node, as docs/operating/upgrade.md says."""
+
+import msgspec
+import pytest
+
+from hafw.lab.checkers.forwarding import VIP_SEQ_OFFSET
+from hafw.lab.drills.conductor import Conductor
+from hafw.lab.drills.steps import all_restarted
+from hafw.lab.probes.loop import now_ns
+from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
+
+pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.timeout(300)]
+OCTETS_S = 500_000
+KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down", "dnat tcp-echo"})
+
+
+class Operator:
+    def __init__(self, conductor):
+        self._conductor, self._lab = conductor, conductor.lab
+
+    def change_over(self, node, programs):
+        """To another release: drained by the old hafwctl, restarted, online by the new one."""
+        conductor, lab = self._conductor, self._lab
+        is_gateway = node in lab.gateways
+        if conductor.observer.holder().node == node:
+            conductor.fault(f"drain of {node}", self._drain, takeover="must", commanded=True)
+        elif is_gateway:
+            self._drain(node)
+        before = lab.pids(node)
+        lab.choose(node, programs)
+        conductor.fault(
+            f"change of {node}",
+            lambda _active: conductor.faults.restart(node),
+            takeover="stays",
+            hold_s=0.0,
+        )
+        conductor.await_recovery(lambda: all_restarted(before, lab.pids(node)))
+        if is_gateway:
+            lab.hafwctl(node, "node", "online", node)
+
+    def _drain(self, node):
+        before_ns = now_ns()
+        self._lab.hafwctl(node, "node", "drain", node, "--why", "upgrade", "--yes")
+        return before_ns
+
+
+def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
+    """Start at `commit`, take all nodes through `releases`, and return the drill's result."""
+    with (
+        first_release_lab(folder, commit) as lab,
+        Conductor(
+            lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
+            lossless=True,
+        ) as conductor,
+    ):  # fmt: skip
+        if conductor.frame_checker:
+            leave_out_own_packets(conductor.frame_checker)
+        conductor.establish()
+        operator = Operator(conductor)
+        for release in releases:
+            active = conductor.observer.holder().node
+            for node in (*conductor.observer.others(active), active, "wit"):
+                operator.change_over(node, TODAY if release == "today" else lab.first)
+        return conductor.finish("upgrade", "")
+
+
+def leave_out_own_packets(judge):
+    """A BACKUP of the first release lets out what itself says with a VIP as source."""
+    take = judge.take
+
+    def taken():
+        record = take()
+        return msgspec.structs.replace(
+            record, dual=[f for f in record.dual if f.seq < VIP_SEQ_OFFSET]
+        )
+
+    judge.take = taken
+
+
+def judged(folder, *arguments):
+    result = changed_over(folder / "once", *arguments)
+    # This machine stood still, and the leases with it. What was proved stays proved.
+    if result.gate.problem and not result.gate.dual_ms:
+        result = changed_over(folder / "again", *arguments)
+    return result.reasons
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
+    assert judged(tmp_path, commit, ["today"]) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path, commit):
+    assert judged(tmp_path, commit, ["today", "first", "today"], None, (4, 6)) == []

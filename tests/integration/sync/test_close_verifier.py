@@ -1,0 +1,116 @@
+"""RST and FIN of connections that are silent since the takeover: a stranger's, and true ones."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+import pytest
+
+from hafw.flow import TCP_STATES, FlowKey
+from hafw.kernel.netns import entered
+from tests.support.ct_traffic import both_ways
+from tests.support.helper_fixture import (
+    FAMILY,
+    INSIDE,
+    OUTSIDE,
+    HelperWorld,
+    dial,
+    helper_world,
+    listener,
+)
+from tests.support.policy_namespaces import tcp_segment
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.integration
+FIN_ACK, RST, RST_ACK = 0x11, 0x04, 0x14
+
+
+@dataclass
+class Stream:
+    """A connection from the inside, silent since before the power cut."""
+
+    world: HelperWorld
+    version: int
+    client: socket.socket
+    server: socket.socket
+    key: FlowKey
+
+    def entry(self):
+        return self.world.cluster[2].table().get(self.key)
+
+    def state(self):
+        entry = self.entry()
+        if entry is None or entry.tcp is None:
+            return "gone", 0
+        return TCP_STATES[entry.tcp.state], entry.timeout_s or 0
+
+    @property
+    def undone(self):
+        return self.world.cluster[2].counter("closings_undone")
+
+    def reaches(self, what, right):
+        wait_for(lambda: f"{what}: {self.state()}", lambda: right(*self.state()))
+
+    def forge(self, flags):
+        """In the client's name, with a sequence number that is none of its."""
+        ports = self.client.getsockname()[1], 8080
+        ends = INSIDE[self.version], OUTSIDE[self.version]
+        with entered(self.world.inside):
+            raw = socket.socket(FAMILY[self.version], socket.SOCK_RAW, socket.IPPROTO_TCP)
+        with raw:
+            raw.bind((ends[0], 0))
+            raw.sendto(tcp_segment(self.version, *ends, *ports, flags), (ends[1], 0))
+
+    def talk(self):
+        both_ways(self.client, self.server, 100_000)
+
+
+@pytest.fixture(scope="module")
+def open_streams():
+    """New streams, each in both families; gw2 has taken them over."""
+    with helper_world() as world, ExitStack() as stack:
+        made: list[Stream] = []
+        for version, address in OUTSIDE.items():
+            waiting = listener(world.outside, version, address, 8080, socket.SOCK_STREAM)
+            stack.enter_context(waiting)
+            for _ in range(5):
+                before = set(world.cluster[1].table())
+                client = stack.enter_context(dial(world.inside, version, address, 8080))
+                server = stack.enter_context(waiting.accept()[0])
+                server.settimeout(5)
+                (key,) = set(world.cluster[1].table()) - before
+                made.append(Stream(world, version, client, server, key))
+        world.replicated()
+        world.power_cut()
+        world.cluster[2].wait_synced()
+        left = {version: [s for s in made if s.version == version] for version in OUTSIDE}
+        yield lambda: [left[version].pop() for version in OUTSIDE]
+
+
+@pytest.mark.parametrize("flags", [RST, RST_ACK, FIN_ACK], ids=["rst", "rst-ack", "fin"])
+def test_a_strangers_end_does_not_cost_a_silent_connection_its_life(open_streams, flags):
+    for stream in open_streams():
+        assert stream.state()[0] == "ESTABLISHED"
+        stream.forge(flags)
+        stream.reaches("it is believed", lambda state, _: state != "ESTABLISHED")
+        stream.reaches("asked", lambda state, left: state == "ESTABLISHED" and left > 3_600)
+        stream.talk()
+
+
+def test_true_ends_come_soon(open_streams):
+    for stream in open_streams():
+        stream.client.close()
+        assert stream.server.recv(1) == b""
+        stream.server.close()
+        stream.reaches("over", lambda state, _: state == "TIME_WAIT")
+    for stream in open_streams():
+        stream.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        stream.client.close()
+        with pytest.raises(ConnectionResetError):
+            stream.server.recv(1)
+        asked = stream.undone
+        wait_for("both are asked", lambda: stream.undone > asked)  # noqa: B023
+        stream.reaches("believed", lambda state, left: state in ("CLOSE", "gone") and left <= 10)

@@ -1,0 +1,242 @@
+"""The lab's network, its hosts booted by systemd (`tests/booted`) and set up by the roles page.
+
+Without pytest: it runs in a virtual machine too.
+"""
+
+import io
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from ruamel.yaml import YAML
+
+from hafw.kernel.netns import entered
+from hafw.lab.lab import Lab
+from tests.support.own_lab import FOLDER
+from tests.support.waiting import wait_for
+
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = "hafw-active@main.target"
+NOTHING_ENABLED = """
+rm -rf /etc/systemd/system/* /lib/systemd/system/*.wants /etc/rc?.d/* /etc/fstab /etc/resolv.conf
+rm -rf /lib/systemd/system-generators /etc/hafw /var/lib/hafw /var/log/journal
+mkdir /etc/hafw
+systemctl add-wants sysinit.target systemd-journald.service
+"""
+HAFW_OF_THIS_TREE = f"""
+rm -rf /usr/lib/hafw
+ln -s {sys.prefix} /usr/lib/hafw
+ln -sf /usr/lib/hafw/bin/hafw* /usr/sbin
+cp {ROOT}/debian/*.service {ROOT}/debian/*.target /lib/systemd/system
+"""
+
+
+def added(whole, part):
+    if isinstance(whole, dict):
+        return whole | {key: added(whole.get(key), value) for key, value in part.items()}
+    return whole + part if isinstance(whole, list) else part
+
+
+def from_the_page(*headings, more=None):
+    """The files that these sections show, by path, and what they say to type. cluster.yaml and
+    policy.yaml are the lab's with what is added."""
+    page = (ROOT / "docs/reference/roles.md").read_text()
+    sections = dict(part.split("\n", 1) for part in page.split("\n## ")[1:])
+    yaml = YAML(typ="safe")
+    own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
+    files, typed = {}, ""
+    for heading in headings or sections:
+        for kind, text in re.findall(r"(?ms)^```(\w*)\n(.*?)^```", sections[heading]):
+            name = text.partition("\n")[0].removeprefix("# ")
+            if kind == "sh":
+                typed += text
+            elif kind == "yaml":
+                own[name] = added(own[name], yaml.load(text))
+            else:
+                files[name] = text
+    own["cluster.yaml"] = added(own["cluster.yaml"], more or {})
+    for name, content in own.items():
+        yaml.dump(content, text := io.StringIO())
+        files[f"/etc/hafw/{name}"] = text.getvalue()
+    return files, typed
+
+
+class Host:
+    def __init__(self, folder, name):
+        self.name, self.disk = name, folder / name
+        self._booted = [ROOT / "tests/booted", self.disk, name, f"/run/netns/hafw-{name}"]
+        self._process = None
+
+    def prepare(self, script):
+        """While it is off."""
+        subprocess.run([*self._booted, "sh", "-ec", script], check=True)
+
+    def write(self, files):
+        """While it is off."""
+        for name, text in files.items():
+            file = self.disk / f"upper{name}"
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+
+    def boot(self):
+        (self.disk / "pid").write_text("0")
+        argv = [*self._booted, "/lib/systemd/systemd", "--unit=multi-user.target"]
+        self._process = subprocess.Popen(argv, stdin=subprocess.DEVNULL)
+        wait_for(
+            f"systemd runs on {self.name}",
+            lambda: (
+                self._is_systemd() and Path(f"/proc/{self.pid}/root/run/systemd/private").exists()
+            ),
+            60,
+        )
+
+    def _is_systemd(self):
+        with suppress(OSError):
+            return Path(f"/proc/{self.pid}/comm").read_text() == "systemd\n"
+
+    @property
+    def pid(self):
+        return int((self.disk / "pid").read_text() or 0)
+
+    @property
+    def is_on(self):
+        return self._process is not None and self._process.poll() is None
+
+    def off(self):
+        if self.is_on and self.pid:
+            os.kill(self.pid, signal.SIGKILL)
+            self._process.wait()
+
+    def tried(self, script):
+        return subprocess.run(
+            ["nsenter", "--target", str(self.pid), "-m", "-n", "-p", "-u", "sh", "-ec", script],
+            env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}, text=True, check=False, timeout=120,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+
+    def run(self, script):
+        done = self.tried(script)
+        assert done.returncode == 0, f"{self.name}# {script}\n{done.stdout}"
+        return done.stdout
+
+    def wait(self, script, timeout_s=30):
+        """Until it succeeds."""
+        wait_for(
+            lambda: f"{self.name}# {script}\n{self.tried(script).stdout}",
+            lambda: self.tried(script).returncode == 0 or time.sleep(timeout_s / 100),
+            timeout_s,
+        )
+
+
+class BootedLab:
+    """`active` and `backup` are the gateways as the faults should have left them."""
+
+    def __init__(self, lab, folder, stack):
+        self.lab, self._stack = lab, stack
+        self.hosts = {name: Host(folder, name) for name in (*lab.config.nodes, "client", "server")}
+        self.active, self.backup = self.hosts["gw1"], self.hosts["gw2"]
+        self._streams = {}
+
+    def install(self, packages, files, typed):
+        """`packages` is a script for all hosts, the rest is for the gateways."""
+        first, *others = self.hosts.values()
+        first.prepare(packages + NOTHING_ENABLED)
+        for host in others:
+            subprocess.run(["cp", "-a", first.disk, host.disk], check=True)
+        for name in self.lab.config.nodes:
+            host = self.hosts[name]
+            host.write(files)
+            shutil.copytree(self.lab.paths(name).etc, host.disk / f"upper/etc/hafw/{name}")
+            # Nothing runs yet that could be stopped.
+            own = typed.replace(" --now", "") if name in self.lab.gateways else ""
+            host.prepare(f"{own}systemctl enable hafwd")
+
+    def boot(self):
+        for name in self.lab.config.nodes:
+            self.hosts[name].boot()
+        self.wait_healthy()
+        if self.backup.tried(f"systemctl is-active {TARGET}").returncode == 0:
+            self.swap()
+
+    def wait_healthy(self):
+        for host in (self.backup, self.active):
+            host.wait("hafwctl status", 90)
+
+    def swap(self):
+        self.active, self.backup = self.backup, self.active
+
+    def power_cut(self):
+        name = self.active.name
+        self.lab.silence(name)
+        self.active.off()
+        self.lab.power_off(name)
+        lost = "ip -$v route flush proto 104; ip -$v address flush dev lo scope global"
+        self.lab.spawn(name, ["sh", "-c", f"for v in 4 6; do {lost}; done"]).wait()
+        self.swap()
+
+    def power_on(self):
+        self.lab.heal(self.backup.name)
+        self.backup.boot()
+        self.wait_healthy()
+
+    def move(self):
+        self.active.run(f"hafwctl group move main {self.backup.name} --yes --wait 30")
+        self.swap()
+
+    def connect(self, name, caller, called, address, *, source="", dialled=None):
+        """A TCP connection that `speak` uses from now on. Returns whom the called end sees."""
+        ends = []
+        for host, at in ((caller, dialled or address), (called, address)):
+            with entered(f"hafw-{host}"):
+                end = socket.socket(socket.AF_INET6 if ":" in at else socket.AF_INET)
+            end.settimeout(30)
+            ends.append(self._stack.enter_context(end))
+        near, listener = ends
+        listener.bind((address, 0))
+        listener.listen()
+        near.bind((source, 0))
+        near.connect((dialled or address, listener.getsockname()[1]))
+        far, seen = listener.accept()
+        self._streams[name] = near, self._stack.enter_context(far)
+        return seen[0]
+
+    def speak(self, timeout_s):
+        """Each connection so far carries a word there and back."""
+        for way in (0, 1):
+            for ends in self._streams.values():
+                ends[way].sendall(b"word")
+            for name, ends in self._streams.items():
+                ends[1 - way].settimeout(timeout_s)
+                try:
+                    assert ends[1 - way].recv(4) == b"word", name
+                except OSError as error:
+                    raise AssertionError(f"{name}: {error}") from None
+
+
+@contextmanager
+def booted_lab(folder):
+    """Nothing is installed yet. The hosts' journals are left in `folder`."""
+    with ExitStack() as stack:
+        lab = Lab()
+        lab.up(bare=True)
+        stack.callback(lab.down)
+        disks = folder / "disks"
+        subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "disks", disks], check=True)
+        stack.callback(subprocess.run, ["umount", disks], check=True)
+        made = BootedLab(lab, disks, stack)
+        for host in made.hosts.values():
+            stack.callback(host.off)
+        try:
+            yield made
+        finally:
+            for name, host in made.hosts.items():
+                if host.is_on:
+                    told = host.tried("journalctl -o short-precise; cat /run/hafw/*/roled.log")
+                    (folder / f"{name}.log").write_text(told.stdout)

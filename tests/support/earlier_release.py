@@ -1,0 +1,106 @@
+"""Earlier releases from the git history, and a lab whose nodes run one of them or this tree."""
+
+import os
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import venv
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from hafw.lab.lab import Lab
+
+RELEASES = ("17b8730", "52ede1a")
+ROOT = Path(__file__).resolve().parents[2]
+TODAY = Path(sys.executable).parent
+READY_S = 60.0
+
+
+def install(folder, commit):
+    """Install a release into a virtual environment, and return the directory of its programs.
+
+    17b8730 runs with its Python codec. 52ede1a needs its native codec, which is built here
+    without optimization to save time."""
+    tree = folder / "release"
+    tree.mkdir(parents=True)
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", commit]
+    archive = subprocess.run(git, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.fail(
+            f"the release {commit} is not in the history of {ROOT}; this test "
+            f"needs a whole clone (git fetch --unshallow): {archive.stderr.decode().strip()}"
+        )
+    subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
+    if commit != RELEASES[0]:
+        build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(build, cwd=tree, env={**os.environ, "CFLAGS": "-O0 -g0"}, check=True)
+    venv.create(folder, symlinks=True)
+    [packages] = folder.glob("lib/python3*/site-packages")
+    # It needs the same packages as today's tree, in the same versions.
+    (packages / "release.pth").write_text(f"{tree}\n{sysconfig.get_path('purelib')}\n")
+    programs = folder / "bin"
+    scripts = tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"]
+    for name, place in scripts.items():
+        module, function = place.split(":")
+        _write_script(
+            programs / name,
+            f"#!{programs}/python\nimport sys\nfrom {module} import {function}\n"
+            f"sys.exit({function}())\n",
+        )
+    compiler = [programs / "python", "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
+    subprocess.run(compiler, check=True)
+    return programs
+
+
+def _write_script(path, text):
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+class MixedLab(Lab):
+    """A lab whose nodes start with an earlier release, and can each be switched to another."""
+
+    def __init__(self, folder, commit):
+        super().__init__()
+        self.first = install(folder, commit)
+        self.programs = {}
+        self._folder = folder
+        # labd starts the same hafwd for all nodes: this one, which each node's link leads on.
+        (self.first / "hafwd").rename(self.first / "hafwd-itself")
+        _write_script(self.first / "hafwd", f'#!/bin/sh\nexec "{folder}/$HAFW_NODE" "$@"\n')
+        for node in self.config.nodes:
+            self.choose(node, self.first)
+
+    def choose(self, node, programs):
+        """From its next start on."""
+        self.programs[node] = programs
+        link = self._folder / node
+        link.unlink(missing_ok=True)
+        link.symlink_to(programs / ("hafwd-itself" if programs == self.first else "hafwd"))
+
+    def hafwctl(self, node, *arguments):
+        """Typed on the node, of the release that it runs."""
+        done = self.spawn(
+            node, [str(self.programs[node] / "hafwctl"), *arguments],
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
+        output, _ = done.communicate(timeout=60)
+        assert done.returncode == 0, f"hafwctl {' '.join(arguments)}: {output}"
+        return output
+
+
+@contextmanager
+def first_release_lab(folder, commit=RELEASES[0]):
+    """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
+    lab = MixedLab(folder, commit)
+    try:
+        with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
+            lab.up()
+        lab.wait_ready(READY_S)
+        yield lab
+    finally:
+        lab.down()

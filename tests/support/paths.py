@@ -1,0 +1,6 @@
+"""Directories of the checkout that tests read files from."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SUPPORT = ROOT / "tests/support"

@@ -1,0 +1,123 @@
+"""A running lab for tests: who holds the group by the kernel's word, and bounded, named waits."""
+
+import os
+import signal
+import time
+from ipaddress import ip_address
+
+from cluster.gate.deadlines import GateReader
+from hafw.errors import StateError
+from hafw.lab.drills.run import run_with_retry
+from hafw.node.local.client import LocalClient, Unavailable
+from tests.support.waiting import wait_15s as wait_for
+
+GROUP = 1
+LEASE_NS = 100_000_000
+
+
+def boottime_ns():
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+class Running:
+    """The lab and what tests ask of it."""
+
+    def __init__(self, lab):
+        self.lab = lab
+
+    @property
+    def gateways(self):
+        return tuple(self.lab.gateways)
+
+    def announces(self, node):
+        """The kernel's gate of the node lets its virtual MAC speak now."""
+        try:
+            gate = GateReader.open(self.lab.paths(node))
+        except StateError:
+            return False
+        try:
+            return gate.read(GROUP).announce_ns > boottime_ns()
+        finally:
+            gate.close()
+
+    def holders(self):
+        return [node for node in self.gateways if self.announces(node)]
+
+    def active(self):
+        wait_for("one gateway is ACTIVE", lambda: len(self.holders()) == 1)
+        return self.holders()[0]
+
+    def backup(self):
+        active = self.active()
+        return next(node for node in self.gateways if node != active)
+
+    def leased(self, node):
+        answer = LocalClient(self.lab.paths(node)).ask_leased(2.0)
+        assert not isinstance(answer, Unavailable), f"{node}: {answer.reason}"
+        return answer
+
+    def syncd(self, node):
+        answer = LocalClient(self.lab.paths(node)).ask_syncd(2.0)
+        assert not isinstance(answer, Unavailable), f"{node}: {answer.reason}"
+        return answer
+
+    def damped(self, node):
+        """Why a node damps others, or itself."""
+        return [each.why for each in self.leased(node).damped]
+
+    def group(self, node):
+        return next(group for group in self.leased(node).groups if group.group == GROUP)
+
+    def epoch(self, node):
+        return self.group(node).epoch
+
+    def thaw(self):
+        for node in self.lab.config.nodes:
+            for pid in self.lab.all_pids(node):
+                os.kill(pid, signal.SIGCONT)
+
+    def heal(self, timeout_s=30.0):
+        """Undo faults and wait for a healthy cluster."""
+        self.lab.heal_all()
+        for node in ("gw1", "gw2", "wit"):
+            self.lab.release(node)
+        self.lab.wait_ready(timeout_s)
+
+    def run(self, where, *argv, timeout_s=60.0):
+        """Run a command on a host of the lab; its exit status and both outputs."""
+        process = self.lab.spawn(
+            where, [str(part) for part in argv], stdout=-1, stderr=-2, text=True
+        )
+        output, _ = process.communicate(timeout=timeout_s)
+        return process.returncode, output
+
+
+def in_force(cluster, *voters):
+    """Every node acts in the set of these voters, and none is on its way."""
+    wanted = sorted(cluster.lab.config.nodes[name].id for name in voters)
+    for node in cluster.lab.config.nodes:
+        wait_for(
+            f"{node} acts in the set {voters}",
+            lambda node=node: (  # type: ignore[misc]
+                (leased := cluster.leased(node)).voters is not None
+                and leased.voters.members == wanted
+                and leased.voters_next is None
+            ),
+        )
+
+
+def big_policy(cluster, rules):
+    """The lab's policy behind `rules` more rules."""
+    policy = (cluster.lab.config_file.parent / "policy.yaml").read_text()
+    assert "\nrules:\n  - " in policy
+    first = ip_address("198.18.0.0")
+    added = "".join(
+        f"  - {{from: lan, to: wan, destination: {first + number}, action: drop}}\n"
+        for number in range(rules)
+    )
+    return policy.replace("\nrules:\n", f"\nrules:\n{added}")
+
+
+def run(lab, drill, variant):
+    """The run that counts."""
+    return [*run_with_retry(lab, drill, variant, lambda _text: None)][-1]

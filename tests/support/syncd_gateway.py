@@ -1,0 +1,247 @@
+"""One gateway of a `syncd_world`: its namespace, its syncd, and the leased that the test plays."""
+
+import itertools
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from signal import SIGSTOP, SIGTERM
+
+from hafw.flow import SENTINELS
+from hafw.human import make_epoch
+from hafw.kernel.netns import entered
+from hafw.messages import (
+    DATAGRAM_BYTES_MAX,
+    NewEpochRequest,
+    PositionReply,
+    PositionRequest,
+    RoleChange,
+    StatusRequest,
+    SyncBeacon,
+    SyncdStatus,
+    decode_leased,
+    decode_syncd,
+    encode,
+    has_conditions,
+)
+from hafw.paths import NodePaths
+from sync.conntrack.requests import build_create, build_delete, build_update
+from sync.conntrack.sockets import RequestSocket
+from tests.support.ct_namespaces import inside
+from tests.support.inherited_config import start_given
+from tests.support.waiting import wait_for
+
+SENTINEL_SOURCES = {f"src={ip_address(key.orig.src)}" for key in SENTINELS.values()}
+_numbers = itertools.count()
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def epoch(counter, node_id):
+    return make_epoch(1, counter, node_id)
+
+
+class Gateway:
+    """One node: its namespace, its syncd, and the leased that the test plays for it."""
+
+    def __init__(self, number, space, config, environment):
+        self.number = number
+        self.name = f"gw{number}"
+        self.space = space
+        self.paths = NodePaths(self.name)
+        self._config = config
+        self.environment = environment
+        self.program = "sync.daemon"
+        self.process: subprocess.Popen[bytes] | None = None
+        self.log = self.paths.run / "syncd.log"
+        self.role: RoleChange | None = None
+        self.beacons: list[SyncBeacon] = []
+        self.heard_at: list[float] = []
+        self.positions: list[PositionReply] = []
+        self.new_epochs: list[NewEpochRequest] = []
+        self.on_new_epoch: Callable[[NewEpochRequest], None] | None = None
+        self._leased = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._leased.bind(str(self.paths.leased_socket))
+        self._leased.settimeout(0.05)
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._play_leased, daemon=True)
+        self._thread.start()
+        with entered(space):
+            self.kernel = RequestSocket()
+
+    # -- the process
+
+    def start(self):
+        self.launch()
+        self.wait_answers()
+
+    def wait_answers(self):
+        wait_for(f"{self.name} answers", lambda: self.status(0.2))
+
+    def launch(self):
+        argv = ["nsenter", f"--net=/run/netns/{self.space}", sys.executable, "-m", self.program]
+        argv += ["--node", self.name, "--config", str(self._config)]
+        with self.log.open("ab") as log:
+            self.process = start_given(
+                argv, self._config, self.environment, cwd=ROOT, stderr=log, stdout=log
+            )
+
+    def signal(self, number):
+        assert self.process is not None
+        self.process.send_signal(number)
+        if number == SIGSTOP:
+            # A process that waits for a CPU still hears what comes until it has one, and stops.
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+    def stop(self, number=SIGTERM):
+        assert self.process is not None
+        process, self.process = self.process, None
+        process.send_signal(number)
+        return process.wait(10)
+
+    def close(self):
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait(10)
+        self._ending.set()
+        self._thread.join(5)
+        self._leased.close()
+        self.kernel.close()
+
+    # -- leased
+
+    def _play_leased(self):
+        next_at = 0.0
+        while not self._ending.is_set():
+            if time.monotonic() >= next_at:
+                next_at = time.monotonic() + 0.1
+                self._say_role()
+            try:
+                message = decode_leased(self._leased.recv(DATAGRAM_BYTES_MAX))
+            except TimeoutError:
+                continue
+            match message:
+                case SyncBeacon():
+                    self.beacons = [*self.beacons[-999:], message]
+                    self.heard_at.append(time.monotonic())
+                case PositionReply():
+                    self.positions.append(message)
+                case NewEpochRequest():
+                    self.new_epochs.append(message)
+                    if self.on_new_epoch is not None:
+                        self.on_new_epoch(message)
+                case _:
+                    raise AssertionError(message)
+
+    def say(self, role):
+        self.role = role
+        self._say_role()
+
+    def _say_role(self):
+        if self.role is not None:
+            self._send(self.role)
+
+    def _send(self, message):
+        with suppress(OSError):
+            self._leased.sendto(encode(message), str(self.paths.syncd_socket))
+
+    def hold(self, counter, *, contiguous=False):
+        number = epoch(counter, self.number)
+        self.say(RoleChange(1, True, number, self.number, contiguous))
+
+    def follow(self, counter, holder, *, lives=True):
+        number = epoch(counter, holder)
+        self.say(RoleChange(1, False, number, holder if lives else 0, False))
+
+    def ask_position(self):
+        assert self.role is not None
+        before = len(self.positions)
+        self._send(PositionRequest(1, self.role.epoch))
+        wait_for("a position", lambda: len(self.positions) > before, 2)
+        return self.positions[-1]
+
+    @property
+    def reason(self):
+        """Why syncd says it is not synced; empty if it is, or says nothing yet."""
+        return self.beacons[-1].reasons.get(1, "") if self.beacons else "no beacon yet"
+
+    def wait_synced(self, timeout_s=15.0):
+        self.beacons = []
+        wait_for(
+            lambda: f"{self.name} synced (last: {self.reason}); {self.status()}",
+            lambda: self.beacons and self.beacons[-1].synced.get(1),
+            timeout_s,
+        )
+
+    def wait_reason(self, part, timeout_s=10.0):
+        wait_for(
+            lambda: f"{self.name}: {part} (last: {self.reason})",
+            lambda: part in self.reason,
+            timeout_s,
+        )
+
+    def status(self, timeout_s=2.0):
+        address = self.paths.run / f"t{next(_numbers)}"  # A path of at most 107.
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.bind(str(address))
+            sock.settimeout(timeout_s)
+            try:
+                for typed in (False, True):
+                    sock.sendto(encode(StatusRequest(typed)), str(self.paths.syncd_socket))
+                    message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
+                    if not has_conditions(message):
+                        break
+            except (TimeoutError, OSError):
+                return None
+            finally:
+                address.unlink()
+        assert isinstance(message, SyncdStatus)
+        return message
+
+    def counter(self, name):
+        status = self.status()
+        assert status is not None
+        return status.counters.get(name, 0)
+
+    # -- the kernel
+
+    def put(self, entries):
+        """As if packets had made them: by a socket that is not syncd's."""
+        codes = self.kernel.execute([build_create(entry, pristine=False) for entry in entries])
+        assert not any(codes), codes
+
+    def change(self, entry):
+        message = build_update(
+            entry.key, status=entry.status, timeout_s=entry.timeout_s, tcp=entry.tcp
+        )
+        assert self.kernel.execute([message]) == [0]
+
+    def delete(self, entries):
+        codes = self.kernel.execute([build_delete(entry.key) for entry in entries])
+        assert not any(codes), codes
+
+    def table(self):
+        """Without the sentinels of who holds a group."""
+        found = {entry.key: entry for chunk in self.kernel.dump() for entry in chunk}
+        return {key: entry for key, entry in found.items() if key not in SENTINELS.values()}
+
+    def listed(self):
+        """conntrack(8)'s view, without what may differ between owner and replica."""
+        lines = set()
+        for family in ("ipv4", "ipv6"):
+            text = inside(self.space, "conntrack", "-L", "-f", family, "-o", "extended")
+            for line in text.splitlines():
+                words = line.split()
+                if words and not SENTINEL_SOURCES.intersection(words):
+                    own = ("mark=", "delta-time=")
+                    kept = [word for word in words[5:] if not word.startswith(own)]
+                    lines.add(" ".join([*words[:4], *kept]))
+        return lines
+
+    def flush(self):
+        inside(self.space, "conntrack", "-F")

@@ -1,0 +1,24 @@
+"""hafwctl reads conntrack tables off the lease loop's CPU."""
+
+import os
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import click
+
+from hafw.cli.traffic import gateways
+from hafw.config import cpus
+from hafw.config.model import CpuConfig
+
+
+def test_from_the_first_table_to_the_end_of_the_command(monkeypatch):
+    given, before = [], os.sched_getaffinity(0)
+    monkeypatch.setattr(os, "sched_setaffinity", lambda _, wanted: given.append(wanted))
+    monkeypatch.setattr(cpus, "usable_cpus", lambda: frozenset({4, 5, 6}))
+    monkeypatch.setattr(gateways, "node_namespace", lambda *_: nullcontext())
+    monkeypatch.setattr(gateways, "LocalConntrackTable", Mock())
+    cluster = Mock(_tables={}, local=["gw1"], config=Mock(cpus=CpuConfig(lease=5)))
+    with click.Context(click.Command("list")):
+        gateways.ClusterTables.table(cluster, "gw1")
+        assert given == [{4, 6}]
+    assert given == [{4, 6}, before]

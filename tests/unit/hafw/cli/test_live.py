@@ -1,0 +1,157 @@
+"""What hafwctl top and watch make of statuses and of a conntrack dump."""
+
+import asyncio
+from ipaddress import ip_address
+from queue import Queue
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from rich.cells import cell_len
+
+from hafw.cli.live import flow_stats
+from hafw.cli.live.app import Lines, Top
+from hafw.cli.live.events import Watcher
+from hafw.cli.live.screen import TopData, TopSettings, screen
+from hafw.kernel.netlink import attribute, message
+from hafw.status.report import TrafficReport
+from tests.support.node_facts import document, facts, healthy
+
+NODES = {"gw1": "gateway", "gw2": "gateway", "wit": "witness"}
+LONG = "2001:db8:aaaa:bbbb:cccc:dddd:eeee:1000"
+
+
+def nest(kind, *values):
+    return attribute(kind | 0x8000, b"".join(attribute(*one) for one in enumerate(values, 1)))
+
+
+def udp(client, size):
+    """To port 53 of the next address."""
+    ends = [(ip_address(client).packed, 999), ((ip_address(client) + 1).packed, 53)]
+    six = 2 * (":" in client)
+    body = bytes((10 if six else 2, 0, 0, 0))
+    for kind, ((src, sport), (dst, dport)) in enumerate((ends, ends[::-1]), 1):
+        hosts = attribute(0x8001, attribute(1 + six, src) + attribute(2 + six, dst))
+        body += attribute(
+            kind | 0x8000, hosts + nest(2, b"\x11", sport.to_bytes(2), dport.to_bytes(2))
+        )
+    body += attribute(3, (10).to_bytes(4)) + attribute(8, bytes(4))
+    return message(0x100, 2, body + nest(9, (size // 100).to_bytes(8), size.to_bytes(8)))
+
+
+def counted(*walks, words=""):
+    last = None
+    for at, sizes in enumerate(walks):
+        last = flow_stats.FlowCounter(
+            flow_stats.parse_top_filter(words, NODES), last, now=2.0 * at
+        )
+        for client, size in sizes.items():
+            last.add(udp(client, size), lambda mark: ("gw1", True))
+    return last.result()
+
+
+def test_rates_are_gains_also_of_new_flows_and_ports_used_again():
+    before = {"10.0.0.1": 1000, "10.0.1.1": 9000}
+    found = counted(before, {"10.0.0.1": 3000, "10.0.1.1": 200, LONG: 400})
+    rates = {row["src"]: (row["bits"], row["packets"]) for row in found.flows}
+    assert rates == {"10.0.0.1": (8000, 10), "10.0.1.1": (800, 1), LONG: (1600, 2)}
+    assert {row["bits"] for row in counted(before).hosts} == {None}
+
+
+def test_beyond_its_memory_it_finds_the_busiest_and_invents_none(monkeypatch):
+    for name, most in {"FLOWS_MAX": 50, "HOSTS_MAX": 50, "SHOWN_MAX": 2}.items():
+        monkeypatch.setattr(flow_stats, name, most)
+    idle = {f"10.0.{n}.1": 100 + n for n in range(250)}
+    found = counted(idle, idle | {"10.0.3.1": 10**6})
+    assert {row["name"] for row in found.hosts if row["bits"]} == {"10.0.3.1", "10.0.3.2"}
+    assert [row["src"] for row in found.flows if row["bits"]] == ["10.0.3.1"]
+    assert found.states == {"REPLIED": 250}
+
+
+def test_filters():
+    wanted = {"udp 53 replied gw1": 2, "::/0": 1, "10.0.0.2": 1, "tcp": 0, "54": 0, "gw2": 0}
+    flows = {"10.0.0.1": 1, LONG: 1}
+    assert {words: counted(flows, words=words).states.total() for words in wanted} == wanted
+
+
+def alarmed(*alarms):
+    return document(healthy() | {"gw2": replace(facts("gw2"), alarms=list(alarms))})
+
+
+@pytest.mark.parametrize("size", [(80, 24), (200, 60), (30, 5), (1, 1)])
+def test_every_page_fits_and_text_stays_text(size):
+    seen = TopData(NODES, alarmed("[red]防火\x1b[2J " * 9), counted=counted({LONG: 5}))
+    for page in "achf":
+        lines = [text for text, _ in screen(seen, TopSettings(page, scrolled=99), *size)]
+        assert [cell_len(line) for line in lines] == [size[0]] * size[1]
+        assert "".join(lines).isprintable()
+    assert size[0] < 80 or ":eeee:1001]:53" in "".join(lines)
+
+
+def test_a_nodes_rate_is_by_its_own_clock_and_void_after_a_boot():
+    seen, rates = TopData(NODES, alarmed()), []
+    for said in ((10, 0, 0), (15, 50, 500), (15, 50, 500), (3, 1, 1)):
+        seen.update(document({"gw1": replace(facts("gw1"), traffic=TrafficReport(*said))}))
+        rates.append(seen.rates.get("gw1"))
+    assert rates == [None, (10, 800), (10, 800), None]
+
+
+def test_keys():
+    flows = counted({"10.0.0.1": 9000}, {"10.0.0.1": 9000, "10.0.1.1": 100})
+    looking = SimpleNamespace(
+        seen=TopData(NODES, alarmed(), counted=flows), interval_s=3600, poll_status=int,
+        poll_flows=int,
+        set_filter=lambda words: flow_stats.parse_top_filter(words, NODES),
+    )  # fmt: skip
+
+    async def press():
+        async with Top(looking).run_test() as pilot:
+            for keys, line, text in (
+                ("f", 3, "10.0.1.1"), ("s s", 3, "10.0.0.1"), ("p", 0, "PAUSED"),
+                ("slash q enter", -1, "q is no address"), ("escape h", 2, "HOST"),
+            ):  # fmt: skip
+                await pilot.press(*keys.split())
+                assert text in pilot.app.query_one(Lines).lines[line][0]
+
+    asyncio.run(press())
+
+
+def test_flows_are_read_anew_as_soon_as_a_group_has_moved():
+    seen, moved, owners, walked = TopData(NODES, alarmed()), alarmed(), Queue(), Event()
+    for row in moved["groups"]:
+        row["holder"] = "gw2"
+
+    def poll_flows():
+        owners.put(seen.held["main"])
+        walked.set()
+
+    looking = SimpleNamespace(
+        seen=seen, interval_s=3600, poll_flows=poll_flows,
+        poll_status=lambda: walked.wait(20) and seen.update(moved),
+    )  # fmt: skip
+
+    async def run():
+        async with Top(looking).run_test():
+            return [await asyncio.to_thread(owners.get, timeout=20) for _ in range(2)]
+
+    assert asyncio.run(run()) == ["gw1", "gw2"]
+
+
+def test_each_event_is_said_once():
+    watcher = Watcher()
+    moves = [{"group": "main", "from": "gw1", "to": "gw2", "why": why} for why in "abc"]
+
+    def said(status, history=None):
+        return [event["event"] for event in watcher.update(status, history)]
+
+    assert said(alarmed(), moves[:1]) == ["active", "cluster"]
+    assert said(alarmed("eth1 for 5 s")) == ["problem", "cluster"]
+    assert said(alarmed("eth1 for 6 s")) == []
+    assert said(alarmed("eth2 for 6 s")) == ["over", "problem"]
+    assert said(alarmed() | {"groups": [], "healthy": False}) == [], "unknown is not over"
+    assert said(alarmed(), moves) == ["move", "move", "over", "cluster"]
+    cut = alarmed()
+    cut["links"][0]["alive"] = False
+    assert said(cut, moves) == said(alarmed(), moves) == ["link"]
+    assert [len(watcher.unavailable("why")) for _ in range(2)] == [1, 0]

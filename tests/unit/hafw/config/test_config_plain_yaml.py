@@ -1,0 +1,143 @@
+"""The fast reader of plain YAML says what the whole one says, or nothing."""
+
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from hafw.config.full_yaml import FullYamlParser
+from hafw.config.plain_yaml import read_plain
+from hafw.errors import ConfigError
+from tests.support.paths import ROOT
+
+PIECES = [
+    "a", "b", "on", "key", "rules", "a b", "10.0.0.0/24", "2001:db8::/32", "::", "::/0", "::1",
+    "80", "080", "0x1f", "1_000", "1e5", "1.5", "1.", ".5", "-1", "+1", "80-90", "2026-12-18",
+    "12:30", "1.2.3", "true", "True", "yes", "null", "~", "NULL", "''", '""', "'a: b'",
+    '"x # y"', '"\\n"', "'it''s'", "*a", "&a b", "!x y", "|", ">", "-", "=", "<<", "a:", "a:b",
+    "a: b", "a#b", "a #b", "#", "[", "]", "{", "}", ",", ":", "?", "%", "@", "`", "...", "---",
+    "(x)", "a, b", "\t", "é", "\r", "inf", ".inf", "0", "00", "0.0", "0o7", "1.0e3", "1-", "_1",
+    "/x",
+]  # fmt: skip
+GLUE = [": ", ":", " ", "\n", "\n  ", "\n    ", "\n- ", "\n  - ", "- ", ", ", ",", " #", *"[]{}"]
+TEXTS = st.lists(st.sampled_from(PIECES + GLUE), min_size=1, max_size=14).map("".join)
+
+SCALARS = st.sampled_from(PIECES)
+FLOWS = st.recursive(
+    SCALARS,
+    lambda inner: (
+        st.lists(inner, max_size=3).map(lambda parts: f"[{', '.join(parts)}]")
+        | st.lists(st.tuples(st.sampled_from("abc"), inner), max_size=3).map(
+            lambda pairs: f"{{{', '.join(f'{key}: {value}' for key, value in pairs)}}}"
+        )
+    ),
+    max_leaves=5,
+)
+LINES = st.tuples(
+    st.sampled_from(["", "  ", "    ", "- ", "  - ", "    - ", "  - - "]),
+    st.sampled_from(["", "a:", "b:", "c: ", "d: ", "e:  "]),
+    FLOWS | st.just(""),
+    st.sampled_from(["", "", " # why", "  "]),
+).map("".join)
+
+PLAIN = st.sampled_from(["a", "b c", "10.0.0.0/24", "::1", "80", "80-90", "1.5", "true", '"x: y"'])
+TREES = st.recursive(
+    PLAIN,
+    lambda inner: (
+        st.lists(inner, min_size=1, max_size=3)
+        | st.dictionaries(st.sampled_from(["a", "on", "b-c", "d"]), inner, min_size=1, max_size=3)
+    ),
+    max_leaves=8,
+)
+
+
+def written(tree, column):
+    """In block style, lists of a mapping at its own column."""
+    pad = " " * column
+    if isinstance(tree, str):
+        return f"{pad}{tree}\n"
+    if isinstance(tree, list):
+        return "".join(f"{pad}- {written(item, column + 2).lstrip(' ')}" for item in tree)
+    return "".join(
+        f"{pad}{key}: {inner}\n"
+        if isinstance(inner, str)
+        else f"{pad}{key}:\n{written(inner, column if isinstance(inner, list) else column + 2)}"
+        for key, inner in tree.items()
+    )
+
+
+def whole(text):
+    """What the whole reader makes of it; None if it finds anything wrong."""
+    try:
+        document = FullYamlParser("x").compose(text)
+    except ConfigError:
+        return None
+    if document.problems:
+        return None
+    return document.value, {at: (mark.line, mark.text) for at, mark in document.marks.items()}
+
+
+def assert_same(text):
+    """Whether it was plain."""
+    marks: dict[Any, Any] = {}
+    value = read_plain(text, lambda path, line, words: marks.update({path: (line, words)}))
+    if value is None:
+        return False
+    expected = whole(text)
+    assert expected is not None, "a mistake was read over"
+    assert repr(value) == repr(expected[0])  # 1 is not True, nor 1.0.
+    assert marks == expected[1]
+    assert repr(read_plain(text)) == repr(value)
+    return True
+
+
+@given(st.lists(LINES, min_size=1, max_size=7).map("\n".join))
+@example("a:\n- b: 1\n  c: 2\n- d")
+@example("a:\n  b: 1\n c: 2")
+@example("a: b\n  c")
+@example("a:\n  - b\n - c")
+@example("a: 1\r\nb: 2\r\n")
+def test_documents_of_lines_are_read_alike(text):
+    assert_same(text)
+
+
+@given(st.dictionaries(st.sampled_from("abc"), TREES, min_size=1), st.data())
+def test_what_is_written_plainly_is_read(tree, data):
+    """And if a character of it is another, alike or not at all."""
+    text = written(tree, 0)
+    assert assert_same(text)
+    at = data.draw(st.integers(0, len(text) - 1))
+    assert_same(text[:at] + data.draw(st.sampled_from(" :-#,[]{}'\"\n1ax")) + text[at + 1 :])
+
+
+@given(TEXTS.map(lambda text: f"a: {text}"))
+def test_scraps_are_read_alike(text):
+    assert_same(text)
+
+
+WRAPS = [
+    *"[]{},", "[", "]", "a: ", "b: ", "a", "1", "'x'", "\n", "\n  ", "\n\n", " ", "- ", "\n- ",
+    "\nc: ", " # why\n", "\n# why\n", '"q]"', "--- ",
+]  # fmt: skip
+WRAPPED = st.lists(st.sampled_from(WRAPS), min_size=1, max_size=16).map("".join)
+
+
+@given(WRAPPED)
+@example("[a,\n  b, # why\n\n  {c: 1,\n   d: [2,\n3]}\n]\nb: 1")
+@example("[a\n  b]")
+@example('["a\n  b"]')
+@example("{a:\n  b}")
+def test_collections_over_several_lines_are_read_alike(text):
+    for before in ("a: ", "a:\n- ", "a:\n  "):
+        assert_same(before + text)
+
+
+def test_a_list_over_several_lines_is_plain():
+    rules = "  {b: [x, y],\n   c: 2},\n  # why\n  {b: z}, "
+    assert assert_same(f"a: 1\nrules: [\n{rules}]\nd: 3\n")
+
+
+@pytest.mark.parametrize("file", ["hafw/lab/cluster.yaml", "hafw/lab/policy.yaml"])
+def test_what_people_write_is_plain(file):
+    assert assert_same((ROOT / file).read_text())

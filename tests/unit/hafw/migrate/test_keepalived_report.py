@@ -1,0 +1,101 @@
+"""The report of `hafwctl import` calls nothing unnecessary that is lost."""
+
+import pytest
+
+from hafw.migrate.keepalived.importer import import_files
+from hafw.migrate.keepalived.local_host import LocalHost
+
+CHANNEL = """Sync {
+  UDP {
+    IPv4_address 192.0.2.1
+    IPv4_Destination_Address 192.0.2.2
+    Interface eth1
+  }
+}
+"""
+
+
+def instance(more="", name="LAN", device="eth1", vip="192.0.2.254/24"):
+    vips = f"virtual_ipaddress {{\n{vip}\n}}"
+    return f"vrrp_instance {name} {{\ninterface {device}\n{more}\n{vips}\n}}\n"
+
+
+@pytest.fixture
+def imported(tmp_path):
+    def run(*texts):
+        files = [tmp_path / name for name in ("keepalived.conf", "conntrackd.conf")[: len(texts)]]
+        for file, text in zip(files, texts, strict=True):
+            file.write_text(text)
+        return import_files(files, LocalHost("elsewhere"))
+
+    return run
+
+
+def said(made, what):
+    return "\n".join(f"{row.why}; {row.instead}" for row in made.left_out if row.what == what)
+
+
+TRACKS = "track_interface {\neth0\n}"
+WAN = {"name": "WAN", "device": "eth0", "vip": "198.51.100.254/24"}
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (instance(TRACKS), "eth0 is not a segment of the group"),
+        (instance() + f"vrrp_sync_group G {{\ngroup {{\nLAN\n}}\n{TRACKS}\n}}", "eth0 is no"),
+        (instance(f"state MASTER\n{TRACKS}") + instance("state BACKUP", **WAN), "eth0 is no"),
+        (instance(TRACKS) + instance(**WAN), "automatically"),
+        (instance("track_interface {\neth1 weight -5\n}"), "no weights"),
+    ],
+    ids=["no VIP", "of a sync group", "another group's", "watched", "weight"],
+)
+def test_a_tracked_device_is_watched_only_as_a_segment_of_its_group(imported, text, words):
+    assert words in said(imported(text), "track_interface")
+
+
+@pytest.mark.parametrize(
+    ("command", "is_needless"),
+    [
+        ('"/etc/conntrackd/primary-backup.sh primary" root', True),
+        ('"/usr/sbin/conntrackd -C /etc/conntrackd/conntrackd.conf -c"', True),
+        ('"/usr/local/sbin/vpn.sh; /etc/conntrackd/primary-backup.sh primary"', False),
+        ('"/etc/conntrackd/primary-backup.sh primary && systemctl start vpn"', False),
+        ("/etc/conntrackd/start-vpn.sh", False),
+        ('"/usr/bin/systemctl restart conntrackd openvpn"', False),
+    ],
+)
+def test_only_conntrackd_s_own_script_is_needless(imported, command, is_needless):
+    made = imported(instance(f"notify_master {command}"))
+    assert ("without scripts" in said(made, "notify_master")) == is_needless
+
+
+def test_a_channel_over_a_segment_is_reported_and_gives_the_nodes_addresses(imported):
+    made = imported(instance(), CHANNEL)
+    assert "eth1 has a VIP" in said(made, "conntrackd's channel")
+    assert "192.0.2.1/24" in made.text
+    assert "192.0.2.2/24" in made.text
+
+
+def test_a_channel_over_ipv6_is_reported(imported):
+    made = imported(instance(), "Sync {\nUDP {\nIPv6_address fd00::1\nInterface eth2\n}\n}\n")
+    assert "no IPv4 address" in said(made, "conntrackd's channel")
+
+
+@pytest.mark.parametrize(
+    ("keepalived", "conntrackd", "what"),
+    [
+        ("global_defs {\nenable_snmp_vrrp\n}", "", "enable_snmp_vrrp"),
+        ("global_defs {\nvrrp_strict\n}", "", "vrrp_strict"),
+        ("global_defs {\nof_a_later_release\n}", "", "of_a_later_release"),
+        ("net_namespace blue", "", "net_namespace"),
+        ("linkbeat_use_polling", "", "linkbeat_use_polling"),
+        ("virtual_server 192.0.2.254 80 {\n}", "", "virtual_server 192.0.2.254 80"),
+        ("", "Stats {\nLogFile on\n}", "Stats"),
+        ("", "Later {\n}", "Later"),
+    ],
+)
+def test_what_is_lost_says_what_to_do(imported, keepalived, conntrackd, what):
+    made = imported(instance() + keepalived, CHANNEL + conntrackd)
+    (row,) = (row for row in made.left_out if row.what == what)
+    assert row.instead

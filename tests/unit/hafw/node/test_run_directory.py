@@ -1,0 +1,60 @@
+"""hafwd misses files of its children that were there, and no others."""
+
+import asyncio
+import os
+
+from hafw.config.cpus import plan_cpus, usable_cpus
+from hafw.config.load import load_cluster
+from hafw.config.model import CpuConfig
+from hafw.instance import claim_instance, running_pid
+from hafw.lab.config_files import default_config_file
+from hafw.node.processes import Processes
+from hafw.node.run_directory import ChildFiles
+from hafw.node.supervisor import ChildReport, ChildState
+from hafw.paths import NodePaths
+
+
+def test_a_raftd_that_is_slow_to_start_has_not_lost_the_socket_of_the_one_before(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    paths = NodePaths("gw1")
+    paths.run.mkdir(parents=True)
+    paths.raftd_socket.touch()
+    paths.lock("raftd").touch()
+    files = ChildFiles(paths)
+
+    async def run():
+        ended = asyncio.Event()
+        processes = Processes(
+            paths,
+            {"raftd": ("sleep", "60")},
+            plan_cpus(CpuConfig(), usable_cpus()),
+            lambda *_: ended.set(),
+            load_cluster(default_config_file()),
+        )
+        pid = processes.start("raftd").pid
+        report = ChildReport("raftd", ChildState.UP, pid, False, True, 0, 1.0, 1.0, "")
+        assert not files.lost(report), "it has bound none yet"
+        (paths.run / "new").touch()
+        (paths.run / "new").replace(paths.raftd_socket)
+        assert not files.lost(report)
+        paths.raftd_socket.unlink()
+        assert files.lost(report)
+        processes.signal("raftd", kill=True)
+        await asyncio.wait_for(ended.wait(), 10)
+        processes.close()
+
+    asyncio.run(run())
+
+
+def test_a_child_that_takes_its_lock_during_the_look_has_lost_nothing(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    report = ChildReport("raftd", ChildState.UP, os.getpid(), False, True, 0, 1.0, 1.0, "")
+
+    def starts_just_now(paths, name):
+        with claim_instance(paths, name):
+            return running_pid(paths, name)
+
+    monkeypatch.setattr("hafw.node.run_directory.running_pid", starts_just_now)
+    assert not ChildFiles(NodePaths("gw1")).lost(report)

@@ -1,0 +1,32 @@
+"""Which segments have a VIP outside the own networks, and how ARP is asked there."""
+
+from ipaddress import IPv4Address
+
+from hafw.config.document import parse_document, validate
+from hafw.config.model import ClusterConfig
+from hafw.node.network.strict_routers import arp_request, strict_ports
+from tests.support.paths import ROOT
+
+LAB = ROOT / "hafw/lab/cluster.yaml"
+
+
+def test_only_a_segment_whose_vip_is_elsewhere_is_meant():
+    text = LAB.read_text()
+    assert strict_ports(validate(parse_document("c", text), ClusterConfig), "gw1") == []
+    private = text.replace("198.51.100.1/24", "10.255.0.1/24").replace(
+        "198.51.100.2/24", "10.255.0.2/24"
+    )
+    config = validate(parse_document("c", private), ClusterConfig)
+    (port,) = strict_ports(config, "gw2")
+    assert (port.device, port.virtual, str(port.own)) == ("wan0", "hv1-wan", "10.255.0.2")
+    assert (str(port.vip), port.virtual_mac.hex()) == ("198.51.100.254", "00005e000101")
+
+
+def test_a_request_is_as_rfc_826_has_it():
+    mac = bytes.fromhex("00005e000101")
+    frame = arp_request(mac, IPv4Address("198.51.100.254"), IPv4Address("198.51.100.1"))
+    assert frame.hex() == (
+        "ffffffffffff" "00005e000101" "0806"
+        "0001" "0800" "06" "04" "0001"
+        "00005e000101" "c63364fe" "000000000000" "c6336401"
+    )  # fmt: skip

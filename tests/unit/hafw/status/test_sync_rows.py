@@ -1,0 +1,99 @@
+"""The rows of `hafwctl sync`."""
+
+import re
+
+import msgspec
+import pytest
+
+from hafw.messages import ResyncReply, SyncVerdict, VerifyReply
+from hafw.status.document import merge
+from hafw.status.rows import build_tables
+from hafw.status.sync_rows import (
+    SYNC_KEYS,
+    VERIFY_KEYS,
+    encode_resync_reply,
+    encode_verify_reply,
+    sync_rows,
+    unverified_row,
+    verify_rows,
+)
+from tests.support.node_facts import CONFIG, facts
+from tests.support.paths import ROOT
+
+EQUAL = SyncVerdict(
+    group=1, active=False, flows=7, entries=7, missing=0, stale=0, left_over=0, differing=0,
+    seq=9, took_s=0.12345,
+)  # fmt: skip
+
+
+def test_every_key_and_counter_of_the_page_is_there():
+    page = (ROOT / "docs/reference/status.md").read_text()
+    for command, keys in (("status", SYNC_KEYS), ("verify", VERIFY_KEYS)):
+        section = page.split(f"# `hafwctl sync {command}`\n")[1].split("\n# `")[0]
+        assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(keys)
+    section = (
+        page.split("\n## Table `counters`")[1].split("\n## ")[0].split("when it is normal")[1]
+    )
+    named = re.findall(r"`([a-z_]+)`", "".join(re.findall(r"^\|[^|]*", section, re.MULTILINE)))
+    assert len(named) > 20
+    source = "".join(
+        file.read_text()
+        for folder in ("sync", "cluster", "hafw/node")
+        for file in (ROOT / folder).rglob("*.py")
+    )
+    for name in named:
+        # Of a family the end is the reason: f"refused_{reason}".
+        reason = name.removeprefix("refused_").removeprefix("snapshot_aborted_")
+        assert f'"{reason}"' in source, name
+
+
+def rows_of(*verdict):
+    said = encode_verify_reply(CONFIG, VerifyReply(2, list(verdict)))
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(said)) == said, "as it goes over the API"
+    return verify_rows("gw2", said["groups"])
+
+
+def test_a_verdict_is_equal_only_if_nothing_differs_and_all_was_compared():
+    (row,) = rows_of(EQUAL)
+    assert tuple(row) == VERIFY_KEYS
+    assert (row["node"], row["group"], row["role"]) == ("gw2", "main", "BACKUP")
+    assert (row["verdict"], row["took_s"]) == ("equal", 0.123)
+    silent = msgspec.structs.replace(EQUAL, differing=None, error="no digest")
+    assert rows_of(silent)[0]["verdict"] == "unknown"
+    holder = msgspec.structs.replace(EQUAL, active=True, differing=None)
+    assert (rows_of(holder)[0]["verdict"], rows_of(holder)[0]["role"]) == ("equal", "ACTIVE")
+
+
+@pytest.mark.parametrize("fault", ["missing", "stale", "left_over", "differing"])
+def test_each_fault_differs(fault):
+    wrong = msgspec.structs.replace(EQUAL, **{fault: 1}, error="and no digest")
+    assert rows_of(wrong)[0]["verdict"] == "differs"
+
+
+def test_who_could_not_be_asked_is_unknown():
+    row = unverified_row("gw2", "syncd is down")
+    assert (row["verdict"], row["error"], row["missing"]) == ("unknown", "syncd is down", None)
+
+
+def test_a_resync_names_its_groups():
+    said = encode_resync_reply(CONFIG, ResyncReply([], {1: "this node holds it"}))
+    assert said == {"groups": [], "refused": {"main": "this node holds it"}}
+
+
+def test_each_gateway_has_a_row_and_the_witness_none():
+    nodes = {name: facts(name, active=name == "gw1") for name in ("gw1", "gw2", "wit")}
+    tables = {name: build_tables(CONFIG, one) for name, one in nodes.items()}
+    tables["gw2"]["sync"] = []
+    rows = sync_rows(merge("lab", list(tables.values())))
+    assert [row["node"] for row in rows] == ["gw1", "gw2"]
+    assert all(tuple(row) == SYNC_KEYS for row in rows)
+    holder, silent = rows
+    assert (holder["role"], holder["flows"], holder["lag_deltas"]) == ("ACTIVE", 7, None)
+    assert (silent["in_sync"], silent["reason"]) == (False, "hafw-syncd did not answer")
+
+
+def test_a_followers_lag_is_of_the_holders_stream():
+    nodes = [facts("gw1", active=True), facts("gw2")]
+    _, row = sync_rows(merge("lab", [build_tables(CONFIG, one) for one in nodes]))
+    assert (row["role"], row["flows"], row["in_sync"]) == ("BACKUP", 8, True)
+    assert (row["lag_deltas"], row["delay_p50_ms"]) == (2, 0.5)
