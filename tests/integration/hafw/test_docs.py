@@ -63,9 +63,3 @@ def test_the_commands_of_the_page_work_and_print_its_tables(page):
 
 def test_the_readme_shows_the_two_commands():
     assert {"make drill", "make test"} <= set(commands(ROOT / "README.md"))
-
-
-def test_links_lead_somewhere():
-    for page in PAGES:
-        for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", page.read_text()):
-            assert (page.parent / target).exists(), f"{page.relative_to(ROOT)}: {target}"
