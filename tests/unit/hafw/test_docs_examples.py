@@ -1,5 +1,4 @@
-"""The files that the manual shows are right: those of install.md whole, what network.md adds to
-them once it is there."""
+"""The files of install.md are valid, also with the additions that other pages show."""
 
 from __future__ import annotations
 
@@ -62,6 +61,15 @@ def test_what_the_network_page_adds_to_them_is_right(added, tmp_path):
         cluster = merged(cluster, added)
     for report in check(tmp_path, cluster, policy):
         assert report.problems == [], report.file
+
+
+def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
+    segment, rules, _ = examples("operate.md")
+    cluster = merged(CLUSTER, segment)
+    for policy in (POLICY, merged(POLICY, rules)):
+        for report in check(tmp_path, cluster, policy):
+            assert report.problems == [], report.file
+    assert check(tmp_path, CLUSTER, merged(POLICY, rules))[1].problems, "the order matters"
 
 
 def test_there_are_such_examples():
