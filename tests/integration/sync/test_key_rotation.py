@@ -218,7 +218,7 @@ def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
 def test_a_bad_file_changes_nothing_and_is_an_alarm(trio):
     gw1, gw2, _ = trio.gateways
     good = gw2.paths.sync_key.read_bytes()
-    for bad, problem in ((b"short", "has 5 bytes"), (bytes(32), "of another cluster, or new")):
+    for bad, problem in ((b"short", "has 5 bytes"), (bytes(32), "belongs to another cluster")):
         gw2.paths.sync_key.write_bytes(bad)
         gw2.signal(1)
         wait_for(problem, partial(alarm_names, gw2, problem))
