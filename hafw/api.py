@@ -20,7 +20,7 @@ from hafw.errors import (
 )
 from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.model import Policy
 from hafw.status.client import collect_status

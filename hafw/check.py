@@ -20,7 +20,7 @@ from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.human import first_few
-from hafw.policy.compile import compile_policy, document_rules, policy_hash
+from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.loader.dry_run import check_nft_syntax

@@ -14,7 +14,7 @@ from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.store.files import PolicyStore

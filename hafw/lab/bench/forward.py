@@ -57,7 +57,7 @@ from hafw.lab.bench.harness import (
     socket_in,
 )
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 
 SEGMENTS = (2, 50)

@@ -24,7 +24,7 @@ from hafw.errors import StateError
 from hafw.lab.bench.forward import LAB_CLUSTER, forwarding_testbed
 from hafw.lab.bench.harness import Progress, scratch_directory
 from hafw.lab.drills.report import table
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.loader.client import worker_command
 from hafw.policy.reader import validate_policy
 

@@ -9,4 +9,5 @@ TABLES = ("hafw_policy", "hafw_state")
 FORMER_TABLES = ("hafw_cluster",)
 """Tables of older releases, which a load deletes. No other table is ever touched."""
 MARKER = "loaded-"
-"""The name prefix of the empty chain that carries the ruleset's hash (`hafw.policy.compile`)."""
+"""The name prefix of the empty chain that carries the ruleset's hash
+(`hafw.policy.compiler.compile`)."""

@@ -25,7 +25,7 @@ from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.dump import TableContents, read_tables
 from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.kernel.nft.queue import write_queues
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import classifier_queues
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES

@@ -37,7 +37,7 @@ from hafw.kernel.nft.queue import write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy, document_hash, policy_hash
+from hafw.policy.compiler.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import (
     classifier_queues,

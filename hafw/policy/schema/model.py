@@ -2,7 +2,7 @@
 
 A policy says what each zone may send where, which addresses are translated, and which conntrack
 helpers run. It names segments only; interfaces and VIPs come from cluster.yaml, so one policy fits
-every gateway. `hafw.policy.reader` reads it and `hafw.policy.compile` compiles it.
+every gateway. `hafw.policy.reader` reads it and `hafw.policy.compiler.compile` compiles it.
 
 `policy_problems` checks the policy by itself, and `site_problems` checks it against cluster.yaml.
 Both return every problem, each as ``dotted.path: what is wrong``.

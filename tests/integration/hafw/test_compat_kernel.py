@@ -5,7 +5,7 @@ from importlib import import_module
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.reader import load_policy
 from tests.support.ct_namespaces import inside, spaces

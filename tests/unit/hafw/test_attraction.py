@@ -31,7 +31,7 @@ from hafw.kernel.device_list import DeviceState
 from hafw.kernel.rtnetlink import LinkMessage
 from hafw.node.network.devices import devices_used
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 from hafw.status.gather import read_devices
 from sync.handoff import settings as handoff

@@ -26,7 +26,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import validate_policy
 from tests.support.policy_namespaces import (
     CLIENT,

@@ -10,7 +10,7 @@ from hafw.config.document import parse_document, validate
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import validate_policy
 from tests.support.paths import ROOT
 

@@ -6,7 +6,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.node.policy.manager import PolicyRecord
-from hafw.policy.compile import compile_policy, policy_hash
+from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.handoff_hints import min_handoff_packets
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy

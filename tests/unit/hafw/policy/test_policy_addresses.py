@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
-from hafw.policy.compile import compile_policy, policy_hash
+from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, _parse_list, referenced_files, set_elements
 from tests.support.paths import ROOT

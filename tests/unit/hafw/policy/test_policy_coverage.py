@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.errors import ConfigError
-from hafw.policy.compile import compile_policy
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.reader import validate_policy
 from tests.support.paths import ROOT

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from hafw.config.load import load_cluster
 from hafw.paths import NodePaths
-from hafw.policy.compile import compile_policy, document_rules
+from hafw.policy.compiler.compile import compile_policy, document_rules
 from hafw.policy.loader.client import (
     PolicyResult,
     RulesetRecord,

@@ -9,7 +9,7 @@ from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
-from hafw.policy.compile import compile_policy, policy_hash
+from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK, SHUT_MARK
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from hafw.cli import setup_command
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
-from hafw.policy.compile import policy_hash
+from hafw.policy.compiler.compile import policy_hash
 from hafw.policy.reader import load_policy
 from hafw.setup import discovery, join_server
 from hafw.setup.adapt import adapt_cluster
