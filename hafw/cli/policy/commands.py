@@ -112,10 +112,6 @@ def apply(
     names, so that it survives a reboot. A gateway that is down loads the policy before it forwards
     again. --node implies --local, but HAFW_NODE does not.
 
-    Each tries it in its kernel first, and keeps it with all files that it names, also over a
-    reboot. A gateway that is down loads it before it forwards again. --node, but not HAFW_NODE,
-    means --local.
-
     Each gateway updates its policy.yaml and the files that it names, unless they were edited. An
     edit that would revert the changes of a newer generation is refused.
     """
