@@ -3,8 +3,11 @@
 The control, the same power cut without replication, is in `test_drills_fail.py`.
 """
 
+import json
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -17,8 +20,17 @@ SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
 def test_a_program_reads_the_status(shared_lab):
-    command = [sys.executable, "-c", examples()[1], shared_lab.config_file]
-    wait_for("a healthy status", lambda: subprocess.check_output(command) == b"healthy\n", 30)
+    example = [sys.executable, "-c", examples()[1], shared_lab.config_file]
+    hafwctl = [Path(sys.executable).with_name("hafwctl"), "status", "--json"]
+
+    def agrees():
+        # Earlier tests may have left warnings in the shared lab.
+        status = json.loads(subprocess.run(hafwctl, stdout=subprocess.PIPE, check=False).stdout)
+        codes = {problem["code"] for problem in status["problems"]}
+        printed = subprocess.check_output(example, text=True)
+        return set(re.findall(r"\w+", printed)) == (codes or {"healthy"})
+
+    wait_for("the example prints the problems that hafwctl shows", agrees)
 
 
 def test_translated_connections_survive_a_power_cut(shared_lab):
