@@ -4,10 +4,6 @@ A verification repairs nothing. Each group is dumped at most twice, because the 
 an entry that was being replaced. Each entry that seems wrong is looked up again at the end, so
 that a flow that merely changed meanwhile is not counted::
 
-For somebody who asks (`hafwctl sync verify`); it repairs nothing. Two dumps at most for each
-group: what the first did not show may have been replaced just then. Whatever looks wrong is looked
-up once more at the end, one by one, so that what merely changed meanwhile is not counted::
-
     dump --(something not shown)--> dump again --> look up --> wait for a digest --> verdict
 """
 

@@ -146,6 +146,7 @@ class Acceptor:
         return old or epoch < self.promised or self.blocks(sender, now_ns) > 0
 
     def _nack(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
+        """Build the refusal of a lease request, with the time for which this voter stays bound."""
         left_ns = self.blocks(epoch_node(epoch), now_ns)
         return LeaseNack(
             group=self.group,

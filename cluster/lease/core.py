@@ -441,6 +441,7 @@ class LeaseCore:
     def _on_syncd(
         self, message: SyncBeacon | PositionReply | NewEpochRequest, now_ns: int
     ) -> list[Effect]:
+        """Handle a message from this node's hafw-syncd."""
         match message:
             case SyncBeacon():
                 self.view.on_beacon(message, now_ns)

@@ -198,9 +198,11 @@ class Journal:
         self._dirty = True
 
     def clear(self) -> None:
+        """Delete all entries of the Raft log."""
         self._cut(0)
 
     def deleteEntriesFrom(self, first: int) -> None:  # noqa: N802 pysyncobj's
+        """Delete the entries of the Raft log from position `first` on."""
         self._cut(first)
 
     def deleteEntriesTo(self, count: int) -> None:  # noqa: N802 pysyncobj's

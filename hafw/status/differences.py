@@ -291,7 +291,7 @@ def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
 
 
 def _mtus_key(row: ReportRow) -> object:
-    """Return the value by which the nodes' MTUs are compared."""
+    """Return a node's MTUs as sorted (name, MTU) pairs, so that nodes can be compared."""
     return tuple(sorted(row["mtus"].items()))
 
 

@@ -36,9 +36,11 @@ class Waker:
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
     def fileno(self) -> int:
+        """Return the eventfd that the main loop polls."""
         return self._fd
 
     def wake(self) -> None:
+        """Wake the main loop from another thread."""
         with contextlib.suppress(BlockingIOError):
             os.eventfd_write(self._fd, 1)
 
@@ -48,6 +50,7 @@ class Waker:
             os.eventfd_read(self._fd)
 
     def close(self) -> None:
+        """Close the eventfd by which other threads wake the main loop."""
         os.close(self._fd)
 
 

@@ -255,7 +255,12 @@ class LocalClient:
         )
 
     def _ask_status(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
-        """Ask a daemon for its status and, if it has conditions, again with those."""
+        """Ask a daemon for its status, and ask again for the details if it reports alarms or
+        notes.
+
+        Daemons send typed conditions only on request, so that an older hafwd can read their
+        status.
+        """
         answer = self._ask(question, timeout_s)
         if has_conditions(answer):
             return self._ask(question.with_conditions(), timeout_s)
@@ -264,7 +269,9 @@ class LocalClient:
     async def _ask_status_async(
         self, question: _Question[Answer], timeout_s: float
     ) -> Answer | Unavailable:
-        """Ask a daemon for its status and, if it has conditions, again with those, in asyncio."""
+        """Ask a daemon for its status without blocking, and again for the details of its
+        alarms.
+        """
         answer = await self._ask_async(question, timeout_s)
         if has_conditions(answer):
             return await self._ask_async(question.with_conditions(), timeout_s)
