@@ -386,7 +386,7 @@ class SyncdParts:
         epoch = self.holder.ready_epoch(number)
         if epoch is None:
             held = self.groups[number].active
-            return "not all flows are published yet" if held else "the group is not held here"
+            return "not all flows have been sent yet" if held else "the group is not held here"
         self.outbox.flush()
         return self.outbox.session, self.outbox.position, epoch
 

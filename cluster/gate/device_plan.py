@@ -144,14 +144,14 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
             if device_matches(want, have, found.parents[want.parent]):
                 kept[have.name] = have
                 if have.up and have.name not in found.gated:
-                    down.append(SetDown(have.name, "up without our program on both hooks"))
+                    down.append(SetDown(have.name, "up without the gate on both hooks"))
                 continue
-            reason = "not as the configuration says"
+            reason = "differs from the configuration"
         elif is_own_device(have):
             parent = orphans.get(have.name)
             reason = f"{parent} is missing" if parent else "no longer configured"
         elif _uses_wanted_mac(have, possible, found.parents):
-            reason = "has a virtual MAC of ours under another name"
+            reason = "has one of hafw's virtual MACs under another name"
         if reason is not None:
             if have.up:
                 down.append(SetDown(have.name, reason))

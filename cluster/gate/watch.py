@@ -74,7 +74,7 @@ class GateWatch:
             if self._map_check.result():
                 return (
                     f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
-                    "somebody removed it or took the node down; its leases are given up"
+                    "it was removed, or the node was taken down; the leases are released"
                 )
             self._map_check = None
         if now_ns < self._next_ns:

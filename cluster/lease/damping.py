@@ -35,7 +35,7 @@ import msgspec
 
 from cluster.lease.events import DampingParams
 
-LEASED_RESTARTED = "its leased started anew"
+LEASED_RESTARTED = "its leased restarted"
 SILENT = "silent on every link and segment"
 NO_UPSTREAM = "its upstream check fails"
 

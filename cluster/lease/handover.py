@@ -123,7 +123,7 @@ def no_candidate(
 ) -> str:
     """Return the refusal for a move to a node that is not a candidate of the group."""
     order = ", ".join(map(label, group.order))
-    return f"{label(node)} is no candidate for group {group.label}; candidates are {order}"
+    return f"{label(node)} is not a candidate for group {group.label}; candidates are {order}"
 
 
 class HandOverPhase(Enum):
@@ -233,9 +233,9 @@ class HandOver:
         if target not in group.order:
             return no_candidate(target, group, view.params.label)
         if not view.alive(target, now_ns):
-            return f"{name} is not heard"
+            return f"{name} is unreachable"
         if target not in (view.voters_next or view.voters).members:
-            return f"{name} does not vote, or is being taken out of the voters"
+            return f"{name} does not vote, or is being removed from the voters"
         if not view.can_carry(target, now_ns):
             return (
                 f"{name} cannot carry groups now (in maintenance, stopping, or its era file fails)"
@@ -245,7 +245,7 @@ class HandOver:
             return f"{name} cannot forward: {beat.reason}"
         synced, reason = view.own_sync(group.index, now_ns)
         if not synced and not force:
-            return f"the holder's own syncd is not in order: {reason}"
+            return f"the holder's own syncd is not ready: {reason}"
         return ""
 
     def _unsynced(self, target: int, now_ns: int) -> str:
@@ -254,7 +254,7 @@ class HandOver:
         if view.synced(target, index, now_ns):
             return ""
         beat = view.peers[target].groups.get(index)
-        why = beat.reason if beat is not None else "it says nothing of this group"
+        why = beat.reason if beat is not None else "it reports nothing for this group"
         return f"{self._view.params.label(target)} is not synced: {why}"
 
     # ---- running ------------------------------------------------------------------------------
@@ -353,7 +353,7 @@ class HandOver:
         self._view.counters["moves_without_position"] += 1
         if move.origin is None or move.force:  # Forced, or escaping a fault.
             return self._release(move, None, now_ns)
-        reason = "the holder's syncd did not say its position in time"
+        reason = "the holder's syncd did not report its position in time"
         effects = self._end(move, moved=False, released=False, epoch=0, reason=reason)
         # The lease was renewed meanwhile, so the gate may open again.
         return [*self._group.store_gate(held.deadline_ns), *effects]
@@ -393,7 +393,7 @@ class HandOver:
         if now_ns < move.until_ns:
             return []
         target = self._view.params.label(move.target)
-        reason = f"{target} did not take the lease in time; somebody claims it by rank"
+        reason = f"{target} did not take the lease in time; the best-ranked node will claim it"
         return self._end(move, moved=False, released=True, epoch=0, reason=reason)
 
     def _end(

@@ -75,7 +75,7 @@ class MoveRouter:
         if not 0 <= request.wait_s * 1000 <= WAIT_MS_MAX:  # A NaN is outside, too.
             return self._refuse(token, f"wait_s is 0 to {WAIT_MS_MAX // 1000} seconds")
         if len(self._asks) + len(self._waiting) >= PENDING_MOVES_MAX:
-            return self._refuse(token, "too many moves are being asked for")
+            return self._refuse(token, "too many move requests are pending")
         until_ns = now_ns + self._view.params.lease_ns + HOLDER_MS * NS_PER_MS
         wanted = _Wanted(token, request, until_ns)
         if request.force:
@@ -162,7 +162,7 @@ class MoveRouter:
         if not holder or holder == self._view.params.node_id:
             return self._await_holder(wanted, "no node is known to hold the group now", now_ns)
         if not self._view.alive(holder, now_ns):
-            silent = f"{self._view.params.label(holder)} holds the group and is not heard"
+            silent = f"{self._view.params.label(holder)} holds the group and is unreachable"
             return self._await_holder(wanted, silent, now_ns)
         return self._forward(wanted, holder, now_ns)
 
@@ -180,7 +180,7 @@ class MoveRouter:
         refusal = self._why_not(group.params.index, now_ns)
         if request.target_id != own:
             target = self._view.params.label(request.target_id)
-            refusal = f"a group is forced to a node by that node: ask {target}"
+            refusal = f"a group can be forced to a node only on that node: run this on {target}"
         elif own not in group.params.order:
             refusal = no_candidate(own, group.params, self._view.params.label)
         elif group.active:
@@ -227,9 +227,9 @@ class MoveRouter:
                 if not view.alive(node, now_ns) or peer.beat is None or not peer.beat.votes
             ]
             return (
-                f"no majority of the voters may vote and is heard (silent, or just started: nodes "
-                f"{', '.join(map(str, silent)) or 'none'}), and without it two nodes could be "
-                "ACTIVE; nothing overrides that"
+                "no majority of the voters is reachable and may vote (unreachable, or just "
+                f"started: nodes {', '.join(map(str, silent)) or 'none'}), and without it two "
+                "nodes could be ACTIVE; nothing overrides that"
             )
         return ""
 

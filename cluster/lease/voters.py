@@ -262,7 +262,7 @@ class VoterChange:
                 "number and differ by one voter"
             )
         if not self._may_store():
-            return "this node has lost its voters file, and stores none until it is added anew"
+            return "this node has lost its voters file, and stores none until it is added again"
         self._asked, self.idle = voters, False
         return ""
 

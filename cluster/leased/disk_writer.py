@@ -197,28 +197,29 @@ def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:
     record, wrong = read_voters(path, two, first_start=new)
     if wrong:
         raise StateError(
-            f"quorum: two-node: {wrong}, so this node may have known voters beside the two, who "
-            "would hold its groups while it decides alone. If there are such voters, put the "
-            "former cluster.yaml back and take them out there; if there are none, remove what is "
-            f"left of {path}, and the word `voters` in {paths.era} (not the number)"
+            f"quorum: two-node: {wrong}, so this node may have known other voters than these "
+            "two, which could cause a split brain. If there are such voters, put the former "
+            "cluster.yaml back and remove them with hafwctl cluster voters; if there are none, "
+            f"remove what is left of {path}, and the word `voters` in {paths.era} (not the "
+            "number)"
         )
     if record.current.id == NEWCOMER:
         raise StateError(
-            f"quorum: two-node: {path} says that this node was to found a cluster by another "
-            "cluster.yaml: put that back and go on from there; or, if none of its nodes has ever "
-            "known any voters (hafwctl cluster voters: set 0), remove the file on both, and the "
-            f"word `voters` in {paths.era} (not the number)"
+            f"quorum: two-node: {path} says that this node was to found a cluster with another "
+            "cluster.yaml: restore that file and continue from there; or, if none of its nodes "
+            "has ever known any voters (hafwctl cluster voters: set 0), remove the file on "
+            f"both, and the word `voters` in {paths.era} (not the number)"
         )
     if record.current.members == two.members and record.next is None:
         if not record.lost:
             return record
-        fault = "this node has lost its voters file once, and was not added anew since"
+        fault = "this node has lost its voters file, and was not added again since"
     else:
         latest = record.next or record.current
         nodes = ", ".join(map(str, latest.members))
         fault = f"voter set {latest.id} is nodes {nodes}, as {path} says"
     raise StateError(
         f"quorum: two-node is for voters {' and '.join(map(str, two.members))} alone, and "
-        f"{fault}: put the former cluster.yaml back, take the others out with hafwctl cluster "
-        "voters --remove (or this node, and add it again), then say quorum: two-node on both"
+        f"{fault}: put the former cluster.yaml back, remove the others with hafwctl cluster "
+        "voters --remove (or this node, and add it again), then set quorum: two-node on both"
     )

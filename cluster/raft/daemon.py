@@ -394,7 +394,7 @@ class Raftd:
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
     """Take the instance lock and run the daemon. Raises StateError unless started as root."""
     if os.geteuid() != 0:
-        raise StateError("hafw-raftd must start as root; it gives that up by itself")
+        raise StateError("hafw-raftd must start as root; it drops its privileges after the start")
     # The lock is never released explicitly, because the process can no longer remove root's pid
     # file. The lock is what counts, and it ends with the process.
     claim_instance(NodePaths(name), "raftd")

@@ -345,13 +345,13 @@ def parse(data: bytes) -> tuple[list[Entry], list[int]]:
     at = len(MAGIC)
     while at < len(data):
         if at + _HEAD.size > len(data):
-            raise DamageError(f"it is cut short in a record's head at byte {at}")
+            raise DamageError(f"it is truncated in a record's header at byte {at}")
         size, crc = _HEAD.unpack_from(data, at)
         body = data[at + _HEAD.size : at + _HEAD.size + size]
         if not _NUMBERS.size <= size <= RECORD_BYTES_MAX:
             raise DamageError(f"the record at byte {at} has an impossible length of {size}")
         if len(body) < size:
-            raise DamageError(f"it is cut short in the record at byte {at}")
+            raise DamageError(f"it is truncated in the record at byte {at}")
         if zlib.crc32(body) != crc:
             raise DamageError(f"the record at byte {at} fails its checksum")
         index, term = _NUMBERS.unpack_from(body)

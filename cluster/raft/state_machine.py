@@ -153,7 +153,7 @@ def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str
     if member.role == "witness" and to != "online":
         return state, f"{name} is a witness: it carries no group that could be moved away"
     if to != "online" and not _others_online(state, name):
-        return state, f"no gateway but {name} is online: nobody could take its groups"
+        return state, f"no gateway but {name} is online: no node could take its groups"
     changed = msgspec.structs.replace(member, state=to, why=command.why, since_s=command.at_s)
     return _with_member(state, changed), ""
 
@@ -177,7 +177,7 @@ def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[Stat
         return state, f"there is no group {name}"
     if strangers := sorted(weights.keys() - set(group.order)):
         there = ", ".join(group.order)
-        return state, f"{strangers[0]} is no candidate of group {name}; there are {there}"
+        return state, f"{strangers[0]} is not a candidate of group {name}; there are {there}"
     if weights and not any(weights.values()):
         return state, "all weights would be 0, but some gateway must forward"
     return _with_group(state, msgspec.structs.replace(group, weights=weights or msgspec.UNSET)), ""

@@ -107,7 +107,9 @@ class JsonLinesFile:
         disk = os.fstatvfs(self._fd)
         reserve = min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 10)
         if reserve and disk.f_bavail * disk.f_frsize - len(content) < reserve:
-            raise OSError(errno.ENOSPC, "the disk is nearly full; make room, or lower `files`")
+            raise OSError(
+                errno.ENOSPC, "the disk is nearly full; free some space, or lower `files`"
+            )
         if os.write(self._fd, content) < len(content):
             os.ftruncate(self._fd, size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -135,7 +137,7 @@ class JsonLinesFile:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode):
             os.close(fd)
-            raise OSError(errno.EINVAL, "it is no plain file")
+            raise OSError(errno.EINVAL, "it is not a regular file")
         if stat.S_IMODE(found.st_mode) == 0o600:
             with suppress(OSError):  # Some file systems have no owners.
                 # A file with content is from an earlier release, which made the directory 0700.

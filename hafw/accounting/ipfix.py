@@ -228,7 +228,7 @@ class IpfixExporter:
 
     def _handle_error(self, code: int) -> None:
         """Record a send error as the current problem, and pause sending until the next tick."""
-        why = "the way there is too slow"
+        why = "the path to the collector is too slow"
         if code not in (errno.EAGAIN, errno.ENOBUFS):
             why = os.strerror(code).lower()
             # The error refers to the last datagram.

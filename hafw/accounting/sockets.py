@@ -132,7 +132,7 @@ class NflogSocket:
         except OSError as error:
             self.socket.close()
             if error.errno in (errno.EPERM, errno.EBUSY):
-                error.strerror = "another program has it: cat /proc/net/netfilter/nfnetlink_log"
+                error.strerror = "another program uses it: cat /proc/net/netfilter/nfnetlink_log"
             raise
 
     def read(self) -> list[dict[int, bytes]]:

@@ -86,7 +86,9 @@ def encode_hint(
         if candidates[owner] > PINNED_ID_MAX:
             raise ValueError(f"owner: only a node with an id up to {PINNED_ID_MAX} can be named")
         if packets not in (None, 1):
-            raise ValueError(f"handoff: a flow for {owner} goes there at once; take one key out")
+            raise ValueError(
+                f"handoff: a flow for {owner} goes there at once; remove one of the keys"
+            )
         return hint_for_owner(candidates[owner])
     if packets is None or packets == "never":
         return HINT_DIRECTOR if packets else HINT_NONE

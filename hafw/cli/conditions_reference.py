@@ -31,7 +31,7 @@ The same codes appear in `hafwctl watch --json`, in the metric `hafw_conditions`
 log as the events `condition_raised` and `condition_cleared`.
 
 - A **failure** means that something is broken now, either forwarding or what should take over.
-- A **warning** means that everything works, but somebody should check. JSON and the metrics call
+- A **warning** means that everything works, but should be checked. JSON and the metrics call
   it `look`.
 - A **note** does not make the cluster unhealthy. `hafwctl status -v` lists the notes.
 

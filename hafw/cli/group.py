@@ -104,8 +104,8 @@ def force_active(
     _request_move(scope, target, api.Move(name, target, 0.0, force=True, dry_run=True))
     click.echo(
         f"group {name} goes to {target} whether or not it is synced: flows of which it has no "
-        "replica are lost. Not overridden: a majority must vote for it, so that there are never "
-        "two ACTIVE nodes",
+        "replica are lost. Not overridden: a majority must vote for it, which prevents a split "
+        "brain",
         err=True,
     )
     if not yes:

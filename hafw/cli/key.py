@@ -254,7 +254,7 @@ def abort(node: str, without: tuple[str, ...]) -> None:
     ring = _rotate_step(node, "abort", without=without)
     _print_keys(node, ring)
     if ring.other is not None:
-        _print_next_step("once no gateway seals with the new key, on each", "abort")
+        _print_next_step("once no gateway encrypts with the new key, on each", "abort")
 
 
 def _rotate_step(
@@ -280,7 +280,7 @@ def _print_keys(node: str, ring: Keyring) -> None:
 
     plural = "s" if len(ring.keys) > 1 else ""
     opens = show_keys(ring.fingerprints)
-    click.echo(f"{node} opens with key{plural} {opens}, seals with {ring.seals}")
+    click.echo(f"{node} decrypts with key{plural} {opens}, encrypts with {ring.seals}")
 
 
 def _print_next_step(when: str, step: str) -> None:

@@ -185,7 +185,7 @@ def _ask_ssh_from(
     who = (
         "the clients that are logged in now"
         if machine.ssh
-        else "nobody is logged in, so the inner networks"
+        else "no client is logged in, so the inner networks"
     )
     proposed = " ".join(map(str, propose_ssh(machine, first, inner)))
     return answers.ask(f"ssh to the gateways from ({who})", proposed, _parse_networks)

@@ -36,7 +36,10 @@ MORE_PROBLEMS = Kind(
 _CHECK_CABLE = "`ip -br link`; then check the cable and the switch port"
 
 NODE_LINK_CUT = Kind(
-    "node_link_cut", FAILURE, "not heard by {peers} on link {link}", "on {node}: " + _CHECK_CABLE
+    "node_link_cut",
+    FAILURE,
+    "not reachable from {peers} on link {link}",
+    "on {node}: " + _CHECK_CABLE,
 )
 LINK_CUT = Kind(
     "link_cut",

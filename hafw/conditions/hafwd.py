@@ -148,7 +148,7 @@ FOREIGN_CHAINS_MAY_DROP = Kind(
     "other nftables chains may drop what the policy accepts: {text}",
     "`nft list ruleset`; accept there what hafw's policy does",
 )
-FOREIGN_CHAIN = Kind("foreign_chain", NOTE, "nftables chain of others: {text}")
+FOREIGN_CHAIN = Kind("foreign_chain", NOTE, "foreign nftables chain: {text}")
 
 # ---- policy ------------------------------------------------------------------------------------
 
@@ -179,7 +179,9 @@ POLICY_RELOAD_REFUSED = Kind(
     inline=True,
 )
 POLICY_NOT_STORED = Kind(
-    "policy_not_stored", FAILURE, "policy and live lists are not kept for a boot: {error}"
+    "policy_not_stored",
+    FAILURE,
+    "policy and live lists cannot be saved for the next boot: {error}",
 )
 POLICY_STORE_DAMAGED = Kind(
     "policy_store_damaged",

@@ -126,12 +126,12 @@ VOTERS_FILE_UNWRITABLE = Kind(
     "voters_file_unwritable", FAILURE, "the voters file cannot be written: {error}"
 )
 STATE_FILES_RESTORED = Kind(
-    "state_files_restored", FAILURE, "somebody removed {file}: written again"
+    "state_files_restored", FAILURE, "{file} was removed and has been written again"
 )
 STATE_FILES_LOST = Kind(
     "state_files_lost",
     FAILURE,
-    "somebody removed {file}, and hafw-leased cannot write it again ({error}): do not restart it "
+    "{file} was removed, and hafw-leased cannot write it again ({error}): do not restart it "
     "before it can; see: df {directory}",
 )
 

@@ -22,9 +22,9 @@ RECOVERING = Kind(
 JOURNAL_REMOVED = Kind(
     "raft_journal_removed",
     FAILURE,
-    "somebody removed the journal in {directory}: hafw-raftd has all of it in memory only. While "
-    "the other nodes are up, type: kill {pid} (hafwd starts it again, and it fetches everything "
-    "from them); one node after the other",
+    "the journal in {directory} was removed: hafw-raftd has it in memory only. While the other "
+    "nodes are up, run: kill {pid} (hafwd starts it again, and it fetches everything from "
+    "them); do this on one node at a time",
 )
 DUPLICATE_PEER = Kind(
     "raft_duplicate_peer",

@@ -10,8 +10,8 @@ _BY_LEASED = {"daemon": "leased"}
 # ---- groups ------------------------------------------------------------------------------------
 
 _START_VOTERS = (
-    "[a majority of the {voters} voters is needed, and {observer} does not hear {peers: and }: "
-    "start them, or repair the links to them]"
+    "[a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
+    "{peers: and }: start them, or repair the links to them]"
 )
 
 NO_ACTIVE_NODE = Kind(
@@ -24,7 +24,7 @@ NO_ACTIVE_NODE = Kind(
 NO_MAJORITY = Kind(
     "no_majority",
     FAILURE,
-    "not known who is ACTIVE: {peer} hears no majority of the voters",
+    "not known who is ACTIVE: {peer} cannot reach a majority of the voters",
     _START_VOTERS,
     subject=Subject.GROUP,
 )
@@ -145,7 +145,7 @@ LINK_UNREACHABLE = Kind(
 LINK_FLAPPING = Kind(
     "link_flapping",
     WARNING,
-    "link[s{several}] {links: and } came and went {count} times in the last 5 minutes",
+    "link[s{several}] {links: and } flapped {count} times in the last 5 minutes",
     "check cable, switch port and driver at both ends: `ip -s link; dmesg`",
 )
 VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet")

@@ -26,7 +26,7 @@ _KIND = "="
 def inherited_cluster() -> ClusterConfig:
     """Return the configuration that the parent passed down. The shared offset is not moved."""
     fd = inherited_fd()
-    assert fd is not None, "nobody gave this process a cluster"
+    assert fd is not None, "this process was started without a cluster configuration"
     made: ClusterConfig = json.loads(os.pread(fd, os.fstat(fd).st_size, 0), object_hook=_decode)
     return made
 

@@ -229,7 +229,7 @@ def _choice(item: Any, path: Path_, value: Any) -> tuple[str, str | None]:
 def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
     """Return a hint on how to write a value that has the wrong type, or None."""
     if here is None and kind in ("list_type", "dict_type", "model_type"):
-        return "nothing is written here; take the key out"
+        return "has no value; give it one, or remove the key"
     if isinstance(here, bool) or not isinstance(here, str | int | float):
         return None
     pattern = schema.get("pattern", "")

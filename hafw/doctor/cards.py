@@ -22,17 +22,27 @@ from hafw.human import first_few
 
 QUEUES_ENOUGH = 8
 _RESETS = (
-    "Do it while this node is BACKUP: the card may lose its link for a moment. For the next boot "
-    "add it to the system's network files."
+    "Do this while the node is BACKUP: the card may lose its link for a moment. To make it "
+    "persistent, add it to the system's network configuration."
 )
 _RECEIVES = re.compile(r"rx|input|comp\d|(?<!tx)-\d+$", re.IGNORECASE)
 """Matches the names that drivers give to the interrupt of a receive queue."""
 _OFFLOADS = (
     # net/ipv4/ip_forward.c and net/ipv6/ip6_output.c: skb_warn_if_lro.
-    ("lro", "large-receive-offload: on", "lro off", "what the card merges is not forwarded"),
-    ("gro", "generic-receive-offload: off", "gro on", "each TCP segment passes the rules alone"),
+    (
+        "lro",
+        "large-receive-offload: on",
+        "lro off",
+        "packets that the card merges are not forwarded",
+    ),
+    (
+        "gro",
+        "generic-receive-offload: off",
+        "gro on",
+        "the rules are evaluated for every single TCP segment",
+    ),
     ("gso", "generic-segmentation-offload: off", "gso on", "sending costs more CPU"),
-    ("checksums", "rx-checksumming: off", "rx on", "conntrack sums up each packet by itself"),
+    ("checksums", "rx-checksumming: off", "rx on", "conntrack verifies each checksum in software"),
 )
 
 
@@ -207,7 +217,7 @@ def _rfs(card: Path) -> CheckOutput:
         yield Finding(
             "rfs",
             f"{card.name} is set up for RFS, which steers packets to their sockets: forwarded "
-            "ones have none",
+            "packets have no socket",
             _to_receive_queues(card, "rps_flow_cnt", "0"),
             "Keep it if a busy proxy runs here.",
         )
@@ -225,7 +235,7 @@ def _xps(card: Path, cpus: list[int], receive_queues_min: int) -> CheckOutput:
         yield Finding(
             "xps",
             f"{card.name} has no XPS: CPUs that forward share {receive_queues_min} of its "
-            f"{len(masks)} send queues",
+            f"{len(masks)} transmit queues",
             [
                 f"echo {mask_of(cpus[n :: len(queues)])} >{quote(str(queue))}/xps_cpus"
                 for n, queue in enumerate(queues)

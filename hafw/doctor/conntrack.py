@@ -98,13 +98,13 @@ def check_usage(table: ConntrackUsage) -> CheckOutput:
             persistent_sysctl_commands(_MAX, table.room)
             if table.peak < FULL * table.room
             else ["hafwctl top"],
-            f"This memory is for {table.room:,} flows, and the peak was {table.peak:,}.",
+            f"The memory is enough for {table.room:,} flows, and the peak was {table.peak:,}.",
             machine=True,
         )
     else:
         yield from _buckets(table)
     yield (
-        f"the kernel's collector walks {table.buckets:,} buckets every 1 to 60 s, in an "
+        f"the kernel's garbage collector scans {table.buckets:,} buckets every 1 to 60 s, in an "
         f"estimated {_walk_ms(table)} ms"
     )
 
@@ -121,7 +121,7 @@ def _fill(table: ConntrackUsage) -> CheckOutput:
         left_s = (table.limit - table.count) / table.growth_per_s
         soon = left_s < SOON_S and 2 * table.count > table.limit
         left = f"{left_s:.0f} s" if left_s < 120 else f"{left_s / 60:,.0f} min"
-        when = f"full in {left} if it goes on growing by {table.growth_per_s:,.0f} a second"
+        when = f"full in {left} if it keeps growing by {table.growth_per_s:,.0f} a second"
         yield when
     if not (full or soon or table.peak >= FULL * table.limit):
         return
@@ -133,7 +133,9 @@ def _fill(table: ConntrackUsage) -> CheckOutput:
         f"the table of {table.limit:,} entries {state}{when and f', and is {when}'}. At the limit "
         "the kernel drops flows that are not assured (early drop), then new ones and replicas",
         persistent_sysctl_commands(_MAX, wanted) if fits else ["hafwctl top"],
-        "On each gateway." if fits else "Add memory, or see there who makes the flows.",
+        "On each gateway."
+        if fits
+        else "Add memory, or use this command to find the hosts that open the flows.",
         FAILURE if full else WARNING,
         safe=fits,
         machine=True,
@@ -143,15 +145,18 @@ def _fill(table: ConntrackUsage) -> CheckOutput:
 def _buckets(table: ConntrackUsage) -> CheckOutput:
     """Yield a finding if the table has far too few or too many hash buckets for its limit."""
     if table.limit > 4 * table.buckets:
-        harm = f"in a full table a packet searches among {2 * table.limit // table.buckets}"
+        harm = f"in a full table each lookup searches {2 * table.limit // table.buckets} entries"
     elif table.buckets > max(8 * table.limit, BUCKETS_USUAL):
-        harm = "the kernel's collector walks empty ones, and early drop finds nothing to drop"
+        harm = (
+            "the kernel's garbage collector scans empty buckets, and early drop finds nothing "
+            "to drop"
+        )
     else:
         return
     yield Finding(
         "buckets",
         f"{table.buckets:,} buckets for {table.limit:,} entries: {harm}",
         persistent_sysctl_commands(_BUCKETS, table.limit),
-        "Do it while this node is BACKUP: packets are lost while the table is rebuilt.",
+        "Do this while the node is BACKUP: packets are lost while the table is rebuilt.",
         machine=True,
     )

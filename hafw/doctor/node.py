@@ -29,7 +29,10 @@ _SERVICES = {
 }
 _RIVALS = ("keepalived", "conntrackd")
 """Installing their packages enables and starts them beside a running hafwd."""
-_INTO_POLICY = "Move what is meant into policy.yaml (hafwctl policy import), then delete it there."
+_INTO_POLICY = (
+    "Move the rules that you need into policy.yaml (hafwctl policy import), then delete the "
+    "originals."
+)
 
 
 def links(examined: CheckedNode) -> CheckOutput:
@@ -45,7 +48,8 @@ def links(examined: CheckedNode) -> CheckOutput:
                 f"link {name} has an MTU of {mtu}, and replication's datagrams need {MTU_MIN}: "
                 "they are made smaller on all links",
                 [f"ip link set {quote(link.device)} mtu 1500"],
-                "Also in the system's network files. A tunnel needs room for it underneath.",
+                "Set it in the system's network configuration too. A tunnel needs a larger MTU "
+                "on its underlying interface.",
             )
 
 
@@ -74,14 +78,14 @@ def _key(examined: CheckedNode, file: Path) -> CheckOutput:
         problem = f"{cause}: no daemon starts with it"
         if isinstance(error, KeyAccessError):
             command = f"{error.command} {quote(str(file))}"
-            advice = "If others had it, replace it: hafwctl key --help."
+            advice = "If others could read the key, replace it: hafwctl key --help."
             yield Finding(
                 "key-mode", problem, [command], advice, FAILURE, safe=not error.wrong_owner
             )
         else:
             role = "" if examined.is_gateway else " --witness"
             command = f"hafwctl key init --node {examined.name}{role} --force --from COPY"
-            advice = "COPY: the key folder of another gateway."
+            advice = "COPY: the key directory of another gateway."
             yield Finding("key-file", problem, [command], advice, FAILURE)
 
 
@@ -93,7 +97,7 @@ def rules(examined: CheckedNode) -> CheckOutput:
         assert remedy is not None, "the remedy of each dead end is a command"
         yield Finding("drops-all", end.condition.text, [remedy.line], remedy.advice, FAILURE)
     chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
-    yield f"base chains of others: {len(chains) or 'none'}"
+    yield f"foreign base chains: {len(chains) or 'none'}"
     if not examined.is_gateway:  # A witness has no policy, so it may have its own rules.
         return
     named = {(end.family, end.table, end.chain) for end in ends}

@@ -191,9 +191,9 @@ def _persist(examined: CheckedNode, finding: Finding, *, guest: bool) -> str:
     if finding.check == "sysctl":
         return "hafwd sets it at each start."
     if SUBJECTS[finding.check] not in _CARD_SUBJECTS:
-        return f"It lasts over a reboot{f', by {SYSCTL_FILE}' if finding.machine else ''}."
+        return f"It persists across reboots{f', by {SYSCTL_FILE}' if finding.machine else ''}."
     if guest or not Path("/run/systemd/system").exists():
-        return "It does not last: run hafwctl doctor --fix after each start."
+        return "It is not persistent: run hafwctl doctor --fix after each start."
     # The unit runs the doctor and not the commands, because interrupt numbers and CPUs may change
     # at a boot.
     link = UNIT.with_name("hafwd.service.wants") / UNIT.name
@@ -207,5 +207,5 @@ def _persist(examined: CheckedNode, finding: Finding, *, guest: bool) -> str:
         if not link.is_symlink():
             link.symlink_to(UNIT)
     except (OSError, StateError) as error:
-        return f"It does not last: {error}."
+        return f"It is not persistent: {error}."
     return f"{UNIT} does it again at each boot."

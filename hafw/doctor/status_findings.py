@@ -44,11 +44,12 @@ _CHECK_OF = {kind: check for check, kinds in _CHECKS.items() for kind in kinds}
 _COMMANDS = {
     "path-mtu": (
         "ip link set PORT mtu 1500",
-        "Or the like, for each switch port and tunnel on the way.",
+        "Or the equivalent, for each switch port and tunnel on the path.",
     ),
     "snooping": (
         "ip link set BRIDGE type bridge mcast_snooping 0",
-        "There, if the switch is a Linux bridge. On others switch the IGMP querier on.",
+        "Run this on the switch if it is a Linux bridge. On other switches, enable the IGMP "
+        "querier.",
     ),
     "clock-rate": ("chronyc tracking", ""),
     "may-drop": ("hafwctl doctor", ""),

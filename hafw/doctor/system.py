@@ -49,8 +49,8 @@ def kernel(examined: CheckedNode) -> CheckOutput:
             command = f"modprobe {lack.module}"
         yield Finding("features", str(lack), [command], severity=FAILURE)
     if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
-        problem = "BPF is not compiled: the gate is interpreted for each packet"
-        advice = "It counts for what is loaded from then on."
+        problem = "the BPF JIT compiler is off: the gate is interpreted for each packet"
+        advice = "It applies only to programs that are loaded afterwards."
         yield Finding("jit", problem, persistent_sysctl_commands(key, 1), advice, machine=True)
 
 
@@ -68,7 +68,7 @@ def sysctls(examined: CheckedNode) -> CheckOutput:
                 command = f"sysctl -w {quote(key)}={setting.value}"
                 yield Finding("sysctl", problem, [command], severity=FAILURE, safe=True)
     else:
-        yield "hafwd sets its own when it starts"
+        yield "hafwd sets the sysctls that it needs when it starts"
     yield from _sysctl_files(wanted)
     if _number(key := "net.netfilter.nf_conntrack_log_invalid"):
         problem = "the kernel logs invalid packets: whoever sends them fills the log"
@@ -100,7 +100,7 @@ def _sysctl_files(wanted: list[sysctl.Sysctl]) -> CheckOutput:
                 if value == "0":
                     harm = "each `sysctl --system` stops the traffic for a moment"
             elif value and right.get(path, value) != value:
-                harm = f"hafwd needs {right[path]}, and has to put it back each time"
+                harm = f"hafwd needs {right[path]}, and has to restore it each time"
             else:
                 continue
             command = f"sed -i '{number}s/^/# /' {quote(str(file))}"
@@ -120,8 +120,8 @@ def _neighbours(family: str, cache: str) -> CheckOutput:
         soft_wanted = max(soft, 2 << count.bit_length())
         yield Finding(
             "neighbours",
-            f"{count:,} IPv{family[-1]} neighbours: from {soft:,} on the kernel forgets some, and "
-            f"at {hard:,} it reaches no new host",
+            f"{count:,} IPv{family[-1]} neighbours: above {soft:,} the kernel evicts entries, "
+            f"and at {hard:,} it cannot reach new hosts",
             persistent_sysctl_commands(f"{key}3", max(hard, 2 * soft_wanted))
             + persistent_sysctl_commands(f"{key}2", soft_wanted),
             "On each gateway.",
@@ -154,9 +154,9 @@ def clock(_examined: CheckedNode) -> CheckOutput:
     if source in _POOR_CLOCKS and (better := [at for at in others if at not in _POOR_CLOCKS]):
         yield Finding(
             "clocksource",
-            f"the clock source {source} is slow or coarse, and leases and the gate go by it",
+            f"the clock source {source} is slow or coarse, and leases and the gate depend on it",
             [f"echo {better[0]} >{_CLOCKSOURCE}/current_clocksource"],
-            "For the next boot take clocksource= off the kernel's command line.",
+            "To make it persistent, remove clocksource= from the kernel's command line.",
             machine=True,
         )
     files = [Path("/etc/chrony/chrony.conf"), Path("/etc/chrony.conf")]

@@ -51,7 +51,7 @@ def missing_features(
     if ipv6 and not probe.ipv6():
         lacking.append(
             "this kernel has no IPv6 (is ipv6.disable=1 on its command line?), and cluster.yaml "
-            "gives this node IPv6 addresses: start it with IPv6, or take them out"
+            "gives this node IPv6 addresses: boot with IPv6, or remove the addresses"
         )
     if lacking or role == "witness":
         # Without the capabilities, every other probe would fail for the same reason.

@@ -28,31 +28,57 @@ class Sysctl:
 
 
 GATEWAY = (
-    Sysctl("net/netfilter/nf_conntrack_tcp_loose", "0", "no pick-up of a connection mid-stream"),
-    Sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "0", "windows are checked"),
-    Sysctl("net/netfilter/nf_conntrack_events", "1", "flows born before syncd listens speak too"),
+    Sysctl(
+        "net/netfilter/nf_conntrack_tcp_loose",
+        "0",
+        "TCP connections must not be picked up mid-stream",
+    ),
+    Sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "0", "TCP windows must be checked"),
+    Sysctl(
+        "net/netfilter/nf_conntrack_events",
+        "1",
+        "flows created before hafw-syncd starts must send events too",
+    ),
     Sysctl("net/ipv4/conf/all/arp_ignore", "1", "a BACKUP must not answer ARP for a VIP"),
-    Sysctl("net/ipv4/conf/all/arp_announce", "2", "ARP never names a VIP from another device"),
-    Sysctl("net/ipv4/conf/all/arp_filter", "0", "the way back to who asks is another device"),
-    Sysctl("net/ipv4/conf/all/rp_filter", "0", "packets come in by the virtual MAC device"),
+    Sysctl(
+        "net/ipv4/conf/all/arp_announce",
+        "2",
+        "ARP requests must not use a VIP of another interface",
+    ),
+    Sysctl(
+        "net/ipv4/conf/all/arp_filter", "0", "the route to an ARP sender uses another interface"
+    ),
+    Sysctl("net/ipv4/conf/all/rp_filter", "0", "packets arrive on the virtual MAC interface"),
     Sysctl("net/ipv4/conf/all/send_redirects", "0", "hosts must not learn a node's own address"),
-    Sysctl("net/ipv4/conf/all/accept_redirects", "0", "a router takes no redirects"),
+    Sysctl("net/ipv4/conf/all/accept_redirects", "0", "a router must ignore ICMP redirects"),
 )
 PHYSICAL = (
     Sysctl("net/ipv4/conf/{}/arp_ignore", "1", "a BACKUP must not answer ARP for a VIP"),
-    Sysctl("net/ipv4/conf/{}/arp_announce", "2", "ARP never names a VIP from another device"),
-    Sysctl("net/ipv4/conf/{}/rp_filter", "0", "packets come in by the virtual MAC device"),
+    Sysctl(
+        "net/ipv4/conf/{}/arp_announce",
+        "2",
+        "ARP requests must not use a VIP of another interface",
+    ),
+    Sysctl("net/ipv4/conf/{}/rp_filter", "0", "packets arrive on the virtual MAC interface"),
     Sysctl("net/ipv4/conf/{}/send_redirects", "0", "hosts must not learn a node's own address"),
-    Sysctl("net/ipv6/conf/{}/accept_ra", "0", "a gateway takes no router advertisements"),
+    Sysctl("net/ipv6/conf/{}/accept_ra", "0", "a gateway must ignore router advertisements"),
 )
 VIRTUAL = (
     *PHYSICAL,
-    Sysctl("net/ipv4/conf/{}/arp_filter", "0", "the way back to who asks is another device"),
-    Sysctl("net/ipv6/conf/{}/addr_gen_mode", "1", "no link-local but the virtual one"),
-    Sysctl("net/ipv6/conf/{}/autoconf", "0", "no address but the VIPs"),
+    Sysctl(
+        "net/ipv4/conf/{}/arp_filter", "0", "the route to an ARP sender uses another interface"
+    ),
+    Sysctl(
+        "net/ipv6/conf/{}/addr_gen_mode", "1", "only the virtual link-local address is allowed"
+    ),
+    Sysctl("net/ipv6/conf/{}/autoconf", "0", "the interface must have only the VIPs"),
     Sysctl("net/ipv6/conf/{}/accept_dad", "0", "every gateway has the same addresses"),
     Sysctl("net/ipv6/conf/{}/dad_transmits", "0", "every gateway has the same addresses"),
-    Sysctl("net/ipv6/conf/{}/router_solicitations", "0", "a gateway asks for no router"),
+    Sysctl(
+        "net/ipv6/conf/{}/router_solicitations",
+        "0",
+        "a gateway must not send router solicitations",
+    ),
 )
 WITH_IPV6 = (Sysctl("net/ipv6/conf/{}/disable_ipv6", "0", "it has IPv6 addresses"),)
 _FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
@@ -96,8 +122,8 @@ def _hint(key: str, error: OSError) -> str | None:
         if "/netfilter/" in key:
             return "the kernel needs connection tracking (modprobe nf_conntrack)"
         if "/ipv6/" in key:
-            return "the kernel needs IPv6, and the device must be there"
-        return "the device must be there"
+            return "the kernel needs IPv6, and the interface must exist"
+        return "the interface must exist"
     if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):
         return "it needs root and a writable /proc/sys (in a container: set it from outside)"
     return None

@@ -74,9 +74,9 @@ def _group(
             continue
         if own.holder_id != holder_id:
             # After a cut, a node reports its old sync state until it learns the new holder.
-            missing.append(f"group {name}: {node} has not heard that {active[0]} is ACTIVE")
+            missing.append(f"group {name}: {node} does not know yet that {active[0]} is ACTIVE")
             continue
         peer = heard.get(config.nodes[node].id)
         if peer is None or not peer.alive or not peer.synced.get(group.index, False):
-            missing.append(f"group {name}: {active[0]} has not heard that {node} is synced")
+            missing.append(f"group {name}: {active[0]} does not know yet that {node} is synced")
     return missing

@@ -31,18 +31,19 @@ ALERTS = (
           "No node forwards for group {group}", "hafwctl status"),
     Alert("HafwTwoActive", "critical", "2m",
           "sum by (cluster, group) (hafw_group_active) > 1",
-          "Two nodes forward for group {group}: stop one", "systemctl stop hafwd"),
+          "Split brain: two nodes forward for group {group}; stop one", "systemctl stop hafwd"),
     Alert("HafwNodeNotScraped", "warning", "2m",
           "max by (cluster, node) (max_over_time(hafw_node_info[1d])) "
           "unless on (cluster, node) hafw_node_info",
-          "{node} gave metrics within a day, and gives none now", "systemctl status hafwd"),
+          "{node} has stopped exporting metrics within the last day", "systemctl status hafwd"),
     Alert("HafwDaemonDown", "critical", "1m", "hafw_daemon_up == 0",
           "{daemon} of {node} is down or hangs", "journalctl -u hafwd"),
     Alert("HafwPeerSilent", "critical", "1m", "hafw_peer_up == 0",
-          "{node} does not hear {peer}: the next fault may be an outage", "hafwctl status"),
+          "{node} receives no heartbeats from {peer}: the next fault may cause an outage",
+          "hafwctl status"),
     Alert("HafwLinkDown", "warning", "2m",
           "hafw_link_up == 0 and on (cluster, node, peer) hafw_peer_up == 1",
-          "{node} hears {peer}, but not over {link}", "ip -s link"),
+          "{node} receives heartbeats from {peer}, but not over {link}", "ip -s link"),
     Alert("HafwUnfit", "critical", "1m", "hafw_unfit == 1",
           "{node} cannot forward: {reason}", "hafwctl status"),
     Alert("HafwNotSynced", "critical", "5m", "hafw_synced == 0",
@@ -51,7 +52,7 @@ ALERTS = (
           "hafw_sync_lag_datagrams > 1000 or hafw_sync_unacknowledged_flows > 10000",
           "Replication between {node} and {peer} does not keep up", "hafwctl sync status"),
     Alert("HafwFlowsDiffer", "warning", "5m", "hafw_sync_clean_digest_age_seconds > 300",
-          "The flows of {group} on {node} are not the holder's", "hafwctl sync verify"),
+          "The flows of {group} on {node} differ from the holder's", "hafwctl sync verify"),
     Alert("HafwGroupMoved", "info", "0m",
           "max by (cluster, group) (changes(hafw_group_active[10m])) > 0",
           "Group {group} has moved in the last ten minutes", "hafwctl cluster history"),
@@ -60,19 +61,20 @@ ALERTS = (
           "The lease loop of {node} is late by a third of a lease", "hafwctl timers"),
     Alert("HafwTableFilling", "warning", "5m",
           "hafw_conntrack_entries / (hafw_conntrack_entries_limit > 0) > 0.8",
-          "The conntrack table of {node} is four fifths full", "hafwctl doctor"),
+          "The conntrack table of {node} is 80 % full", "hafwctl doctor"),
     Alert("HafwTableRefuses", "critical", "0m",
           "increase(hafw_replicas_refused_total[5m]) > 0 "
           "or increase(hafw_conntrack_early_dropped_total[5m]) > 0 "
           "or rate(hafw_conntrack_dropped_total[5m]) > 1",
           "The conntrack table of {node} loses flows or replicas", "hafwctl doctor"),
     Alert("HafwDatagramsRefused", "warning", "10m", "rate(hafw_datagrams_refused_total[5m]) > 0.1",
-          "{daemon} of {node} refuses datagrams: other keys, or a stranger", "hafwctl status -v"),
+          "{daemon} of {node} refuses datagrams: wrong keys, or an unknown sender",
+          "hafwctl status -v"),
     Alert("HafwAccountingMisses", "warning", "0m",
           "increase(hafw_accounting_missed_total[10m]) > 0",
-          "The accounting of {node} has left records out", "hafwctl status -v"),
+          "The accounting of {node} has dropped records", "hafwctl status -v"),
     Alert("HafwProblem", "warning", "15m", "sum by (cluster, node) (hafw_problems) > 0",
-          "{node} has a problem that does not pass", "hafwctl status"),
+          "{node} has a persistent problem", "hafwctl status"),
 )  # fmt: skip
 
 
@@ -88,6 +90,6 @@ def rule_file() -> str:
             f"        labels: {{severity: {alert.severity}}}\n"
             "        annotations:\n"
             f'          summary: "{summary}"\n'
-            f'          description: "Type: {alert.do}"\n'
+            f'          description: "Run: {alert.do}"\n'
         )
     return text

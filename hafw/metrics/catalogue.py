@@ -42,68 +42,68 @@ problems severity
 conditions code severity
   conditions count: The same problems by `code`; no series while there is none.
 daemons daemon
-  daemon_up up: It runs and answers.
-  daemon_restarts_total restarts: How often this hafwd has started it again.
+  daemon_up up: 1 if the daemon runs and answers.
+  daemon_restarts_total restarts: Restarts of the daemon by this hafwd.
 own
-  fit fit: This gateway could forward now.
+  fit fit: 1 if this gateway could forward now.
 unfit reason
-  unfit one: 1 for each reason why it could not.
+  unfit one: 1 for each reason why this gateway cannot forward.
 groups group
-  group_active active: The kernel's gate is open: this node is ACTIVE.
-  group_held held: This node knows of a holder.
-  lease_left_seconds announce_left_ms: Until the gate shuts by itself; 0 on a BACKUP.
+  group_active active: 1 if the group's gate is open: this node is ACTIVE.
+  group_held held: 1 if this node knows a holder of the group.
+  lease_left_seconds announce_left_ms: Time until the gate closes; 0 on a BACKUP.
   lease_renewals_total renewals: Renewals of this node's lease.
 lease
-  lease_length_seconds lease_ms: How long a whole lease is now.
-  loop_delay_median_seconds loop_p50_ms: How late the lease loop woke in the last minute.
-  loop_delay_p99_seconds loop_p99_ms: The 99th percentile of that.
-  loop_delay_max_seconds loop_max_ms: The worst of that.
-  voting may_vote: This node may vote.
+  lease_length_seconds lease_ms: The current duration of a lease.
+  loop_delay_median_seconds loop_p50_ms: Median lease loop delay in the last minute.
+  loop_delay_p99_seconds loop_p99_ms: 99th percentile of the lease loop delay in the last minute.
+  loop_delay_max_seconds loop_max_ms: Longest lease loop delay in the last minute.
+  voting may_vote: 1 if this node may vote.
 peers peer
-  peer_up alive: Heartbeats of the peer arrive.
-  peer_round_trip_seconds rtt_p50_ms: The median of the last minute.
+  peer_up alive: 1 if the peer's heartbeats arrive.
+  peer_round_trip_seconds rtt_p50_ms: Median round trip to the peer in the last minute.
 links peer link
-  link_up alive: Heartbeats of the peer arrive over this link or segment.
+  link_up alive: 1 if the peer's heartbeats arrive over this link or segment.
 raft
-  raft_read_only read_only: Raft has no leader: members, orders and the policy cannot change.
+  raft_read_only read_only: 1 if Raft has no leader: members, orders and policy cannot change.
 sync group
-  synced synced: This node could carry the group without losing flows.
+  synced synced: 1 if this node could take the group over without losing flows.
   flows_owned owned: Flows that this node replicates to others.
-  flows_replicas replicas: Flows that it has of others.
-  sync_clean_digest_age_seconds clean_s: Since its flows were last found equal to the holder's.
+  flows_replicas replicas: Replicas that this node has of other nodes' flows.
+  sync_clean_digest_age_seconds clean_s: Time since the flows last matched the holder's.
 streams peer
   sync_lag_datagrams lag_deltas: Datagrams of the peer's deltas that are not applied yet.
-  sync_delay_p99_seconds delay_p99_ms: From sent there to applied here, in the last minute.
+  sync_delay_p99_seconds delay_p99_ms: 99th percentile of replication delay in the last minute.
   sync_unacknowledged_flows at_risk: New flows whose deltas the peer has not confirmed.
 owners group owner
-  owner_share_ratio share: What a gateway should have of a balanced group; said by the director.
-  owner_flows flows: What it has of the flows that can be handed off.
+  owner_share_ratio share: A gateway's target share of a balanced group, from the director.
+  owner_flows flows: A gateway's flows, among those that can be handed off.
 refused daemon
-  datagrams_refused_total count: Forged, replayed, of another cluster or under another key.
+  datagrams_refused_total count: Refused datagrams: forged, replayed, wrong cluster or wrong key.
 conntrack
-  conntrack_entries count: Entries of the kernel's table.
-  conntrack_entries_limit max: Its size, `nf_conntrack_max`.
+  conntrack_entries count: Entries in the conntrack table.
+  conntrack_entries_limit max: The size of the conntrack table, `nf_conntrack_max`.
   conntrack_insert_failed_total insert_failed: Entries that could not be inserted.
-  conntrack_dropped_total drop: Packets dropped for want of an entry.
-  conntrack_early_dropped_total early_drop: Entries given up to make room.
+  conntrack_dropped_total drop: Packets dropped because no entry could be created.
+  conntrack_early_dropped_total early_drop: Entries evicted from a full table.
 own
-  accounting_missed_total missed: Records that accounting left out, and gaps of unknown size.
-  replicas_refused_total replicas_refused: Replicas that the kernel did not take.
+  accounting_missed_total missed: Accounting records dropped, and gaps of unknown size.
+  replicas_refused_total replicas_refused: Replicas that the kernel refused.
 segments segment
-  segment_received_packets_total received_packets: By the segment's device.
-  segment_received_bytes_total received_bytes: The same in bytes.
-  segment_sent_packets_total sent_packets: By the segment's device.
-  segment_sent_bytes_total sent_bytes: The same in bytes.
+  segment_received_packets_total received_packets: Packets received on the segment's interface.
+  segment_received_bytes_total received_bytes: Bytes received on the segment's interface.
+  segment_sent_packets_total sent_packets: Packets sent on the segment's interface.
+  segment_sent_bytes_total sent_bytes: Bytes sent on the segment's interface.
 policy
   policy_generation cluster_generation: The cluster's generation that is loaded.
 rules section rule
-  rule_packets_total packets: Counted by the rules with this comment, since the policy was loaded.
-  rule_bytes_total bytes: The same in bytes.
+  rule_packets_total packets: Packets matched by rules with this comment since the policy load.
+  rule_bytes_total bytes: Bytes matched by rules with this comment since the policy load.
 named table counter
-  nft_packets_total packets: Named counters of hafw's tables: its drops, and those of nft files.
-  nft_bytes_total bytes: The same in bytes.
+  nft_packets_total packets: Packets of the named counters of hafw's drops and of nft files.
+  nft_bytes_total bytes: Bytes of the named counters of hafw's drops and of nft files.
 walk
-  rules_age_seconds age_s: Since these four were read.
+  rules_age_seconds age_s: Time since the rule counters and named counters were read.
   rules_left_out left_out: Named rules and counters beyond `metrics.rules_max`.
 counters daemon counter
   internal value: Each counter of `hafwctl status -v`. Their names may change with a release.

@@ -40,7 +40,7 @@ _GRAPHS = (
     ("Round trip", "s", "{node} to {peer}", "hafw_peer_round_trip_seconds"),
     ("Busiest named rules", "pps", "{rule}", "topk(10, sum by (rule) (hafw_rule_packets_total))"),
     ("Drops and named counters", "pps", "{counter}", "sum by (counter) (hafw_nft_packets_total)"),
-    ("Dropped for want of an entry", "pps", "{node}", "hafw_conntrack_dropped_total"),
+    ("Dropped without a conntrack entry", "pps", "{node}", "hafw_conntrack_dropped_total"),
 )  # fmt: skip
 """The title, unit, legend and query of each graph. A counter is shown as its rate."""
 

@@ -112,7 +112,8 @@ class MetricsExporter(Component):
                 if error.errno == errno.EAFNOSUPPORT and address in LOOPBACK:
                     return
                 remedy = (
-                    f"see who has it (ss -ltnp sport = {port}), or change metrics in cluster.yaml"
+                    f"find the process that uses it (ss -ltnp sport = {port}), or change metrics "
+                    "in cluster.yaml"
                 )
                 self._record_failure(
                     address, f"cannot listen at {address} port {port}", error, remedy
@@ -132,7 +133,7 @@ class MetricsExporter(Component):
                 await push(to.host, to.port, plaintext(prefix, self._samples, time.time()))
                 self._errors.pop("graphite", None)
             except OSError as error:
-                what = f"Graphite at {to.host} port {to.port} is not reached"
+                what = f"Graphite at {to.host} port {to.port} is unreachable"
                 self._record_failure(
                     "graphite", what, error, "start it, or correct metrics.graphite"
                 )

@@ -112,7 +112,7 @@ class StatusCollector:
             active = [names.get(at.group, str(at.group)) for at in leased.groups if at.active]
             role = f"ACTIVE for {', '.join(active)}" if active else "BACKUP"
         alarms = len(self.alarms())
-        return f"{role}; look at hafwctl status ({alarms} alarms)" if alarms else role
+        return f"{role}; see hafwctl status ({alarms} alarms)" if alarms else role
 
     async def full_facts(self) -> NodeFacts:
         """Return fresh facts, including the costly ones: the devices and the policy files."""

@@ -133,6 +133,8 @@ class RunDirectory(Reconciler):
 
     def _record_repair(self, what: str) -> None:
         """Raise a warning, and log, that somebody has removed these files."""
-        text = f"somebody removed {what} in {self._paths.run}: recreated; is it in tmpfiles.d?"
+        text = (
+            f"another program removed {what} in {self._paths.run}: recreated; is it in tmpfiles.d?"
+        )
         if times := self._repairs.add(what, text, now=time.monotonic()):
             self._log.error("mended", what=what, text=text, times=times)

@@ -30,7 +30,10 @@ def cluster_text(plan: ClusterPlan) -> str:
         line = f"      {segment}: [{_yaml_list(vips)}]"
         lines.append(line if segment == plan.outside else f"{line:<35} # the hosts' router")
     if len(plan.nodes) == 2 and len(gateways) == 2:
-        lines.append("quorum: two-node              # no witness: both forward if all is cut")
+        lines.append(
+            "quorum: two-node              # no witness: split brain if all links and segments "
+            "are cut"
+        )
     return "\n".join(lines) + "\n"
 
 

@@ -250,7 +250,9 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
     except HafwError as failure:
         present, error = True, f"whether it is still there is unknown: {failure}"
     if not present:
-        return PolicyFacts("gone", file=record.file, error="hafwd is down: nobody loads it again")
+        return PolicyFacts(
+            "gone", file=record.file, error="hafwd is down, so the policy is not reloaded"
+        )
     loaded = PolicyStore(paths).ledger().head.generation_of(Path(record.file).name)
     return PolicyFacts(
         "recorded",

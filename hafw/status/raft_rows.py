@@ -148,7 +148,7 @@ def target_problem(state: State, node: str, *, force: bool = False) -> str:
         words = "in maintenance" if member.state == "maintenance" else "being drained"
         return f"{node} is {words}: first hafwctl node online {node}"
     if member.votes == "no" and not force:
-        return f"{node} is not to vote any more: first hafwctl cluster voters --add {node}"
+        return f"{node} was removed from the voters: first hafwctl cluster voters --add {node}"
     return ""
 
 

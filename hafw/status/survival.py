@@ -149,7 +149,7 @@ class _ClusterView:
             return SurvivalVerdict(False, "no successor: the group has no other candidate")
         return SurvivalVerdict(
             False,
-            f"no successor: {', '.join(candidates)} not heard, or not able to carry groups",
+            f"no successor: {', '.join(candidates)} unreachable, or unable to carry groups",
         )
 
     # ---- links and segments -------------------------------------------------------------------
@@ -167,7 +167,9 @@ class _ClusterView:
         }
         if cut and self._two_node:
             return SurvivalVerdict(
-                False, f"the only path to {', '.join(sorted(cut))}: both nodes would forward"
+                False,
+                f"the only path to {', '.join(sorted(cut))}: both nodes would forward (split "
+                "brain)",
             )
         if cut:
             worst = self._without_nodes(cut, group, index, holder)
@@ -181,7 +183,7 @@ class _ClusterView:
             for peer in self._peers.values()
             if peer.alive
         )
-        return SurvivalVerdict(True, f"every peer is heard over {spare} or more other paths")
+        return SurvivalVerdict(True, f"every peer is reachable over {spare} or more other paths")
 
     def _without_segment(
         self, segment: str, group: GroupConfig, index: int, holder: str

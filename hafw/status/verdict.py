@@ -1,6 +1,6 @@
 """Find the problems in the status rows of one node or of several. Pure.
 
-Only the rows of `hafw.status.rows` are used, so `hafwctl` needs no configuration to judge
+Only the rows of `hafw.status.rows` are used, so `hafwctl` needs no configuration to check
 what the daemons report. The kernel's deadlines count before what a daemon believes. For nodes that
 were not asked, the problems are those that they report themselves (table ``reports``).
 """

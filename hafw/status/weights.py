@@ -42,7 +42,7 @@ def why_not_online(state: State, node: str) -> str:
     """Return why a node is not online, or "" if it is online or Raft has no members yet."""
     member = find_member(state, node)
     if member is None:
-        return "is no member" if state.members else ""
+        return "is not a member" if state.members else ""
     return _NOT_ONLINE.get(member.state, "")
 
 

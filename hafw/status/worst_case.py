@@ -183,7 +183,7 @@ def _claim(measured: MeasuredDelays) -> tuple[OutageTerm, ...]:
     """Return the terms of the time that a node needs to acquire a free lease."""
     return (
         OutageTerm(2 * measured.round_trip_ms, "2 round trips: prepare, propose"),
-        OutageTerm(measured.loop_ms, "the claimant's loop wakes late"),
+        OutageTerm(measured.loop_ms, "loop delay of the claiming node"),
     )
 
 
@@ -192,13 +192,11 @@ def _hand_over(config: ClusterConfig, measured: MeasuredDelays) -> tuple[OutageT
     return (
         OutageTerm(
             float(POSITION_BEATS * config.lease.heartbeat_ms),
-            f"its syncd says its position: at most {POSITION_BEATS} heartbeats",
+            f"the holder's syncd reports its position: at most {POSITION_BEATS} heartbeats",
         ),
         OutageTerm(measured.round_trip_ms / 2, "release, one way"),
         *_claim(measured),
-        OutageTerm(
-            float(config.sync.beacon_ms), "a beacon: the new node's syncd has applied it all"
-        ),
+        OutageTerm(float(config.sync.beacon_ms), "a beacon: the new node's syncd has caught up"),
     )
 
 
@@ -224,7 +222,7 @@ _PARTITION = (
         "all links and segments between two nodes without a witness cut",
         (),
         0.0,
-        "both forward, until one hears the other again",
+        "split brain: both forward until they reach each other again",
     ),
 )
 
@@ -238,7 +236,7 @@ def _during_a_load(
         "power cut or freeze while the ACTIVE node loads a policy, or within a second after",
         (OutageTerm(longest, f"long lease of {LEASE_MS_MAX} ms + 1 % drift"), late, *claim),
         fastest_ms,
-        "so that a load that holds up the lease loop moves nothing",
+        "the long lease prevents a failover if the load delays the lease loop",
         until,
     )
 
@@ -249,17 +247,18 @@ def _receives_nothing(
     """Return the outage if the ACTIVE node can send heartbeats but receives none."""
     own_ms = lease.lease_ms * (1 - DRIFT)
     return Fault(
-        "the ACTIVE node hears nobody, and is heard",
+        "the ACTIVE node sends heartbeats but receives none",
         (
             OutageTerm(own_ms, f"lease of {lease.lease_ms} ms - 1 % drift, as the holder counts"),
             OutageTerm(
-                float(lease.heartbeat_ms), "it gives up what voters still grant: a heartbeat"
+                float(lease.heartbeat_ms),
+                "a heartbeat until it releases the lease that the voters still grant",
             ),
             OutageTerm(trip_ms / 2, "release, one way"),
             *claim,
         ),
         own_ms - lease.heartbeat_ms - trip_ms + trip_ms / 2 + 2 * trip_ms,
-        "the voters granted all that it asked for; if no release arrives, as long again",
+        "the voters have granted every renewal; if no release arrives, the outage doubles",
         until,
     )
 
@@ -271,19 +270,19 @@ def _cold_start(config: ClusterConfig, claim: tuple[OutageTerm, ...], fastest_ms
     return Fault(
         "start of the whole cluster",
         (
-            OutageTerm(RESTART_WAIT_MS * (1 + DRIFT), "a voter that has started waits"),
+            OutageTerm(RESTART_WAIT_MS * (1 + DRIFT), "restart wait of a voter"),
             OutageTerm(
                 float(UNSYNCED_LEASES * lease.lease_ms),
-                f"{UNSYNCED_LEASES} leases: nobody is synced yet",
+                f"{UNSYNCED_LEASES} leases: no node is synced yet",
             ),
             OutageTerm(
                 float(better * lease.lease_ms),
-                "a lease for each node before it in the order that is heard",
+                "a lease for each reachable node before it in the order",
             ),
             *claim,
         ),
         RESTART_WAIT_MS * (1 + DRIFT) + fastest_ms,
-        "from the start of the last of a majority of hafw-leased to the first ACTIVE node",
+        "from the moment when a majority of the voters runs hafw-leased until a node is ACTIVE",
     )
 
 
@@ -311,7 +310,7 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
         lease.lease_ms * (1 + DRIFT), f"lease of {lease.lease_ms} ms + 1 % drift, as voters count"
     )
     late = OutageTerm(
-        trip, "the last renewal under way, and the refusal of the voter it reached last"
+        trip, "the last renewal in flight, and the refusal of the voter that received it last"
     )
     claim, hand_over = _claim(measured), _hand_over(config, measured)
     fastest = 2 * trip
@@ -321,37 +320,38 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
             "power cut or freeze of the ACTIVE node",
             (voters_hold, late, *claim),
             lease.lease_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
-            f"a frozen node's gate is shut {lease.lease_ms * (1 - DRIFT):.0f} ms after its last "
-            "renewal was sent, before anybody can claim",
+            f"a frozen node's gate closes {lease.lease_ms * (1 - DRIFT):.0f} ms after its last "
+            "renewal was sent, before another node can claim",
             until,
         ),
         Fault(
             "hafw-leased of the ACTIVE node dies or hangs",
             (
                 OutageTerm(
-                    2 * DRIFT * lease.lease_ms, "drift: from the gate's end to the voters'"
+                    2 * DRIFT * lease.lease_ms,
+                    "drift: from the gate's deadline until the lease expires at the voters",
                 ),
                 late,
                 *claim,
             ),
             2 * DRIFT * lease.lease_ms + fastest,
-            "the node forwards until its gate shuts",
+            "the node forwards until its gate closes",
             until,
         ),
         *(() if config.quorum == "two-node" else (_receives_nothing(lease, claim, trip, until),)),
         Fault(
             "a segment of the ACTIVE node loses its carrier",
-            (OutageTerm(measured.loop_ms, "the ACTIVE node's loop wakes late"), *hand_over),
+            (OutageTerm(measured.loop_ms, "loop delay of the ACTIVE node"), *hand_over),
             trip / 2 + fastest,
-            "if another node is synced and has carrier there; else nobody moves",
+            "if another node is synced and has carrier there; otherwise the group stays",
         ),
         Fault(
             "planned move, drain",
             hand_over,
             trip / 2 + fastest,
-            f"no packet is lost as long as this is below {accept_ms:.0f} ms, for which the old "
-            "node still takes in what is under way; packets of the difference may be. A syncd "
-            "that does not say its position in time calls the move off",
+            f"no packet is lost as long as this is below {accept_ms:.0f} ms, during which the "
+            "old node still accepts packets in flight; later packets may be lost. The move is "
+            "cancelled if syncd does not report its position in time",
         ),
         Fault(
             "hafw-syncd of the ACTIVE node stays silent",

@@ -151,5 +151,5 @@ class DigestState(msgspec.Struct):
         if count := self.open_buckets:
             return f"{count} of {BUCKETS} digest buckets differ from {holder}, being repaired"
         if self.missing:
-            return f"{self.missing} replicas went from this kernel; comparing with {holder}"
+            return f"{self.missing} replicas disappeared from this kernel; comparing with {holder}"
         return ""

@@ -153,7 +153,7 @@ class Holder:
 
     @property
     def passing(self) -> list[int]:
-        """The held groups with a running pass, which must be told of every destroyed flow."""
+        """The held groups with a running pass, which must be notified of every destroyed flow."""
         return [group for group, held in self.held.items() if held.own_pass is not None]
 
     def check_again(self, group: int) -> None:

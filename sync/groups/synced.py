@@ -36,7 +36,7 @@ def why_holder_unsynced(facts: HoldFacts) -> str:
     if facts.overrun:
         return "conntrack events were lost; comparing with the table"
     if facts.recovering:
-        return "restarted; publishing all flows again"
+        return "restarted; sending all flows again"
     return ""
 
 
@@ -96,5 +96,5 @@ def why_follower_unsynced(facts: FollowFacts) -> str:
     if facts.holder_lives and facts.heard_age_s > SILENT_S:
         return f"replication from {facts.holder} silent for {facts.heard_age_s:.0f} s"
     if facts.gap_age_at_contact_s > max(facts.beacon_s, 0.02) or facts.lag > GAP_LAG_MAX:
-        return f"hole in the stream of {facts.holder}"
+        return f"gap in the stream of {facts.holder}"
     return ""

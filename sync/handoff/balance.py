@@ -125,7 +125,11 @@ class BalancedGroup:
             or self._problem
             or self._routing_problem
             or self._left_out.get(self._site.node)
-            or (f"it does not hear the director on {silent_segment}" if silent_segment else "")
+            or (
+                f"it receives no heartbeats from the director on {silent_segment}"
+                if silent_segment
+                else ""
+            )
             or ("" if synced else "it is not synced yet")
         )
 
@@ -133,7 +137,7 @@ class BalancedGroup:
         """Return why this director gives a node no flows, whatever the node itself reports."""
         answer = self._directing.core.peers[node].answer
         if segment := self._unheard.get(node) or self._neighbours.unheard(node):
-            return f"the director does not hear it on {segment}"
+            return f"the director receives no heartbeats from it on {segment}"
         if self._directing.checks_ipsec:
             return NEW_IPSEC_POLICY
         if answer is not None and not answer.compares_paths and self._site.routes_may_differ:

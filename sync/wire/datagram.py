@@ -100,7 +100,7 @@ class UnknownKeyError(SyncDatagramError):
 
     def __init__(self, sender_id: int, key_id: int) -> None:
         self.sender_id, self.key_id = sender_id, key_id
-        super().__init__("unknown_key", f"node {sender_id} seals with key {key_id}")
+        super().__init__("unknown_key", f"node {sender_id} encrypts with key {key_id}")
 
 
 class Header(msgspec.Struct, frozen=True):

@@ -213,3 +213,52 @@ def test_netlink_is_framed_in_one_place_and_attributes_have_names():
 )
 def test_raw_netlink_is_noticed(mistake):
     assert raw_netlink(f"from hafw.kernel import netlink\n{mistake}") == [2]
+
+
+RETIRED_WORDS = re.compile(
+    r"\b(mend(s|ed|ing)?|keepers?|doors?|diced?|errands?|anew|wishes|twins?"
+    r"|put\s+right|two\s+masters|published\s+servers?)\b",
+    re.IGNORECASE,
+)
+"""Words that mean nothing to a network engineer. Write repair, reconciler, again, and so on."""
+
+
+def retired_words(source):
+    """Return the line and the word of each retired word in a docstring or a class name.
+
+    Names in backticks are exempt, because released arguments keep their names.
+    """
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Expr(ast.Constant(str(docstring))):
+                text = re.sub(r"`+[^`]*`+", "", docstring)
+            case ast.ClassDef(name):
+                text = re.sub(r"_|(?=[A-Z])", " ", name)
+            case _:
+                continue
+        found += [(node.lineno, word[0]) for word in RETIRED_WORDS.finditer(text)]
+    return found
+
+
+def test_docstrings_and_class_names_have_no_retired_words():
+    found = [
+        f"{path.relative_to(ROOT)}:{line}: {word}"
+        for path in modules("hafw", "cluster", "sync")
+        if not path.is_relative_to(ROOT / "hafw/_compat")
+        for line, word in retired_words(path.read_text())
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    ("source", "words"),
+    [
+        ('def fix():\n    """Mend the table."""', ["Mend"]),
+        ("class _PolicyKeeper: ...", ["Keeper"]),
+        ('LIMIT = 1\n"""How often it starts anew."""', ["anew"]),
+        ('"""Recommend a value for `mend`."""', []),
+    ],
+)
+def test_retired_words_are_noticed(source, words):
+    assert [word for _, word in retired_words(source)] == words

@@ -144,7 +144,7 @@ def _add(diagnosis: Diagnosis, node: str, result: NodeCheckResult) -> None:
         if not (result.guest and finding.machine):
             diagnosis["findings"].append(_row(node, finding))
         elif finding.check == "table-full":  # The limit is the host's, the entries are the node's.
-            advice = f"Type it on the host. {finding.advice}"
+            advice = f"Run it on the host. {finding.advice}"
             diagnosis["findings"].append(_row(node, finding) | {"advice": advice})
         elif (row := _row("host", finding)) not in diagnosis["host"]:
             diagnosis["host"].append(row)

@@ -26,7 +26,7 @@ def as_text(document: Diagnosis, width: int, *, in_lab: bool = False) -> str:
         last.append("Notes are about the host of this lab or container, and do not count.")
     if in_lab and findings:
         # Not nsenter: some commands write to /sys, which must show the node's interfaces.
-        last.append("In the lab, type the commands in: ip netns exec hafw-NODE bash")
+        last.append("In the lab, run the commands in: ip netns exec hafw-NODE bash")
     blocks.append([line for text in last for line in paragraph(text, width)])
     return "\n\n".join("\n".join(block) for block in blocks)
 

@@ -52,7 +52,7 @@ def _states(document: StatusDocument) -> Iterator[tuple[str, bool, WatchEvent]]:
             yield "", True, _event("active", group, text, holder=holder)
     heard = {(row["node"], row["peer"]): row["alive"] for row in document["peers"]}
     for (node, peer), up in heard.items():
-        text = f"{'hears' if up else 'does not hear'} {peer}"
+        text = f"{'reaches' if up else 'does not reach'} {peer}"
         yield peer, not up, _event("peer", node, text, peer=peer, up=up)
     for path in document["links"]:
         node, peer, link, up = path["node"], path["peer"], path["link"], path["alive"]

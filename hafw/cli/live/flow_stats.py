@@ -84,7 +84,7 @@ def _add_word(choice: TopFilter, word: str, gateways: Collection[str]) -> TopFil
             return replace(choice, protocols=choice.protocols + parse_protocol(word))
     with suppress(ValueError):
         return replace(choice, ends=replace(ends, ports=(*ends.ports, parse_port(word))))
-    raise ValueError(f"{word} is no address, network, port, protocol, state or gateway")
+    raise ValueError(f"{word} is not an address, network, port, protocol, state or gateway")
 
 
 @dataclass(frozen=True, slots=True)

@@ -154,7 +154,7 @@ def _nodes(seen: TopData) -> list[Line]:
             if row["owner"] == node and row["share"]:
                 carries[row["group"]] = f"{row['group']} {row['share']:.0%}"
         faults = {
-            "not heard": node in silent,
+            "unreachable": node in silent,
             "no report": not report,
             "daemon down": report and not report["up"],
             "unfit": report and report["unfit"],
@@ -207,7 +207,7 @@ def _states(seen: TopData, width: int) -> list[Line]:
     states = seen.counted.states
     text = f"{short(states.total())} flow{'s' * (states.total() != 1)}"
     text += f" of '{seen.words}'" if seen.words else ""
-    text += f" (a walk takes {seen.walk_s:.0f} s)" if seen.walk_s > 2 else ""
+    text += f" (a table scan takes {seen.walk_s:.0f} s)" if seen.walk_s > 2 else ""
     text += ": " if states else ""
     text += ", ".join(f"{short(count)} {state}" for state, count in states.most_common())
     return [(line, "") for line in textwrap.wrap(text, max(20, width))] + hint

@@ -52,7 +52,9 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
             lines += paragraph(f"{row['node']}: {row['note']}", width)
     if document["notes"]:
         count = len(document["notes"])
-        lines.append(f"{count} note{'s' if count > 1 else ''}, and all else: hafwctl status -v")
+        lines.append(
+            f"{count} note{'s' if count > 1 else ''}, and more details: hafwctl status -v"
+        )
     return "\n".join(lines) + "\n"
 
 
@@ -257,7 +259,7 @@ def _role_without_report(document: StatusDocument, node: str) -> str:
     reachable = any(row["alive"] for row in document["peers"] if row["peer"] == node)
     known = any(row["peer"] == node for row in document["peers"])
     if known and not reachable:
-        return "NOT HEARD"
+        return "UNREACHABLE"
     if ages:
         return f"silent for {format_ago_s(min(ages) / 1e3).removesuffix(' ago')}"
     if reachable:
@@ -310,7 +312,7 @@ def _survival_sentence(document: StatusDocument) -> str:
         if row["group"] not in groups or (row["node"], row["group"]) in active
     ]
     if not rows:
-        return "Whether one more loss would be survived is not known: no leased was asked."
+        return "Whether one more loss would be survived is not known: no hafw-leased answered."
     lost: dict[str, dict[str, None]] = {}
     for row in rows:
         if not row["survives"]:

@@ -34,7 +34,7 @@ def flows_left(document: StatusDocument, node: str) -> str:
         if count := row["flows"] or row["carried"]:
             reasons.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
         elif row["flows"] is None:
-            reasons.append(f"{director} has not said who has the flows of {group}")
+            reasons.append(f"{director} has not reported who owns the flows of {group}")
         elif row["share"]:
             reasons.append(f"{director} may still hand it flows of {group}")
     return first_few(reasons, 3)

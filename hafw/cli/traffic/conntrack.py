@@ -78,7 +78,7 @@ def _build_filter(**given: Any) -> Filter:
     """Build a conntrack filter from the options, without the group, which needs cluster.yaml."""
     wanted = Filter(**{key: given[key] for key in given.keys() - {"node", "config_file", "group"}})
     if not wanted.families:
-        raise click.UsageError("no flow is of both IPv4 and IPv6: name addresses of one family")
+        raise click.UsageError("a flow cannot be both IPv4 and IPv6: name addresses of one family")
     return wanted
 
 

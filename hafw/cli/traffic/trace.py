@@ -250,7 +250,12 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
         elif step["file"] and step["rule"] != "policy accept":
             shown.append((place, " ".join(filter(None, (step["key"], step["text"])))))
         elif step["comment"].startswith("hairpin"):
-            shown.append(("hafw", "hairpin: the server's neighbours come as the segment's VIP"))
+            shown.append(
+                (
+                    "hafw",
+                    "hairpin: clients on the server's segment are translated to the segment's VIP",
+                )
+            )
     width = max((len(place) for place, _ in shown), default=0)
     lines += [f"  {place:{width}}  {text}" for (place, text), _ in groupby(shown)]
     lines += paragraph(f"{row['verdict']}: {row['why']}", terminal_width(), first="", rest="  ")

@@ -252,7 +252,7 @@ class Conductor:
         if stays:
             time.sleep(max(hold_s - (now_ns() - fault_ns) / 1e9, 0.0))
         elif not wait_until(bound_s, lambda: self._has_failed_over(step)):
-            who = "nobody else was ACTIVE" if takeover == "must" else "no new epoch began"
+            who = "no other node was ACTIVE" if takeover == "must" else "no new epoch began"
             step.problems.append(f"{who} within {bound_s:g} s")
         elif commanded:
             lease_ns = self.lab.config.lease.lease_ms * 1_000_000

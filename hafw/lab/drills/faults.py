@@ -131,7 +131,7 @@ class ClusterObserver:
         """Return the links and segments over which a node receives a peer's heartbeats."""
         answer = self._leased(node)
         if answer is None:
-            raise StateError(f"hafw-leased on {node} does not say whom it hears")
+            raise StateError(f"hafw-leased on {node} does not report which peers are reachable")
         peer_id = self._lab.config.nodes[peer].id
         links = [link for p in answer.peers if p.node_id == peer_id for link in p.links]
         return {link.name for link in links if link.alive}

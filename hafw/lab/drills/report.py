@@ -175,7 +175,7 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
     found = []
     for words, took_ms, within_ms in (
         ("traffic was interrupted", step.outage_ms, step.within_ms),
-        ("nobody took over", step.takeover_ms, step.taken_within_ms),
+        ("no node took over", step.takeover_ms, step.taken_within_ms),
     ):
         if took_ms is None or within_ms is None:
             continue

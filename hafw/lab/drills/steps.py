@@ -16,11 +16,11 @@ from hafw.lab.probes.record import FlowReport, outage_ns
 Takeover = Literal["must", "anew", "stays", "never"]
 """What must happen to the group after a fault.
 
-- must: another node becomes ACTIVE.
-- anew: any node, possibly the same one, becomes ACTIVE in a new epoch.
-- stays: the ACTIVE node stays, but may win a new epoch, as it must when its voters have restarted
-  (`cluster.lease.acceptor`).
-- never: both the ACTIVE node and the epoch stay.
+- `must`: another node becomes ACTIVE.
+- `anew`: any node, possibly the same one, becomes ACTIVE in a new epoch.
+- `stays`: the ACTIVE node stays, but may win a new epoch, as it must when its voters have
+  restarted (`cluster.lease.acceptor`).
+- `never`: both the ACTIVE node and the epoch stay.
 """
 HELD_UP_T, GIVEN_UP_T, TAKEN_T = 2, 3, 4
 """The allowed outage in leases: if nothing moves, if the lease is released, and if it expires.
@@ -128,7 +128,7 @@ def _move_problems(step: DrillStep, *, taken_over: bool, given: bool) -> list[st
     if step.commanded and not given:
         return [f"{step.before.node} did not release its lease"]
     if step.takeover == "anew" and step.after.epoch <= step.before.epoch:
-        return ["nobody is ACTIVE in a new epoch"]
+        return ["no node is ACTIVE in a new epoch"]
     if step.takeover not in ("stays", "never"):
         return []
     if taken_over or step.after.node != step.before.node:

@@ -365,7 +365,9 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
 
     def down(self) -> Unavailable:
         """Return the result for a daemon that is not running."""
-        return Unavailable("down", f"{self.daemon} is not running: nobody has {self.address}")
+        return Unavailable(
+            "down", f"{self.daemon} is not running: nothing listens on {self.address}"
+        )
 
     def silent(self, timeout_s: float) -> Unavailable:
         """Return the result for a daemon that did not answer in time."""

@@ -172,7 +172,9 @@ class RaftClient:
             asking.connect(str(self._path))
             asking.send(encode_raft(message))
         except (FileNotFoundError, ConnectionRefusedError):
-            return Unavailable("down", f"hafw-raftd is not running: nobody has {self._path}")
+            return Unavailable(
+                "down", f"hafw-raftd is not running: nothing listens on {self._path}"
+            )
         except OSError as error:
             return Unavailable("silent", f"hafw-raftd: {error.strerror or error}")
         return None
@@ -188,4 +190,4 @@ def _receive(asking: socket.socket, kind: type[Answer], waited_s: float) -> Answ
         return Unavailable("silent", "hafw-raftd closed the connection without an answer")
     if isinstance(answer, kind):
         return answer
-    return Unavailable("silent", "hafw-raftd gave another answer")
+    return Unavailable("silent", "hafw-raftd gave an unexpected answer")

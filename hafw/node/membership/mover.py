@@ -50,12 +50,12 @@ def move_target_problem(leased: LeasedStatus, group: int, member: ClusterMember)
     """Return why a group should not be moved to a member automatically, or "" if it may be."""
     if member.state != "online":
         words = {"draining": "being drained", "maintenance": "in maintenance"}
-        return f"{member.name} is {words.get(member.state, 'no member any more')}"
+        return f"{member.name} is {words.get(member.state, 'no longer a member')}"
     if member.votes == "no":
-        return f"{member.name} is not to vote"
+        return f"{member.name} is being removed from the voters"
     peer = next((peer for peer in leased.peers if peer.node_id == member.id), None)
     if peer is None or not peer.alive:
-        return f"{member.name} is not heard"
+        return f"{member.name} is unreachable"
     if not peer.synced.get(group, False):
         return f"{member.name} is not synced ({peer.reasons.get(group) or 'it gives no reason'})"
     return ""
@@ -169,9 +169,11 @@ class MovePlanner:
                 self.stuck[group.name] = reasons or "there is no other candidate"
                 return None
             words = {
-                "online": "not to vote", "draining": "drained", "maintenance": "in maintenance"
-            }  # fmt: skip
-            why = f"{own.name} is {words.get(own.state, 'no member any more')}"
+                "online": "being removed from the voters",
+                "draining": "drained",
+                "maintenance": "in maintenance",
+            }
+            why = f"{own.name} is {words.get(own.state, 'no longer a member')}"
             return PlannedMove(group.name, others.fit[0], f"{why}: {own.why}" if own.why else why)
         self.stuck.pop(group.name, None)
         if not group.preempt:

@@ -75,14 +75,14 @@ def unrecorded_takeovers(
 def _takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
     """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
     if from_id == 0:
-        return "nobody is known to have held it before"
+        return "no previous holder is known"
     if from_id == leased.node_id:
-        return "claimed anew by its holder"
+        return "claimed again by its holder"
     peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
     name = config.node_name(from_id)
     if peer is None or not peer.alive:
         return f"{name} is silent on every link and segment"
-    return f"{name} let it go and is alive"
+    return f"{name} released it and is reachable"
 
 
 def planned_move(

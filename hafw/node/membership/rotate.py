@@ -78,8 +78,8 @@ def _decide(
     status = syncd_status(paths)
     if status is None:
         raise RefusedError(
-            f"hafw-syncd of {paths.node} does not answer, so nobody knows what keys the others "
-            "have: nothing was changed; start it first"
+            f"hafw-syncd of {paths.node} does not answer, so the keys of the other gateways are "
+            "not known: nothing was changed; start it first"
         )
     if status.opens_keys != ring.fingerprints or status.seals_key != ring.seals:
         raise RefusedError(

@@ -105,8 +105,8 @@ def begin(
     """
     if phase(ring) != "rest":
         raise RefusedError(
-            f"a rotation is under way: this node opens with keys {_listed(ring)} and seals with "
-            f"{ring.seals}; go on with {_next_step(ring)}, or go back with abort"
+            f"a rotation is under way: this node decrypts with keys {_listed(ring)} and encrypts "
+            f"with {ring.seals}; continue with {_next_step(ring)}, or go back with abort"
         )
     own = ring.fingerprints
     for peer in peers:
@@ -116,12 +116,12 @@ def begin(
         if any(_is_newer(key_id, ring.seals) for key_id in theirs):
             raise RefusedError(
                 f"a rotation is under way: {peer.name} has key {show_keys(theirs)}, which this "
-                "node has not; nothing was changed. Take it: hafwctl key rotate accept --node "
+                "node lacks; nothing was changed. Take it: hafwctl key rotate accept --node "
                 f"{node} --from a copy of {peer.name}'s key directory. Or go back, on "
                 f"{peer.name}: hafwctl key rotate abort --node {peer.name}"
             )
         raise RefusedError(
-            f"{peer.name} has not finished the last rotation: it still opens key "
+            f"{peer.name} has not finished the last rotation: it still accepts key "
             f"{show_keys(theirs)}; nothing was changed. First {_step_on([peer.name], 'finish')}"
         )
     key = RingKey((ring.seals + 1) % KEY_IDS, new, made)
@@ -162,8 +162,8 @@ def accept(ring: Keyring, source: Keyring, *, node: str = "NODE") -> Keyring:
     if phase(ring) != "rest":
         raise RefusedError(
             f"two rotations were begun: this node has keys {_listed(ring)}, that file has "
-            f"{_listed(source)}; nothing was changed. To go on with the file's, first here: "
-            f"hafwctl key rotate abort --node {node}; to go on with this node's, abort there"
+            f"{_listed(source)}; nothing was changed. To continue with the file's, first here: "
+            f"hafwctl key rotate abort --node {node}; to continue with this node's, abort there"
         )
     if source.other is None:
         raise RefusedError("that file has no second key: no rotation was begun there")
@@ -187,16 +187,18 @@ def switch(
         )
     new = _newer_key(ring)
     if ring.seals == new.id:
-        raise RefusedError(f"this node seals with key {new.id} already; next: {_next_step(ring)}")
+        raise RefusedError(
+            f"this node encrypts with key {new.id} already; next: {_next_step(ring)}"
+        )
     _require_reachable(peers, without)
     counted = [peer for peer in peers if peer.name not in without]
     for name, key_id, print_ in conflicts(ring.fingerprints, counted):
         raise RefusedError(
             f"two rotations were begun: {name} has another key {key_id} "
             f"({show_fingerprint(print_)}) than this node ({_digest(ring, key_id)}); nothing was "
-            f"changed. To go on with this node's, first {_step_on([name], 'abort')}, then accept "
-            f"--node {name} --from a copy of this node's key directory; to go on with {name}'s, "
-            f"abort --node {node} here, then accept"
+            f"changed. To continue with this node's, first {_step_on([name], 'abort')}, then "
+            f"accept --node {name} --from a copy of this node's key directory; to continue with "
+            f"{name}'s, abort --node {node} here, then accept"
         )
     _require_key(new, counted)
     return replace(ring, seals=new.id)
@@ -218,7 +220,7 @@ def finish(
     new = _newer_key(ring)
     if ring.seals != new.id:
         raise RefusedError(
-            f"this node still seals with key {ring.seals}; first: hafwctl key rotate switch "
+            f"this node still encrypts with key {ring.seals}; first: hafwctl key rotate switch "
             f"--node {node}"
         )
     _require_reachable(peers, without)
@@ -227,7 +229,7 @@ def finish(
     behind = [peer.name for peer in counted if peer.seals != new.id]
     if behind:
         raise RefusedError(
-            f"{_names(behind)} still seals with the old key: nothing was changed. First "
+            f"{_names(behind)} still encrypts with the old key: nothing was changed. First "
             f"{_step_on(behind, 'switch')}"
         )
     _require_settled(counted, "old")
@@ -246,14 +248,14 @@ def abort(ring: Keyring, peers: Collection[PeerKeyUse], without: Collection[str]
         gone = [peer.name for peer in counted if not peer.has(old)]
         if gone:
             raise RefusedError(
-                f"{_names(gone)} dropped key {old.id} already: the rotation can only go on. "
-                "On every gateway: hafwctl key rotate switch --node NODE, then finish"
+                f"{_names(gone)} dropped key {old.id} already: the rotation can only be "
+                "completed. On every gateway: hafwctl key rotate switch --node NODE, then finish"
             )
         return replace(ring, seals=old.id)
     ahead = [peer.name for peer in counted if peer.seals == new.id]
     if ahead:
         raise RefusedError(
-            f"{_names(ahead)} seals with key {new.id}: nothing was changed. First "
+            f"{_names(ahead)} encrypts with key {new.id}: nothing was changed. First "
             f"{_step_on(ahead, 'abort')}"
         )
     _require_settled(counted, "new")
@@ -288,8 +290,8 @@ def _require_key(key: RingKey, peers: Collection[PeerKeyUse]) -> None:
     behind = [peer.name for peer in peers if not peer.has(key)]
     if behind:
         raise RefusedError(
-            f"{_names(behind)} would refuse what is sealed with key {key.id} "
-            f"({show_fingerprint(fingerprint(key.key))}), which it has not: nothing was changed. "
+            f"{_names(behind)} would refuse what is encrypted with key {key.id} "
+            f"({show_fingerprint(fingerprint(key.key))}), which it lacks: nothing was changed. "
             f"First {_step_on(behind, 'accept')} --from a copy of this node's key directory"
         )
 
@@ -302,7 +304,8 @@ def _require_settled(peers: Collection[PeerKeyUse], left: str) -> None:
     early = max((SETTLED_S - peer.seals_s for peer in peers), default=0.0)
     if early > 0:
         raise RefusedError(
-            f"what was sealed with the {left} key may still be asked for: again in {early:.0f} s"
+            f"datagrams encrypted with the {left} key may still be retransmitted: try again in "
+            f"{early:.0f} s"
         )
 
 
@@ -310,7 +313,7 @@ def _require_reachable(peers: Collection[PeerKeyUse], without: Collection[str]) 
     """Raise RefusedError unless the unreachable peers are exactly those in `without`."""
     unknown = set(without) - {peer.name for peer in peers}
     if unknown:
-        raise RefusedError(f"{_names(sorted(unknown))} is no other gateway of this cluster")
+        raise RefusedError(f"{_names(sorted(unknown))} is not another gateway of this cluster")
     heard = [peer.name for peer in peers if peer.heard and peer.name in without]
     if heard:
         raise RefusedError(

@@ -41,7 +41,7 @@ def change_problem(leased: LeasedStatus, member: ClusterMember, *, add: bool) ->
     peer = _peer(leased, member.id)
     if add and member.id != leased.node_id:
         if peer is None or not peer.alive:
-            return f"{member.name} is not heard"
+            return f"{member.name} is unreachable"
         if not peer.era or peer.voters_id != voters.id:
             return f"{member.name} does not know set {voters.id} yet"
     members = set(voters.members) ^ {member.id}
@@ -50,18 +50,18 @@ def change_problem(leased: LeasedStatus, member: ClusterMember, *, add: bool) ->
     heard, enough = _count_votes(leased, set(voters.members), 0)
     if heard < enough:  # A stored change cannot be taken back, so this is never forced.
         return (
-            f"only {heard} of the {len(voters.members)} voters of set {voters.id} are heard and "
-            f"vote, and {enough} are needed to change it"
+            f"only {heard} of the {len(voters.members)} voters of set {voters.id} are reachable "
+            f"and vote, and {enough} are needed to change it"
         )
     if not add and len(members) == 1 and not member.forced:
-        return "a single voter would be left: its loss would leave nobody ACTIVE"
+        return "a single voter would be left: its loss would leave no node ACTIVE"
     if not add and member.id in {group.holder_id for group in leased.groups} and not member.forced:
         return f"{member.name} is ACTIVE: its groups move away first"
     there, needed = _count_votes(leased, members, member.id if add else 0)
     if there < needed and not member.forced:
         return (
-            f"only {there} of the {len(members)} voters that there would be are heard and vote, "
-            f"and {needed} are needed: nobody could hold a group"
+            f"only {there} of the {len(members)} resulting voters are reachable and vote, and "
+            f"{needed} are needed: no node could hold a group"
         )
     return ""
 
@@ -71,8 +71,8 @@ def redundancy_warning(members: list[int]) -> str:
     if len(members) > 2:
         return ""
     if len(members) == 1:
-        return "a single voter is left: its loss leaves nobody ACTIVE, until one is added"
-    return "two voters are left: the loss of either leaves nobody ACTIVE, until one is added"
+        return "a single voter is left: its loss leaves no node ACTIVE, until one is added"
+    return "two voters are left: the loss of either leaves no node ACTIVE, until one is added"
 
 
 def describe_change(leased: LeasedStatus | None, member: ClusterMember) -> str:
@@ -86,7 +86,7 @@ def describe_change(leased: LeasedStatus | None, member: ClusterMember) -> str:
     add = wanted_change(leased, member)
     if add is None:
         return ""
-    words = "to be added" if add else "to be taken out"
+    words = "to be added" if add else "to be removed"
     problem = change_problem(leased, member, add=add)
     return f"{words}: {problem}" if problem else words
 
@@ -116,7 +116,7 @@ class VoterPlanner:
                 continue
             problem = change_problem(leased, member, add=add)
             if not problem and add and not self._settled(leased, member.id, now):
-                problem = f"{member.name} is heard since a moment only"
+                problem = f"{member.name} has only just become reachable"
             if problem:
                 waiting.append(f"{member.name} is to {'vote' if add else 'leave'}: {problem}")
                 continue

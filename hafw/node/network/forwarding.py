@@ -20,7 +20,7 @@ from hafw.node.runtime.component import (
 from hafw.node.runtime.repair_log import RepairLog
 
 _FIND_CAUSE = (
-    "who does it: grep -rs forward /etc/sysctl.conf /etc/sysctl.d /run/sysctl.d "
+    "to find the cause: grep -rs forward /etc/sysctl.conf /etc/sysctl.d /run/sysctl.d "
     "/usr/lib/sysctl.d /etc/systemd/network"
 )
 
@@ -71,7 +71,7 @@ class ForwardingSwitch(Component):
 
     def _record_repair(self, on: bool, changed: list[str]) -> None:
         """Raise a warning, and log, that somebody's change to these sysctls was undone."""
-        text = "somebody switched forwarding " + (
+        text = "another program switched forwarding " + (
             "off: it is on again" if on else "on without a policy in force: it is off again"
         )
         text += f" ({', '.join(changed[:2])}{', ...' if len(changed) > 2 else ''}); {_FIND_CAUSE}"

@@ -54,7 +54,7 @@ class LeaseLoopScheduling(Component):
         if not isinstance(event, LeasedPolled) or event.status is None:
             return
         if changed := restore_scheduling(event.status, self._cpu):
-            text = "somebody changed how the lease loop is scheduled, and hafwd restored it"
+            text = "another program changed how the lease loop is scheduled, and hafwd restored it"
             text += f": {', '.join(changed)}; tuned or tuna?"
             if times := self._repairs.add("lease loop", text, now=time.monotonic()):
                 self._log.error("mended", what="lease loop", text=text, times=times)

@@ -102,7 +102,7 @@ def prepare_node(
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
         changes += segments.apply_sysctls(devices)  # First: an address may need them.
         if gate_page.ensure_map(paths):
-            changes.append("pinned a shut gate")
+            changes.append("pinned a closed gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
             changes.append("UNSAFE: the gate never drops from now on (drill)")
         if gate.upgrade_programs(paths):
@@ -468,7 +468,7 @@ def _carry_out(step: DeviceStep, links: LinkEditor, paths: NodePaths, always_pas
             return f"added {address} to {name}"
         case UnpinGroup(index):
             gate.forget_group(paths, index)
-            return f"shut and removed the gate of group {index}"
+            return f"closed and removed the gate of group {index}"
         case _:
             assert_never(step)
 

@@ -214,7 +214,7 @@ class GenerationChange:
             errors = _errors(answers)
             if errors and may_undo and gateway.head == decision:
                 await self.undo(errors[:300])
-                raise RefusedError(f"{errors} (the policy of before is in force again)")
+                raise RefusedError(f"{errors} (the previous policy is in force again)")
             if len(done) == len(answers):
                 return done
             if errors or machine.now() >= until:

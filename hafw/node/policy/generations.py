@@ -145,7 +145,10 @@ class GenerationManager(Component):
             return None
         state = decode_state(raft.state)
         if state.policy_generation >> 62:
-            raise StateError("Raft's count of policies is at its end: a member has made it up")
+            raise StateError(
+                "the generation number in Raft has reached its limit: a member has sent an "
+                "invalid one"
+            )
         return state.policy_generation, state.policy_hash
 
     async def propose(self, step: int, id_: str) -> None:

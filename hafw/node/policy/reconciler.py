@@ -199,8 +199,8 @@ class PolicyReconciler(Reconciler):
             await self._load(self._policy.wanted_file)
 
     def _record_repair(self, what: str) -> None:
-        """Raise a warning, and log, that somebody has changed or removed hafw's tables."""
-        who = f"somebody, {self._author}," if self._author else "somebody"
+        """Raise a warning, and log, that another program has changed or removed hafw's tables."""
+        who = f"another program, {self._author}," if self._author else "another program"
         if times := self._repair_log.add("policy", f"{who} {what}", now=time.monotonic()):
             self._log.error("policy_tables_changed", what=what, by=self._author, times=times)
 

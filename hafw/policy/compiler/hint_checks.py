@@ -25,7 +25,7 @@ def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     named: dict[int, str] = {}
     for name in policy.classifiers:
         if (other := named.setdefault(queue_number(name), name)) != name:
-            yield f"classifiers.{name}: this name gives the same queue as {other}; take another"
+            yield f"classifiers.{name}: this name gives the same queue as {other}; choose another"
 
 
 def hint_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:

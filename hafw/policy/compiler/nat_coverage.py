@@ -115,7 +115,7 @@ def _unanswered_neighbours(site: GatewayView, routed: list[_OutsidePool]) -> Ite
             if segment in on and any(map(pool.overlaps, networks)):
                 asked = "ARP" if pool.version == 4 else "neighbour solicitations"
                 yield (
-                    f"{path}: nobody answers {asked} for {pool} on {segment}: add it to the "
+                    f"{path}: no node answers {asked} for {pool} on {segment}: add it to the "
                     "group's vips in cluster.yaml, or give the neighbours a route to it by a VIP"
                 )
 

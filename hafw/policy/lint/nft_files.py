@@ -23,8 +23,8 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
     segments = "|".join(("any", *policy.zones, *site.segments)).replace("-", "_")
     kinds = {
-        rf"\biifname[\s!={{]*\$(?:{segments})_out\b": "forwarded packets come in by other devices "
-        "than they leave by; write $..._in",
+        rf"\biifname[\s!={{]*\$(?:{segments})_out\b": "forwarded packets arrive on other "
+        "interfaces than they leave on; write $..._in",
         r"\bct\s+mark\s+(?:[!=]=\s*|eq\s+|ne\s+|v?map\s*)?[\d{$@]": "hafw's bits are in the ct "
         "mark, too; compare ct mark & 0xffff",
     }

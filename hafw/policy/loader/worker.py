@@ -114,7 +114,7 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
         rules = read_tables((*TABLES, *FORMER_TABLES)).counts["rule"]
         if rules != ruleset.rules:
             raise RefusedError(
-                f"drift: somebody changed our tables since {ruleset.loaded_at} "
+                f"drift: another program changed hafw's tables since {ruleset.loaded_at} "
                 f"({rules} rules, loaded {ruleset.rules})"
             )
         ruleset = msgspec.structs.replace(ruleset, kernel=found.digest(), hashed=HASH_METHOD)
@@ -123,8 +123,8 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
     # Read twice, because a dump during another program's transaction may be inconsistent.
     if found.digest() != ruleset.kernel != (digest := kernel_contents().digest()):
         raise RefusedError(
-            f"drift: somebody changed our tables since {ruleset.loaded_at} "
-            f"(hash {digest}, loaded {ruleset.kernel})"
+            f"drift: another program changed hafw's tables since {ruleset.loaded_at} (hash "
+            f"{digest}, loaded {ruleset.kernel})"
         )
     return PolicyResult(
         ok=True,

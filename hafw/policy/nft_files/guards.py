@@ -22,16 +22,16 @@ from hafw.policy.schema.nft_text import NftText
 
 _REFUSED = {
     r"\bflush[\s\\]+ruleset\b": (
-        "flush ruleset would remove hafw's tables and everybody else's",
-        "take it out: each load replaces the file's tables",
+        "flush ruleset would remove hafw's tables and all others",
+        "remove it: each load replaces the file's tables",
     ),
     r"(?<![\w$@.-])flowtable\s": (
         "a flowtable forwards past conntrack, so replicas would not follow their flows",
-        "take it out, with `flow add`",
+        "remove it, together with `flow add`",
     ),
     r"\bflags\s+(?:\w+\s*,\s*)*(?:dormant|owner|offload)\b": (
         "a policy's tables and chains have no flags",
-        "take them out",
+        "remove them",
     ),
     r"(?<![\w$@.-])include\s": ("an include must stand alone in its line", 'include "more.nft"'),
 }

@@ -69,7 +69,7 @@ def load_nft_files(
     jumps = {rule.jump: number for number, rule in rules if rule.jump}
     before = _read_all_tables(apart)
     for chain in jumps.keys() & map(name_of, before.rules):
-        raise blame(jumps[chain], "jump", "is a chain of hafw's own; take another name")
+        raise blame(jumps[chain], "jump", "is a chain of hafw's own; choose another name")
     try:
         guards.check_text(files)
         _copy_interfaces(apart, files)

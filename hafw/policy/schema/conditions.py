@@ -68,7 +68,7 @@ def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
     names.
     """
     if kind == "service" and name in ("any", "all"):
-        return f"{path}: no service is named {name}; take the key out for all of them"
+        return f"{path}: no service is named {name}; remove the key for all of them"
     close = get_close_matches(name, known, n=1, cutoff=0.6)
     words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
     return f"{path}: no {kind} is named {name}; {words}"

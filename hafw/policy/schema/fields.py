@@ -354,21 +354,21 @@ OneOrMany = (BeforeValidator(_as_list_unless_empty), _OneOrMoreSchema())
 def _not_emptied(value: Any) -> Any:
     """Raise ValueError if a condition is null or an empty list."""
     if value is None or value == []:
-        raise ValueError("needs at least 1 entry; take the key out for no condition")
+        raise ValueError("needs at least 1 entry; remove the key for no condition")
     return value
 
 
 def _not_null(value: Any) -> Any:
     """Raise ValueError if a limit is given as null."""
     if value is None:
-        raise ValueError("is empty; take the key out for no limit")
+        raise ValueError("is empty; remove the key for no limit")
     return value
 
 
 def _not_blank(value: Any) -> Any:
     """Raise ValueError if a key is given without a value."""
     if value is None:
-        raise ValueError("is empty; give it a value, or take the key out")
+        raise ValueError("is empty; give it a value, or remove the key")
     return value
 
 

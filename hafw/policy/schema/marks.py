@@ -131,7 +131,7 @@ def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[s
     if mark and mark > mark_mask(policy):
         yield f"{path}.mark: must be up to {mark_mask(policy)}; uplinks have the other bits"
     elif mark in OWN_PACKET_MARKS:
-        yield f"{path}.mark: hafw marks packets with this number itself; take another"
+        yield f"{path}.mark: hafw marks packets with this number itself; choose another"
 
 
 def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[str]:

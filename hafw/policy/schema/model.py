@@ -293,7 +293,7 @@ def _hint_problems(policy: Policy) -> Iterator[str]:
         elif isinstance(rule, Rule) and {"self"} in (set(rule.from_), set(rule.to)):
             yield f"{key}: flows of the node itself are never handed off"
         elif rule.sync != "always":
-            yield f"{key}: a flow with sync: {rule.sync} cannot have one; take one key out"
+            yield f"{key}: a flow with sync: {rule.sync} cannot have one; remove one of the keys"
 
 
 def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
@@ -388,7 +388,7 @@ class Log(Model):
     def _relations(self) -> Self:
         """Refuse `level` together with `group`."""
         if self.level and self.group is not None:
-            raise_problems(["level: an NFLOG group has no levels; take one key out"])
+            raise_problems(["level: an NFLOG group has no levels; remove one of the keys"])
         return self
 
 

@@ -170,7 +170,7 @@ def test_a_rotation_is_taken_back(trio):
         do(gw1, "switch")
         with pytest.raises(RefusedError, match="First on gw1: hafwctl key rotate abort"):
             do(gw2, "abort")
-        with pytest.raises(RefusedError, match="gw2 and gw3 still seals with the old key"):
+        with pytest.raises(RefusedError, match="gw2 and gw3 still encrypts with the old key"):
             do(gw1, "finish")
         do(gw1, "abort")
         for gateway in trio.gateways:
@@ -233,16 +233,16 @@ def test_a_bad_file_changes_nothing_and_is_an_alarm(trio):
 
 def test_the_command_shows_where_all_are(trio, tmp_path):
     gw1, gw2, gw3 = trio.gateways
-    assert hafwctl(gw1, "rotate", "begin").startswith("gw1 opens with keys 0 (")
+    assert hafwctl(gw1, "rotate", "begin").startswith("gw1 decrypts with keys 0 (")
     assert hafwctl(gw2, "rotate", "accept", "--from", str(gw1.paths.etc)).endswith(
-        "seals with 0\n"
+        "encrypts with 0\n"
     )
     rows = json.loads(hafwctl(gw1, "show", "--json"))
     assert [list(row) for row in rows] == [["node", "opens", "seals", "seals_s", "state"]] * 3
     assert [row["state"] for row in rows] == ["accepted", "accepted", "rest"]
     assert rows[0]["opens"] == rows[1]["opens"] != rows[2]["opens"] == rows[0]["opens"][:1]
     refused = hafwctl(gw1, "rotate", "switch", code=1)
-    assert refused.startswith("hafwctl: error: gw3 would refuse what is sealed with key 1")
+    assert refused.startswith("hafwctl: error: gw3 would refuse what is encrypted with key 1")
     refused = hafwctl(gw3, "rotate", "begin", code=1)
     assert refused.startswith("hafwctl: error: a rotation is under way: gw1 has key 1 (")
     refused = hafwctl(gw1, "rotate", "switch", "--without", "gw3", code=1)

@@ -91,7 +91,7 @@ def test_with_both_links_cut_all_goes_on_over_a_segment_and_back(pair):
     gw1.put(mixed(300, first=600))
     pair.wait_equal(1, 2)
     reasons = {beacon.reasons.get(1, "") for beacon in gw2.beacons}
-    assert reasons <= {"", "hole in the stream of gw1"}, "the hole of the cut is mended at once"
+    assert reasons <= {"", "gap in the stream of gw1"}, "the hole of the cut is mended at once"
     # A repair by digest, and a whole snapshot, over the segment too.
     gw2.delete(mixed(5, first=300))
     pair.wait_equal(1, 2)

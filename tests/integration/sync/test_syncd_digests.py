@@ -82,7 +82,7 @@ def test_without_digests_it_does_not(world):
     world[1].put(mixed(20))
     world.wait_equal(1, 2)
     world[2].delete(mixed(3))
-    world[2].wait_reason("3 replicas went from this kernel")
+    world[2].wait_reason("3 replicas disappeared from this kernel")
     time.sleep(2.5)
     assert len(world[2].table()) == 17
 

@@ -68,15 +68,15 @@ def nothing(*_, **__):
             id="more-than-links",
         ),
         pytest.param(
-            "one-way", "from-active", ("Faults", "silence", ""), "nobody else was ACTIVE",
+            "one-way", "from-active", ("Faults", "silence", ""), "no other node was ACTIVE",
             id="no-silence", marks=pytest.mark.long,
         ),
         pytest.param(
-            "carrier", "lan", ("Faults", "unplug", ""), "nobody else was ACTIVE",
+            "carrier", "lan", ("Faults", "unplug", ""), "no other node was ACTIVE",
             id="no-unplugging", marks=pytest.mark.long,
         ),
         pytest.param(
-            "unfit", "address", ("Faults", "run", ""), "nobody else was ACTIVE",
+            "unfit", "address", ("Faults", "run", ""), "no other node was ACTIVE",
             id="nothing-lost", marks=pytest.mark.long,
         ),
         pytest.param(

@@ -182,7 +182,7 @@ def without_the_last_record(data):
     ("file", "harm", "said"),
     [
         ("journal", lambda _: os.urandom(3000), "lack the journal header"),
-        ("journal", lambda data: data[:-5], "cut short in the record"),
+        ("journal", lambda data: data[:-5], "truncated in the record"),
         pytest.param("journal", flipped, "the record at byte", marks=pytest.mark.long),
         ("journal", without_the_last_record, "was committed"),
         pytest.param("journal", lambda _: b"", "do not begin", marks=pytest.mark.long),

@@ -291,7 +291,7 @@ def test_logs_filters_interim_records_and_a_dead_collector(site, tmp_path):
     with entered(site.gateway):
         other = NflogSocket(7)
     with other.socket, acctd(site, tmp_path, **section):
-        assert "NFLOG group 7: another program has it" in report().alarms[0]
+        assert "NFLOG group 7: another program uses it" in report().alarms[0]
         other.socket.close()
         wait_20s("the group", lambda: not report().alarms)
         for family in (4, 6):

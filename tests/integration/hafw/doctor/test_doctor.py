@@ -94,7 +94,7 @@ def test_the_kernel_takes_the_commands_for_queues_and_steering():
     assert found(look("gw2")) == ["rfs", *["queues", "rps", "xps"] * several]
     document = look("gw2", fix=True)
     assert [row["check"] for row in document["fixes"]] == ["rps", "xps"] * several
-    assert all("does not last" in row["lasts"] for row in document["fixes"])
+    assert all("is not persistent" in row["lasts"] for row in document["fixes"])
     assert found(document) == ["rfs", *["queues"] * several]
     for row in document["findings"]:
         shell(pasted(row), "gw2")

@@ -153,7 +153,7 @@ def test_slow_and_wrong_clients_keep_no_scraper_out(lab):
 
 
 def test_graphite_is_missed_and_then_fed(lab):
-    wait_for("it is said", lambda: "Graphite at ::1 port 2003 is not reached" in problems("gw1"))
+    wait_for("it is said", lambda: "Graphite at ::1 port 2003 is unreachable" in problems("gw1"))
     with entered("hafw-gw1"), socket.create_server(("::1", 2003), family=socket.AF_INET6) as door:
         door.settimeout(20)
         with door.accept()[0] as fed, fed.makefile() as lines:

@@ -430,7 +430,7 @@ class TestWithAWitness:
         assert cluster.all_have(before)
         cluster.type("gw1", f"policy apply {file} --without gw2")
         wait_for("it follows all the same", lambda: cluster.all_have("full"))
-        assert "not kept for a boot" in str(cluster.type("gw2", "status --json", 1))
+        assert "cannot be saved for the next boot" in str(cluster.type("gw2", "status --json", 1))
         disks.free_disks()
         store = PolicyStore(cluster.lab.paths("gw2"))
         wait_for("the disk", lambda: all(map(store.on_disk, ("ledger", store.ledger().head.pack))))
@@ -472,7 +472,7 @@ class TestKills:
         allowed = {old, new}
         if typed.returncode == 0 or victim == "hafwctl":
             allowed = {new}
-        elif "nothing was changed" in said or "of before is in force" in said:
+        elif "nothing was changed" in said or "previous policy is in force" in said:
             allowed = {old}
         time.sleep(1)  # hafwd looks at Raft once a second.
         wait_for(f"{allowed}: {said}", lambda: any(map(cluster.all_have, allowed)))

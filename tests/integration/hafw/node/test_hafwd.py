@@ -193,7 +193,7 @@ def test_a_removed_run_folder_leaves_one_generation_of_daemons(world, hafwd_dies
     assert [world.daemons()[name]["state"] for name in ("leased", "syncd", "raftd")] == ["up"] * 3
     if not hafwd_dies:
         assert world.pid("hafwd") == first.pid
-        assert any("somebody removed the files of hafwd" in text for text in world.alarms())
+        assert any("another program removed the files of hafwd" in text for text in world.alarms())
 
 
 @pytest.mark.parametrize("name", ["syncd.sock", "syncd.lock"])

@@ -258,7 +258,7 @@ def test_a_move_from_outside_finds_the_holder(cluster):
 def test_a_move_to_the_witness_is_refused(cluster):
     result = hafwctl("group", "move", "main", "wit", "--yes")
     assert result.returncode == 1
-    assert "wit is no candidate for group main; candidates are gw1, gw2;" in result.stderr
+    assert "wit is not a candidate for group main; candidates are gw1, gw2;" in result.stderr
     assert "moves from" not in result.stderr, "announced, and then refused"
 
 

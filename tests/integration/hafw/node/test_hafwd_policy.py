@@ -85,7 +85,7 @@ def test_tables_that_somebody_removed_are_loaded_again(world):
     wait_for("the tables are back", (world.stubs / "tables").exists)
     wait_for("a second load", lambda: world.status()["policy"][0]["generation"] == 2)
     assert world.pids() == pids
-    assert any("somebody removed" in alarm for alarm in world.alarms())
+    assert any("another program removed" in alarm for alarm in world.alarms())
 
 
 def test_nothing_is_forwarded_while_the_tables_are_gone(world):
@@ -115,7 +115,7 @@ def test_forwarding_that_somebody_switched_off_is_on_again(world):
     wait_for("it forwards again", lambda: forwarding.read_text() == "1")
     (alarm,) = [text for text in world.alarms() if "switched forwarding off" in text]
     assert "net.ipv4.ip_forward" in alarm
-    assert "who does it: grep -rs forward /etc/sysctl.conf" in alarm
+    assert "to find the cause: grep -rs forward /etc/sysctl.conf" in alarm
 
 
 def test_forwarding_that_somebody_switched_on_without_a_policy_is_off_again(world):
@@ -134,8 +134,8 @@ def test_other_peoples_chains_are_noted_and_those_that_drop_alarm(world):
     world.pids()
     document = world.status()
     assert [row["note"] for row in document["notes"]] == [
-        "nftables chain of others: ip mine NOTE",
-        "nftables chain of others: ip docker FORWARD drop",
+        "foreign nftables chain: ip mine NOTE",
+        "foreign nftables chain: ip docker FORWARD drop",
     ]
     text = "other nftables chains may drop what the policy accepts: ip docker FORWARD drop"
     assert text in world.alarms()

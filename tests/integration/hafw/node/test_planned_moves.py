@@ -53,7 +53,7 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
     assert " ".join(told.split()).endswith(f"; {first} is being drained")
     refused = hafwctl("node", "drain", second, "--yes")
     assert refused.returncode == 1
-    assert "nobody could take its groups" in refused.stderr
+    assert "no node could take its groups" in refused.stderr
     assert "hands over" not in refused.stderr, "announced, and then refused"
     refused = hafwctl("node", "maintenance", "wit", "--yes")
     assert (refused.returncode, "hands over" in refused.stderr) == (1, False)

@@ -227,7 +227,7 @@ def test_the_page_of_a_group_that_is_no_more_is_left_to_a_running_leased(node, t
         assert check_node(without, "gw1") == [], "nothing that a repair could mend now"
         with pytest.raises(StateError, match="leased is running; stop it first"):
             forget_group(paths, GROUP)
-    assert prepare_node(without, "gw1") == [f"shut and removed the gate of group {GROUP}"]
+    assert prepare_node(without, "gw1") == [f"closed and removed the gate of group {GROUP}"]
     reader = GateReader.open(paths)
     assert reader.read(GROUP) == Deadlines(0, 0)
     reader.close()
@@ -263,7 +263,7 @@ def test_a_device_made_anew_by_hand_is_found_open_and_healed(node):
     node.ip("gw1", f"link set {DEVICE} up")
     node.ping(VIP4)
     assert MAC in node.neighbour(VIP4), "an open gate, or this test is blind"
-    assert f"{DEVICE}: up without our program on both hooks" in check_node(node.config, "gw1")
+    assert f"{DEVICE}: up without the gate on both hooks" in check_node(node.config, "gw1")
     assert not attached(node.paths("gw1"), DEVICE)
     done = prepare_node(node.config, "gw1")
     assert done[0].startswith("set net/") or done[0].startswith(f"took {DEVICE} down")

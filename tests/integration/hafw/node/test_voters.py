@@ -94,9 +94,11 @@ def test_a_broken_witness_is_replaced(cluster):
             lambda: not any(p.alive for p in cluster.leased(active).peers if p.node_id == 9),
         )
         said = refusal("cluster", "voters", "--node", active, "--remove", cluster.backup())
-        assert "only 1 of the 2 voters that there would be are heard and vote" in said
+        assert "only 1 of the 2 resulting voters are reachable and vote" in said
         told("cluster", "voters", "--node", active, "--remove", "wit")
-        assert "wit is not heard" in refusal("cluster", "voters", "--node", active, "--add", "wit")
+        assert "wit is unreachable" in refusal(
+            "cluster", "voters", "--node", active, "--add", "wit"
+        )
         shutil.rmtree(paths.lib)  # Another machine, installed anew.
         cluster.lab.start("wit")
         wait_for(

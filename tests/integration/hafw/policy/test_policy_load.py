@@ -172,7 +172,7 @@ def test_without_the_right_to_do_it_that_is_said(site):
 def test_somebody_elses_hand_is_drift(site):
     assert site.apply(verify=True).ok
     site.nft("add rule inet hafw_policy forward accept")
-    assert "drift: somebody changed our tables" in site.apply(verify=True).error
+    assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
     assert site.apply().ok
     assert site.apply(verify=True).ok
     site.nft("flush ruleset")
@@ -347,7 +347,7 @@ def test_a_record_hashed_in_another_way_is_no_drift_and_written_anew(site):
     assert json.loads(file.read_text()) == record
     file.write_text(json.dumps(old))
     site.nft("add rule inet hafw_policy forward accept")
-    assert "drift: somebody changed our tables" in site.apply(verify=True).error
+    assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
 
 
 def test_chains_that_cannot_be_listed_are_no_failure(site, monkeypatch, capsys):

@@ -95,7 +95,7 @@ def test_a_failed_check_ends_the_stay_and_a_cluster_that_is_not_well_is_left_alo
     before = ClusterObserver(lab).holder()
     assert ended(home, add(home, "now", "--check", "false")).state == "refused"
     lab.silence("wit")
-    assert status_says("NOT HEARD", home)
+    assert status_says("UNREACHABLE", home)
     entry = ended(home, add(home, "now"))
     assert entry.state == "refused"
     assert "wit" in entry.why

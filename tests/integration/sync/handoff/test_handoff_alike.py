@@ -131,7 +131,7 @@ def test_an_owner_that_is_deaf_on_a_segment_has_no_flows(lab, stack):
     for hook in ("ingress", "egress"):  # Either direction is enough.
         with dead_port(lab, hook):
             until(flows, "gw1", owned_by(1), talking=False)
-            explained(lab, flows, "does not hear")
+            explained(lab, flows, "receives no heartbeats")
             assert who_forwards(lab, flows) == ["gw1"]
             owners = LocalClient(lab.paths("gw1")).ask_syncd().balance[0].owners
             assert [owner.share for owner in owners] == [1, 0]

@@ -201,7 +201,7 @@ def test_a_vip_that_is_no_longer_configured_goes_and_nothing_else_happens():
 
 def test_an_up_device_without_its_gate_goes_down_before_anything_else():
     steps = plan([LAN, WAN], found(right(LAN), gated=set()))
-    assert steps[0] == SetDown("hv1-lan", "up without our program on both hooks")
+    assert steps[0] == SetDown("hv1-lan", "up without the gate on both hooks")
 
 
 def test_a_renamed_device_is_removed_before_its_name_is_made_again():

@@ -283,7 +283,7 @@ def test_a_leased_that_starts_again_and_again_is_damped(bench):
         bench.now += HEARTBEAT
         bench.renew()
     [said] = status(bench).damped
-    assert (said.node_id, said.why) == (2, "its leased started anew")
+    assert (said.node_id, said.why) == (2, "its leased restarted")
 
 
 def test_all_go_by_what_each_candidate_says(bench):

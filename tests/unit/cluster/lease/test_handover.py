@@ -87,7 +87,7 @@ def test_target_that_never_comes_is_reported_as_released_not_moved():
     position(bench, epoch)
     [reply] = replies(bench.pass_time(5 * T, lambda: [*bench.beacon(), *bench.beat(2)]))
     assert (reply.moved, reply.released) == (False, True)
-    assert "somebody claims it by rank" in reply.reason
+    assert "the best-ranked node will claim it" in reply.reason
 
 
 def test_lease_taken_by_another_than_the_target_is_said():
@@ -138,8 +138,8 @@ def test_stop_during_a_move_answers_it():
     ("target", "words"),
     [
         (1, "already the holder"),
-        (9, "node 9 is no candidate for group 1; candidates are node 1, node 2"),
-        (44, "node 44 is no candidate"),
+        (9, "node 9 is not a candidate for group 1; candidates are node 1, node 2"),
+        (44, "node 44 is not a candidate"),
     ],
 )
 def test_refused_targets(target, words):
@@ -170,7 +170,7 @@ def test_refused_while_the_target_is_not_heard():
     bench.now += 61 * MS
     bench.beacon()
     [reply] = replies(ask(bench))
-    assert "not heard" in reply.reason
+    assert "unreachable" in reply.reason
 
 
 def test_refused_for_a_target_that_leaves_the_voters():
@@ -187,7 +187,7 @@ def test_refused_for_a_target_that_leaves_the_voters():
     )
     bench.core.handle(VotersPersisted(write.record), now_ns=bench.now)
     [reply] = replies(ask(bench))
-    assert reply.reason == "node 2 does not vote, or is being taken out of the voters"
+    assert reply.reason == "node 2 does not vote, or is being removed from the voters"
 
 
 def test_refused_while_the_target_cannot_carry_groups():

@@ -118,7 +118,7 @@ def test_a_holder_whose_syncd_is_silent_can_be_forced():
 def test_only_the_target_itself_forces():
     bench, _ = holder()
     [reply] = replies(force(bench, target=2))
-    assert "by that node: ask node 2" in reply.reason
+    assert "only on that node: run this on node 2" in reply.reason
     [reply] = replies(force(bench))
     assert "already the holder" in reply.reason
     bench.beat(2, synced=False)

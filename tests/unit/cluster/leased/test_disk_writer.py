@@ -84,8 +84,8 @@ def test_what_is_removed_under_the_process_is_written_again(paths, removed):
         else:
             shutil.rmtree(paths.lib)
         said = writer.restore_missing()
-        assert said.startswith(f"somebody removed {paths.lib / (removed or 'voters')}")
-        assert said.endswith(": written again")
+        assert said.startswith(f"{paths.lib / (removed or 'voters')}")
+        assert said.endswith(" and has been written again")
         assert [alarm.code for alarm in writer.alarms()] == ["state_files_restored"]
         assert writer.restore_missing() == ""
         again = DiskWriter(paths, wake, CONFIG)
@@ -102,7 +102,7 @@ def test_what_cannot_be_written_again_is_an_alarm_until_it_can(paths):
         assert "cannot write it again (" in writer.restore_missing()
         assert writer.alarms()[0].fields["directory"] == str(paths.lib)
         paths.lib.unlink()
-        assert writer.restore_missing().endswith(": written again")
+        assert writer.restore_missing().endswith(" and has been written again")
         assert read_era(paths.era) == 1
 
 
@@ -142,8 +142,11 @@ PAIR = cast(
             VoterRecord(LATER.current, VoterSet(id=5, members=(1, 2, 9))),
             "voter set 5 is nodes 1, 2, 9",
         ),
-        (VoterRecord(LATER.current, lost=True), "this node has lost its voters file once"),
-        (VoterRecord.newcomer(LATER.current), "this node was to found a cluster by another"),
+        (
+            VoterRecord(LATER.current, lost=True),
+            "this node has lost its voters file, and was not added again",
+        ),
+        (VoterRecord.newcomer(LATER.current), "this node was to found a cluster with another"),
     ],
 )
 def test_one_of_two_does_not_act_alone_if_others_may_hold_the_group(paths, record, fault):

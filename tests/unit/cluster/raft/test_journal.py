@@ -90,8 +90,8 @@ CONTENT = bytearray()
 @pytest.mark.parametrize(
     ("harm", "what"),
     [
-        (lambda data: data[:-3], "cut short in the record at byte"),
-        (lambda data: data + b"\0\0", "cut short in a record's head"),
+        (lambda data: data[:-3], "truncated in the record at byte"),
+        (lambda data: data + b"\0\0", "truncated in a record's header"),
         (lambda data: os.urandom(len(data)), "lack the journal header"),
         (lambda data: data[:-1] + bytes([data[-1] ^ 1]), "fails its checksum"),
         (lambda data: data + b"\xff" * 24, "impossible length"),

@@ -234,7 +234,7 @@ def test_the_last_gateway_online_is_neither_drained_nor_rested():
     assert (state.members[0].why, state.members[0].since_s) == ("new disk", 5.0)
     for to in ("draining", "maintenance"):
         same, refusal = apply(state, SetMemberState("gw2", to))
-        assert refusal == "no gateway but gw2 is online: nobody could take its groups"
+        assert refusal == "no gateway but gw2 is online: no node could take its groups"
         assert same is state
     state, _ = apply(state, SetMemberState("gw1", "online"))
     assert apply(state, SetMemberState("gw2", "maintenance"))[1] == ""

@@ -308,7 +308,7 @@ def test_a_step_of_a_rotation_says_first_what_is_and_then_what_is_next(tmp_path)
                 stdout=file, stderr=subprocess.STDOUT, timeout=60, check=True,
             )  # fmt: skip
         opens, following, *_ = log.read_text().splitlines()
-        assert "opens with keys 0 (" in opens
+        assert "decrypts with keys 0 (" in opens
         assert following.startswith("Next, ")
         assert "hafwctl key rotate switch --node NODE" in log.read_text()
     result = hafwctl("key", "rotate", "accept", "--node", "gw2", "--from", tmp_path)

@@ -24,7 +24,7 @@ def test_maintenance_that_is_refused_halfway_says_that_the_node_stays_drained(mo
     def propose(_client, command):
         if isinstance(command, SetMemberState) and command.state == "maintenance":
             return ProposeReply(
-                False, "no gateway but gw1 is online: nobody could take its groups"
+                False, "no gateway but gw1 is online: no node could take its groups"
             )
         after, refusal = apply(states[-1], command)
         states.append(after)
@@ -41,8 +41,8 @@ def test_maintenance_that_is_refused_halfway_says_that_the_node_stays_drained(mo
     done = CliRunner().invoke(cli, ["node", "maintenance", "gw1", "--yes", *where])
     assert isinstance(done.exception, RefusedError)
     assert str(done.exception) == (
-        "no gateway but gw1 is online: nobody could take its groups; gw1 stays drained until you "
-        "run: hafwctl node online gw1"
+        "no gateway but gw1 is online: no node could take its groups; gw1 stays drained until "
+        "you run: hafwctl node online gw1"
     )
     assert {m.name: m.state for m in states[-1].members}["gw1"] == "draining"
 

@@ -91,7 +91,7 @@ def test_a_node_that_is_gone_is_not_shown_by_its_last_word():
     result = asked_on_gw1(report("gw2"))
     for row in result["peers"]:
         row["alive"] = False
-    assert "gw2 NOT HEARD - - - - " in " ".join(shown(result).split())
+    assert "gw2 UNREACHABLE - - - - " in " ".join(shown(result).split())
 
 
 def test_what_two_daemons_say_of_one_thing_is_one_problem():

@@ -109,7 +109,7 @@ def test_keys():
         async with Top(looking).run_test() as pilot:
             for keys, line, text in (
                 ("f", 3, "10.0.1.1"), ("s s", 3, "10.0.0.1"), ("p", 0, "PAUSED"),
-                ("slash q enter", -1, "q is no address"), ("escape h", 2, "HOST"),
+                ("slash q enter", -1, "q is not an address"), ("escape h", 2, "HOST"),
             ):  # fmt: skip
                 await pilot.press(*keys.split())
                 assert text in pilot.app.query_one(Lines).lines[line][0]

@@ -141,13 +141,13 @@ def test_a_leader_is_waited_for_as_long_as_asked(raftd):
 
 
 def test_a_raftd_that_only_just_starts_is_waited_for_and_said_once(raftd, capsys):
-    down = Unavailable("down", "hafw-raftd is not running: nobody has raftd.sock")
+    down = Unavailable("down", "hafw-raftd is not running: nothing listens on raftd.sock")
     raftd.statuses = [down, down, raft("gw1")]
     scope = Scope(["gw1"], Path("cluster.yaml"))
     assert module.ask_raft(scope, within_s=1.0)[0] == "gw1"
-    assert capsys.readouterr().err.count("nobody has raftd.sock; waiting for it") == 1
+    assert capsys.readouterr().err.count("nothing listens on raftd.sock; waiting for it") == 1
     raftd.statuses = [down]
-    with pytest.raises(StateError, match="nobody has"):
+    with pytest.raises(StateError, match="nothing listens on"):
         module.ask_raft(scope)
-    with pytest.raises(StateError, match="nobody has"):
+    with pytest.raises(StateError, match="nothing listens on"):
         module.ask_raft(scope, within_s=1.0)

@@ -13,7 +13,7 @@ from hafw.kernel.nft import foreign_chains
 def test_a_missing_sysctl_names_the_key_and_what_it_needs():
     with pytest.raises(KernelError, match=r"net/netfilter/no_such: ENOENT; .*nf_conntrack"):
         sysctl.read("net/netfilter/no_such")
-    with pytest.raises(KernelError, match=r"conf/no_such_device/rp_filter.* device must be there"):
+    with pytest.raises(KernelError, match=r"conf/no_such_device/rp_filter.* interface must exist"):
         sysctl.differences(sysctl.device_sysctls(sysctl.PHYSICAL, "no_such_device")[2:3])
 
 

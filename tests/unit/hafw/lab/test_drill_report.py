@@ -52,7 +52,7 @@ BAD = [
     ({"steps": [changed(STEP, within_ms=90.0)], "agent_late_ms": 8.0},
      "too long: power cut of gw1: traffic was interrupted for 98 ms, the limit is 90 ms"),
     ({"steps": [changed(STEP, taken_within_ms=90.0)]},
-     "nobody took over for 97 ms, the limit is 90"),
+     "no node took over for 97 ms, the limit is 90"),
     ({"steps": [changed(STEP, outage_ms=900.0, within_ms=400.0)], "agent_late_ms": 5000.0},
      "interrupted for 900 ms, the limit is 400 ms"),
     ({"gate": changed(GATE, dual_ms=0.004, spans=[Span(1, 2)])},

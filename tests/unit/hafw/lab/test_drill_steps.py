@@ -43,7 +43,7 @@ AGAIN = ActiveNode("gw1", 9)
         ("must", GW2, 40, ""),
         ("anew", AGAIN, None, ""),
         ("anew", GW2, 40, ""),
-        ("anew", GW1, None, "nobody is ACTIVE in a new epoch"),
+        ("anew", GW1, None, "no node is ACTIVE in a new epoch"),
     ],
 )
 def test_what_moved_and_must_not(takeover, after, taken_ns, problem):

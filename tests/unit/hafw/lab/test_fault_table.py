@@ -58,13 +58,13 @@ def test_rows_pass_with_the_worst_that_was_seen_of_them():
         (verdict("never", TAKEN, 90.0, 5.0), "left gw1"),
         # "Takeover", when the lease has run out.
         (verdict("must", TAKEN, 9000.0, 9500.0), "interrupted for 9500 ms"),
-        (verdict("must", TAKEN, 500.0, 13.0), "nobody took over for 500 ms"),
+        (verdict("must", TAKEN, 500.0, 13.0), "no node took over for 500 ms"),
         (verdict("must", TAKEN, 500.0, 500.0), "interrupted for 500 ms"),
         # "Takeover at once": the lease is given up and not waited for.
         (verdict("must", TAKEN, 5000.0, 5000.0, given=True), "interrupted for 5000 ms"),
         (verdict("must", TAKEN, 90.0, 90.0, given=False), "did not release its lease"),
         # hafw-leased of the ACTIVE node was killed: a new epoch, in time.
-        (verdict("anew", KEPT, None, 5.0), "nobody is ACTIVE in a new epoch"),
+        (verdict("anew", KEPT, None, 5.0), "no node is ACTIVE in a new epoch"),
         (verdict("anew", RENEWED, None, 2500.0), "interrupted for 2500 ms"),
         # Its hafw-syncd, or a leased elsewhere: it stays, and nothing is held up.
         (verdict("stays", TAKEN, 3100.0, 100.0), "the group left gw1"),

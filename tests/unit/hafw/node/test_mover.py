@@ -52,11 +52,11 @@ def test_a_drained_holder_hands_over_to_who_is_fit():
 def test_a_holder_that_is_not_to_vote_hands_over_and_nothing_goes_to_one():
     mover, state = MovePlanner(CONFIG, "gw1"), agreed(ASSIGNMENT, SetVotes("gw1", "no"))
     assert mover.observe(holding("gw1"), state, now=0.0) == [
-        PlannedMove("main", "gw2", "gw1 is not to vote")
+        PlannedMove("main", "gw2", "gw1 is being removed from the voters")
     ]
     state = agreed(ASSIGNMENT, SetVotes("gw2", "no"), DRAINED)
     assert mover.observe(holding("gw1"), state, now=1.0) == []
-    assert mover.stuck == {"main": "gw2 is not to vote"}
+    assert mover.stuck == {"main": "gw2 is being removed from the voters"}
 
 
 def test_only_the_holder_moves():
@@ -70,7 +70,7 @@ def test_what_cannot_leave_is_stuck_with_a_reason_until_it_can():
     assert mover.observe(holding("gw1", synced=False), agreed(ASSIGNMENT, DRAINED), now=0.0) == []
     assert mover.stuck == {"main": "gw2 is not synced (behind)"}
     assert mover.observe(holding("gw1", alive=False), agreed(ASSIGNMENT, DRAINED), now=1.0) == []
-    assert mover.stuck == {"main": "gw2 is not heard"}
+    assert mover.stuck == {"main": "gw2 is unreachable"}
     assert mover.observe(holding("gw1"), agreed(ASSIGNMENT, DRAINED), now=2.0) != []
     mover.done("main", now=2.0)
     assert mover.stuck == {}
@@ -147,9 +147,9 @@ def test_fit_is_who_is_online_heard_and_synced():
     rested = structs.replace(member, state="maintenance")
     assert move_target_problem(status, 1, rested) == "gw2 is in maintenance"
     gone = structs.replace(member, state="left")
-    assert move_target_problem(status, 1, gone) == "gw2 is no member any more"
+    assert move_target_problem(status, 1, gone) == "gw2 is no longer a member"
     assert move_target_problem(status, 2, member) == "gw2 is not synced (it gives no reason)"
-    assert move_target_problem(status, 1, structs.replace(member, id=7)) == "gw2 is not heard"
+    assert move_target_problem(status, 1, structs.replace(member, id=7)) == "gw2 is unreachable"
 
 
 def with_silent_upstream(status):

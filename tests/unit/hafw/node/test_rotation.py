@@ -142,12 +142,12 @@ def test_two_that_begin_at_once_are_told_and_can_go_back():
 def test_none_begins_while_another_is_heard_to_have_begun():
     ring, both = two()
     said = refusal(lambda: begin(ring, b"x" * 32, "", [peer(both)], node="gw1"))
-    assert f"gw2 has key {show_keys({1: fingerprint(b'n' * 32)})}, which this node has not" in said
+    assert f"gw2 has key {show_keys({1: fingerprint(b'n' * 32)})}, which this node lacks" in said
     assert "accept --node gw1 --from a copy of gw2's key directory" in said
     assert len(begin(ring, b"x" * 32, "", [peer(both, heard=False), peer(ring)]).keys) == 2
     alone = replace(both, keys=both.keys[1:], seals=1)
     said = refusal(lambda: begin(alone, b"x" * 32, "", [peer(replace(both, seals=1))]))
-    assert "gw2 has not finished the last rotation: it still opens key 0" in said
+    assert "gw2 has not finished the last rotation: it still accepts key 0" in said
     assert "First on gw2: hafwctl key rotate finish --node gw2" in said
     third = begin(alone, b"x" * 32, "")
     said = refusal(lambda: accept(replace(both, seals=1), third, node="gw2"))
@@ -200,8 +200,8 @@ def test_every_refusal_says_what_to_do():
     old, both = two()
     sealing = replace(both, seals=1)
     alone = replace(both, keys=(both.keys[1],), seals=1)
-    assert "go on with switch" in refusal(lambda: begin(both, b"x" * 32, ""))
-    assert "go on with finish" in refusal(lambda: begin(sealing, b"x" * 32, ""))
+    assert "continue with switch" in refusal(lambda: begin(both, b"x" * 32, ""))
+    assert "continue with finish" in refusal(lambda: begin(sealing, b"x" * 32, ""))
     other = decode_keyring(b"o" * 32)
     assert "of another cluster" in refusal(lambda: accept(old, other))
     assert "nothing to accept" in refusal(lambda: accept(both, old))
@@ -211,7 +211,7 @@ def test_every_refusal_says_what_to_do():
     assert "next: finish" in refusal(lambda: switch(sealing, []))
     assert "gw2 is unreachable" in refusal(lambda: switch(both, [peer(both, heard=False)]))
     assert "--without gw2" in refusal(lambda: finish(sealing, [peer(both, heard=False)]))
-    assert "gw9 is no other gateway" in refusal(lambda: switch(both, [peer(both)], ["gw9"]))
+    assert "gw9 is not another gateway" in refusal(lambda: switch(both, [peer(both)], ["gw9"]))
     said = refusal(lambda: switch(both, [peer(old)]))
     assert "First on gw2: hafwctl key rotate accept --node gw2 --from a copy" in said
     said = refusal(lambda: finish(sealing, [peer(old)]))
@@ -224,7 +224,7 @@ def test_every_refusal_says_what_to_do():
     early = peer(sealing, seals_s=SETTLED_S - 2)
     assert "again in 2 s" in refusal(lambda: finish(sealing, [early]))
     assert "no rotation is under way" in refusal(lambda: abort(old, []))
-    assert "can only go on" in refusal(lambda: abort(sealing, [peer(alone)]))
+    assert "can only be completed" in refusal(lambda: abort(sealing, [peer(alone)]))
     assert "First on gw2: hafwctl key rotate abort" in refusal(
         lambda: abort(both, [peer(sealing)])
     )

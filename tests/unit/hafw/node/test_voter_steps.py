@@ -100,7 +100,7 @@ def test_what_would_leave_no_majority_waits_with_an_alarm_unless_forced():
     assert keeper.alarms(1.0) == []
     assert keeper.observe(status, state, leads=True, now=10.0) is None
     [alarm] = keeper.alarms(10.0)
-    assert "gw2 is to leave: only 1 of the 2 voters" in alarm
+    assert "gw2 is to leave: only 1 of the 2 resulting voters" in alarm
     forced = agreed(FOUNDED, SetVotes("gw2", "no", forced=True))
     assert keeper.observe(status, forced, leads=True, now=11.0) == VotersRequest(5, [1, 9])
     assert keeper.alarms(11.0) == []
@@ -137,11 +137,11 @@ def test_a_single_voter_is_left_by_force_alone_and_two_are_said_to_be_few():
     problem = change_problem(
         status, member(agreed(FOUNDED, SetVotes("wit", "no")), "wit"), add=False
     )
-    assert problem == "a single voter would be left: its loss would leave nobody ACTIVE"
+    assert problem == "a single voter would be left: its loss would leave no node ACTIVE"
     forced = member(agreed(FOUNDED, SetVotes("wit", "no", forced=True)), "wit")
     assert change_problem(status, forced, add=False) == ""
     assert redundancy_warning([1, 2, 9]) == ""
-    assert "the loss of either leaves nobody ACTIVE" in redundancy_warning([1, 9])
+    assert "the loss of either leaves no node ACTIVE" in redundancy_warning([1, 9])
 
 
 def test_nothing_is_moved_to_who_rests_or_is_not_to_vote():
@@ -195,7 +195,7 @@ def test_a_voter_that_the_file_no_longer_has_is_shown_and_can_be_taken_out():
 
     state = agreed(FOUNDED, DropVoter(3))
     assert keeper.observe(four, state, leads=True, now=0.0) == VotersRequest(5, [1, 2, 9])
-    assert describe_change(four, dropped_voters_as_members(state)[0]) == "to be taken out"
+    assert describe_change(four, dropped_voters_as_members(state)[0]) == "to be removed"
     assert keeper.observe(acting(1, 2, 9), state, leads=True, now=1.0) is None
     assert apply(FOUNDED, DropVoter(2))[1] == "node 2 is the member gw2"
     back = Configure(
@@ -216,7 +216,7 @@ def test_nothing_is_changed_without_a_majority_of_the_set_in_force():
     state = agreed(FOUNDED, SetVotes("gw2", "no", forced=True))
     problem = change_problem(status, member(state, "gw2"), add=False)
     assert problem == (
-        "only 1 of the 2 voters of set 4 are heard and vote, and 2 are needed to change it"
+        "only 1 of the 2 voters of set 4 are reachable and vote, and 2 are needed to change it"
     )
 
 

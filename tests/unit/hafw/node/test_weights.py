@@ -149,7 +149,7 @@ def test_a_drain_waits_for_director_and_owner(config):
     assert left(report(config, "gw1", share=0)) == "it still carries 10 flows of main"
     assert left(report(config, "gw1", flows=0)) == "gw1 may still hand it flows of main"
     assert left(done, report(config, "gw2", carried=1)) == "it still carries 1 flow of main"
-    assert left(done, age_ms=60e3) == "gw1 has not said who has the flows of main"
+    assert left(done, age_ms=60e3) == "gw1 has not reported who owns the flows of main"
     assert left(done) == left(build_report(CONFIG, facts("gw1", active=True))) == ""
 
 
@@ -207,7 +207,7 @@ def test_who_is_not_named_keeps_its_weight(typed):
     ("line", "said"),
     [
         ("other", "no group is named other"),
-        ("main wit=1", "wit is no candidate"),
+        ("main wit=1", "wit is not a candidate"),
         ("main gw1=0,gw2=0", "some gateway must forward"),
         ("main gw1=1001", "0 to 1000"),
         ("main gw1 50", "NODE=WEIGHT"),

@@ -15,11 +15,11 @@ REFUSED = {
     "the last source is commented out": (
         "rules:\n- from: wan\n  to: self\n  source:\n    # - 203.0.113.7\n  services: [ssh]\n"
         "  action: accept",
-        ["rules.0.source: needs at least 1 entry; take the key out for no condition"],
+        ["rules.0.source: needs at least 1 entry; remove the key for no condition"],
     ),
     "the last service is commented out": (
         "rules:\n- from: wan\n  to: lan\n  services:\n    # - https\n  action: accept",
-        ["rules.0.services: needs at least 1 entry; take the key out for no condition"],
+        ["rules.0.services: needs at least 1 entry; remove the key for no condition"],
     ),
     "a port is published to nobody": (
         "nat: {dnat: [{on: wan, ports: 22, to: 192.0.2.20, source: }]}",

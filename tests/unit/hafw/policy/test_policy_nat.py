@@ -115,10 +115,10 @@ WEB, HOST = "ports: 80, to: lan.20", "protocol: any, to: lan.21"
 @pytest.mark.parametrize(
     ("cluster", "text", "words"),
     [
-        (ONE, snat("address: wan.70-wan.77"), "nobody answers ARP"),
-        (ONE, snat("address: '2001:db8:2::70'"), "nobody answers neighbour"),
-        (ONE, netmap("wan.70/31"), "nobody answers ARP"),
-        (ONE, dnat(f"destination: wan.70, {HOST}"), "nobody answers ARP"),
+        (ONE, snat("address: wan.70-wan.77"), "no node answers ARP"),
+        (ONE, snat("address: '2001:db8:2::70'"), "no node answers neighbour"),
+        (ONE, netmap("wan.70/31"), "no node answers ARP"),
+        (ONE, dnat(f"destination: wan.70, {HOST}"), "no node answers ARP"),
         (ONE, snat("address: wan.252-wan.254"), None),
         (ONE, netmap("wan.252/31"), None),
         (ONE, snat("address: routed.1"), None),

@@ -252,7 +252,7 @@ def networks(plan):
 def test_it_asks_which_segment_leads_to_the_internet():
     plan, said = at_terminal([], machine(LAB, wan=None, router=""), node="gw1")
     assert "leads to the internet: lan, wan0 (- for none) [wan0]" in said
-    assert "nobody is logged in, so the inner networks" in said
+    assert "no client is logged in, so the inner networks" in said
     assert (plan.outside, networks(plan)) == ("wan0", ["192.0.2.0/24"])
     assert "{from: lan, to: wan0, action: accept}" in policy_text(plan)
     check_texts(cluster_text(plan), policy_text(plan))

@@ -76,7 +76,7 @@ def test_a_move_that_is_refused_while_something_still_begins_is_tried_again(monk
         def invoke(self, _command, *, target, **_):
             moves.append(target)
             if len(moves) < 3:
-                raise RefusedError("the holder's own syncd is not in order")
+                raise RefusedError("the holder's own syncd is not ready")
 
     monkeypatch.setattr(setup_start, "find_scope", lambda *_: Scope())
     monkeypatch.setattr(

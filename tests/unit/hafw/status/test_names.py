@@ -11,7 +11,7 @@ def test_alarms_and_refusals_have_the_names():
     params = LeaseParams.from_config(CONFIG, "gw1")
     assert [params.label(node) for node in (2, 7)] == ["gw2", "node 7"]
     refusal = no_candidate(9, params.groups[0], params.label)
-    assert refusal == "wit is no candidate for group main; candidates are gw1, gw2"
+    assert refusal == "wit is not a candidate for group main; candidates are gw1, gw2"
 
 
 def test_the_log_of_leased_has_them_too():

@@ -81,12 +81,12 @@ def test_a_take_is_reported_once_by_the_node_that_took_it():
 
 def test_why_is_what_this_node_hears():
     (alive,) = unrecorded_takeovers(CONFIG, took("gw2", NEXT), raft("gw2"))
-    assert alive.move.why == "gw1 let it go and is alive"
+    assert alive.move.why == "gw1 released it and is reachable"
     (anew,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), raft("gw1"))
-    assert anew.move.why == "claimed anew by its holder"
+    assert anew.move.why == "claimed again by its holder"
     empty = with_state("gw1", structs.replace(ASSIGNMENT, history=()))
     (first,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), empty)
-    assert (first.move.from_id, first.move.why) == (0, "nobody is known to have held it before")
+    assert (first.move.from_id, first.move.why) == (0, "no previous holder is known")
 
 
 def test_nothing_is_reported_while_raft_is_read_only():

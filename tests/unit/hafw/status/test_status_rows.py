@@ -306,14 +306,12 @@ def test_a_link_that_comes_and_goes_is_said_once_for_all_peers_behind_it():
     ]
     nodes = healthy()
     nodes["gw1"] = replace(nodes["gw1"], leased=structs.replace(status, peers=flapping))
-    assert problems(nodes) == ["gw1: link sync0 came and went 12 times in the last 5 minutes"]
+    assert problems(nodes) == ["gw1: link sync0 flapped 12 times in the last 5 minutes"]
     assert document(nodes)["problems"][0]["severity"] == "look"
     both = [structs.replace(at, returns=4 + n) for n, at in enumerate(status.peers[0].links)]
     flapping[0] = structs.replace(flapping[0], links=both)
     nodes["gw1"] = replace(nodes["gw1"], leased=structs.replace(status, peers=flapping))
-    assert problems(nodes) == [
-        "gw1: links sync0 and lan came and went 12 times in the last 5 minutes"
-    ]
+    assert problems(nodes) == ["gw1: links sync0 and lan flapped 12 times in the last 5 minutes"]
 
 
 def test_what_keeps_a_node_from_forwarding_is_said_once():

@@ -45,8 +45,8 @@ def test_a_healthy_cluster_survives_every_single_loss():
         "node gw1": (True, "gw2 takes over"),
         "node gw2": (True, "gw1 stays ACTIVE"),
         "node wit": (True, "gw1 stays ACTIVE"),
-        "link sync0": (True, "every peer is heard over 1 or more other paths"),
-        "link sync1": (True, "every peer is heard over 1 or more other paths"),
+        "link sync0": (True, "every peer is reachable over 1 or more other paths"),
+        "link sync1": (True, "every peer is reachable over 1 or more other paths"),
         "segment lan": (True, "gw2 takes over"),
         "segment wan": (True, "gw2 takes over"),
     }
@@ -81,7 +81,7 @@ def test_an_unsynced_successor_would_lose_flows():
     assert told["node wit"] == (True, "gw1 stays ACTIVE")
     away = ask("gw1", view("gw1", changed("gw1", "gw2", able=False, synced={1: False})))
     assert away["node gw1"] == (
-        False, "no successor: gw2 not heard, or not able to carry groups"
+        False, "no successor: gw2 unreachable, or unable to carry groups"
     )  # fmt: skip
 
 
@@ -162,5 +162,8 @@ def test_of_two_nodes_without_a_witness_either_survives_the_other():
 
 def test_their_last_path_is_not_survived():
     told = two_nodes(links=[LinkStatus("sync0", True, 3.0, 7)])
-    assert told["link sync0"] == (False, "the only path to gw2: both nodes would forward")
+    assert told["link sync0"] == (
+        False,
+        "the only path to gw2: both nodes would forward (split brain)",
+    )
     assert told["link sync1"][0]

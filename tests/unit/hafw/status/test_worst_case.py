@@ -142,7 +142,7 @@ def test_two_nodes_need_four_heartbeats_in_a_lease_and_are_told_what_they_do_not
     assert relations(config, MeasuredDelays(1.0))[0].relation == "heartbeat_ms * 4 <= lease_ms"
     said = {fault.fault: fault.note for fault in worst_cases(config, MeasuredDelays(1.0), ALL)}
     assert said["all links and segments between two nodes without a witness cut"].startswith(
-        "both"
+        "split brain: both"
     )
     assert not any(
         "without a witness" in f.fault for f in worst_cases(CONFIG, MeasuredDelays(1.0), ALL)
@@ -188,7 +188,7 @@ def test_without_a_vote_to_spare_nothing_ends_a_loss():
     lost = {row["fault"]: row for row in told["worst_cases"] if row["until"]}
     assert list(lost) == [
         "power cut or freeze of the ACTIVE node", "hafw-leased of the ACTIVE node dies or hangs",
-        "the ACTIVE node hears nobody, and is heard",
+        "the ACTIVE node sends heartbeats but receives none",
         "power cut or freeze while the ACTIVE node loads a policy, or within a second after",
         "a BACKUP or the witness lost",
     ]  # fmt: skip

@@ -271,6 +271,6 @@ def test_replicas_that_went_are_owned_up_to_until_the_next_clean_digest():
     watch.compared(0, HALF, set(), seq=1, now=1.0)
     watch.note_missing(3)
     watch.compared(HALF, HALF, set(), seq=1, now=1.0)
-    assert watch.reason("gw1") == "3 replicas went from this kernel; comparing with gw1"
+    assert watch.reason("gw1") == "3 replicas disappeared from this kernel; comparing with gw1"
     compare(watch, set(), seq=2, now=2.0)
     assert watch.reason("gw1") == ""

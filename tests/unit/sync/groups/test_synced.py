@@ -36,8 +36,8 @@ def test_a_follower_in_step_is_synced():
         ({"repair": "x", "snapshot_done": False}, "snapshot from gw1 not finished"),
         ({"stale": 7}, "7 stale entries await replacement from gw1"),
         ({"heard_age_s": 3.2}, "replication from gw1 silent for 3 s"),
-        ({"gap_age_at_contact_s": 0.05}, "hole in the stream of gw1"),
-        ({"lag": 1000}, "hole in the stream of gw1"),
+        ({"gap_age_at_contact_s": 0.05}, "gap in the stream of gw1"),
+        ({"lag": 1000}, "gap in the stream of gw1"),
         (
             {"snapshot_done": False, "unanswered_over": "sync0, sync1"},
             "no snapshot from gw1 over sync0, sync1: no answer",
