@@ -7,12 +7,11 @@ import json
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.support.api_page import examples
-from tests.support.commands import well
+from tests.support.commands import hafwctl, well
 from tests.support.running import Running, run, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
@@ -21,11 +20,10 @@ SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 def test_a_program_reads_the_status(shared_lab):
     example = [sys.executable, "-c", examples()[1], shared_lab.config_file]
-    hafwctl = [Path(sys.executable).with_name("hafwctl"), "status", "--json"]
 
     def agrees():
         # Earlier tests may have left warnings in the shared lab.
-        status = json.loads(subprocess.run(hafwctl, stdout=subprocess.PIPE, check=False).stdout)
+        status = json.loads(hafwctl("status", "--json").stdout)
         codes = {problem["code"] for problem in status["problems"]}
         printed = subprocess.check_output(example, text=True)
         return set(re.findall(r"\w+", printed)) == (codes or {"healthy"})
