@@ -85,11 +85,20 @@ def _script(name: str) -> str:
 
 
 def _missing_features(config: ClusterConfig, node: str) -> list[str]:
-    """Return the kernel features that a node needs and this machine lacks."""
+    """Return the kernel features and the means to load BPF that a node needs and lacks."""
+    from hafw.kernel.bpf_loader import preload
     from hafw.kernel.features import missing_features
     from hafw.node.network.interfaces import uses_ipv6
 
-    return missing_features(config.nodes[node].role, ipv6=uses_ipv6(config, node))
+    role = config.nodes[node].role
+    lacking = missing_features(role, ipv6=uses_ipv6(config, node))
+    if role == "gateway":
+        # A hafwd that cannot verify the gate would stop the daemons that it has just adopted.
+        try:
+            preload("gate")
+        except StateError as error:
+            lacking.append(str(error))
+    return lacking
 
 
 def _check_node(
