@@ -231,6 +231,8 @@ def test_death_of_the_active_node_during_the_others_snapshot(cluster):
         if isinstance(answer, Unavailable):
             return False
         group = next((g for g in answer.groups if g.group == GROUP), None)
+        if group is not None and group.synced:  # The snapshot fell between two polls: repeat it.
+            os.kill(cluster.lab.pids(new)["syncd"], signal.SIGKILL)
         return group is not None and not group.synced and 0 < group.replicas < 30_000
 
     wait_for("the snapshot is under way", in_snapshot, 30)
