@@ -234,9 +234,8 @@ class Leased:
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
         )
         self._syncd = str(self._paths.syncd_socket)
-        lease, sync = config.lease, config.sync
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
-        self._local_waits = self._has_syncd and lease.heartbeat_ms <= sync.beacon_ms
+        self._local_waits = self._has_syncd and config.lease.heartbeat_ms <= config.sync.beacon_ms
         paths = self._links.plans()
         self._link_meter = LinkMeter(
             ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}

@@ -8,6 +8,7 @@ import pytest
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netns, sysctl
 from hafw.kernel.nft import foreign_chains
+from hafw.kernel.nft.messages import Expression
 
 
 def test_a_missing_sysctl_names_the_key_and_what_it_needs():
@@ -59,7 +60,8 @@ def test_which_expressions_can_drop(name, code, drops):
     if code is not None:
         verdict = struct.pack("=HH", 8, 1) + struct.pack("!i", code)
         fields[2] = struct.pack("=HH", 4 + len(verdict), 2) + verdict
-    assert foreign_chains._verdict(name, fields) == (drops, "")
+    expression = Expression(name, fields)
+    assert (foreign_chains._can_drop(expression), expression.verdict()[1]) == (drops, "")
 
 
 def test_without_ipv6_in_the_kernel_none_of_its_settings_is_asked_for(tmp_path, monkeypatch):
