@@ -206,9 +206,8 @@ class Leased:
             self._machine = HealthMonitor(
                 ForwardingRequirements.from_config(config, node_name), self._executor
             )
-        frames = {
-            name: at.announcements(node) for name, at in node_methods(config, node_name).items()
-        }
+        methods = node_methods(config, node_name)
+        frames = {name: method.announcements(node) for name, method in methods.items()}
         self._announcers = {
             group.index: AnnouncementSender(frames.get(name, {}))
             for name, group in config.groups.items()

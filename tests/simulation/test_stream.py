@@ -171,7 +171,7 @@ class NeverHeld(Retransmitter):
 class OthersForgotten(Retransmitter):
     """What one node alone was sent counts as sent to all, for ever."""
 
-    def _held(self, seq, peer_id, now):
+    def _is_suppressed(self, seq, peer_id, now):
         return seq in self._sent
 
     def _refill(self, now):

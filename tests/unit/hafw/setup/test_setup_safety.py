@@ -239,7 +239,7 @@ def test_a_policy_that_does_not_load_ends_the_waiting_with_its_error(monkeypatch
     monkeypatch.setattr(setup_start, "running_pid", lambda *_: 1)
     monkeypatch.setattr(setup_start, "collect", lambda _: document)
     monkeypatch.setattr(setup_start, "config_directory", Path)
-    for name in ("LOOK_S", "POLICY_ERROR_S"):
+    for name in ("POLL_S", "POLICY_ERROR_S"):
         monkeypatch.setattr(setup_start, name, 0.0)
     with pytest.raises(RefusedError, match=f"{node}: the policy does not load: no tcp"):
         setup_start.wait_until_healthy("gw1", 5.0, lambda _: None)

@@ -9,7 +9,7 @@ from hafw.config.load import load_cluster
 from hafw.config.model import DeviceConfig, MayDifferConfig
 from hafw.kernel.routes import KernelRoute
 from hafw.kernel.rules import RoutingRule
-from hafw.status.differences import differences_of, find_differences, release_note
+from hafw.status.differences import differences_of, different_releases, find_differences
 from hafw.status.host import HostReader, format_route, format_routing_rule, is_compared
 from tests.support.node_facts import CONFIG, ROOT
 
@@ -111,10 +111,10 @@ def test_files_are_compared_by_what_they_say():
     assert found(row("gw1"), row("gw2", cluster_file="gg", policy_source="t")) == []
     upgraded = row("gw2", release="2", cluster_hash="dd", policy="bb")
     assert found(row("gw1"), upgraded) == []
-    assert release_note([row("gw1"), upgraded, row("wit")]) == (
+    assert str(different_releases([row("gw1"), upgraded, row("wit")])) == (
         "the nodes run different releases of hafw: 1 on gw1 and wit, 2 on gw2"
     )
-    assert release_note([row("gw1"), row("gw2")]) == ""
+    assert different_releases([row("gw1"), row("gw2")]) is None
 
 
 def test_only_a_route_that_is_missing_loses_flows():
