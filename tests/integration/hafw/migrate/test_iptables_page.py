@@ -489,7 +489,7 @@ def test_no_row_is_without_packets():
         "Matches",
         "Targets",
         "What some rows need",
-        "Neither door",
+        "Without an equivalent",
     ]
     assert set(ROWS) == TESTED
     there = (ROOT / "tests/vm/whole_machine_rows.py").read_text()
