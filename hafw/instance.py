@@ -35,7 +35,9 @@ _CLAIM_S_MAX = 0.2
 class Instance:
     """The lock that makes this process the only `daemon` of its node, until `release` or exit."""
 
-    def __init__(self, paths: NodePaths, daemon: str, lock_fd: int, name_fd: int) -> None:
+    def __init__(
+        self, paths: NodePaths, daemon: str, lock_fd: int, name_fd: int | None = None
+    ) -> None:
         self.daemon = daemon
         self._paths = paths
         self._pid_file = paths.pid(daemon)
@@ -53,7 +55,8 @@ class Instance:
         with suppress(OSError):  # A pid file without the lock means nothing.
             self._remove_pid_file()
         os.close(self._lock_fd)
-        os.close(self._name_fd)
+        if self._name_fd is not None:
+            os.close(self._name_fd)
         self._lock_fd = None
 
     def in_place(self) -> bool:

@@ -3,6 +3,9 @@
 An import hook resolves modules that have moved, and gives every module of the project a
 ``__getattr__`` for the names that have left it. Both use the table `hafw/_compat/aliases.txt`,
 which is read only when a program asks for something that does not exist.
+
+Renamed methods and attributes are listed in `hafw/_compat/members.txt`. The hook adds them to
+their classes as properties when it has loaded a module.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
 TABLE = Path(__file__).with_name("_compat") / "aliases.txt"
+MEMBERS = TABLE.with_name("members.txt")
 WHOLE_MODULE = "*"
 """The name under which the table lists the successor of a module."""
 _PACKAGES = ("hafw.", "cluster.", "sync.")
@@ -35,6 +40,27 @@ def read_aliases() -> dict[str, dict[str, tuple[str, str]]]:
     return table
 
 
+@cache
+def read_members() -> dict[str, list[list[str]]]:
+    """Return the renamed members as current module -> rows of a class and its OLD=NEW pairs."""
+    table: dict[str, list[list[str]]] = {}
+    for line in MEMBERS.read_bytes().decode().splitlines():
+        if not line.startswith("#"):
+            module, *row = line.split()
+            table.setdefault(module, []).append(row)
+    return table
+
+
+def _member_alias(path: str) -> property:
+    """Build a property that reads and writes the member at a dotted path."""
+    owner, _, name = path.rpartition(".")
+
+    def write(self: object, value: object) -> None:
+        setattr(attrgetter(owner)(self) if owner else self, name, value)
+
+    return property(attrgetter(path), write)
+
+
 def names_of(package: str, home: str | None = None) -> Callable[[str], Any]:
     """Build the ``__getattr__`` that finds the names which have left a module or package.
 
@@ -43,6 +69,8 @@ def names_of(package: str, home: str | None = None) -> Callable[[str], Any]:
     def find(name: str) -> Any:
         # `from package import module` asks for the attribute before it imports the module.
         if not name.startswith("__") and not _is_submodule(package, name):
+            if f"{package}.{name}" in read_aliases() and name in read_aliases().get(package, {}):
+                return import_module(f"{package}.{name}")  # A `_CallableModule`.
             if alias := read_aliases().get(package, {}).get(name):
                 return getattr(import_module(alias[0]), alias[1])
             if home is not None:
@@ -58,12 +86,27 @@ def _is_submodule(package: str, name: str) -> bool:
 
 
 class _CurrentModuleLoader(SourceFileLoader):
-    """The standard loader of source files, which also adds the module's ``__getattr__``."""
+    """The standard loader of source files, which also adds the released names."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = names_of(spec.name)
         return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Run the module, and give its classes the released names of their members."""
+        super().exec_module(module)
+        for class_name, *pairs in read_members().get(self.name, ()):
+            for pair in pairs:
+                old, new = pair.split("=")
+                setattr(vars(module)[class_name], old, _member_alias(new))
+
+
+class _CallableModule(ModuleType):
+    """A module of one release whose name was that of a function in another."""
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self.__wrapped__(*arguments, **keywords)
 
 
 class _MovedModuleLoader:
@@ -78,7 +121,11 @@ class _MovedModuleLoader:
     def exec_module(self, module: ModuleType) -> None:
         """Bind the old name to the successor itself, or to a copy if their names differ."""
         name, successor = module.__name__, import_module(self._successor)
-        if len(read_aliases()[name]) == 1 and not hasattr(module, "__path__"):
+        package, _, last = name.rpartition(".")
+        if function := read_aliases().get(package, {}).get(last):
+            module.__class__ = _CallableModule
+            vars(module)["__wrapped__"] = getattr(import_module(function[0]), function[1])
+        elif len(read_aliases()[name]) == 1 and not hasattr(module, "__path__"):
             sys.modules[name] = successor
             return
         vars(module).update(

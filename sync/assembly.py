@@ -44,7 +44,7 @@ from sync.peers.inbox import Inbox
 from sync.peers.link_state import PeerPaths
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
-from sync.prober import Prober
+from sync.prober import PathProber
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
@@ -143,7 +143,7 @@ class SyncdParts:
         self._open_snapshots(config, node_name, ring)
         self._open_follower(config)
         self._open_reader(random, balanced)
-        self.prober = Prober(
+        self.prober = PathProber(
             config, self.reach, self.transport, self.outbox, self.reader, self.server
         )
         self.verifier = Verifier(

@@ -21,7 +21,7 @@ from sync.wire.socket_options import TCP_HEADERS_BYTES as TCP_HEADERS_BYTES  # A
 from sync.wire.socket_options import segment_bytes
 
 
-class Prober:
+class PathProber:
     """Probes the links and segments to each peer, and adapts the transport to the results."""
 
     def __init__(

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from cluster.lease.wire import VERSION
 from hafw.cli.show.overview import root_causes
-from hafw.conditions import fitness
+from hafw.conditions import Condition, fitness
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
+from hafw.kernel.nft.blocking_chains import BlockingChain
 from hafw.messages import LeasedStatus, SyncdStatus
+from hafw.node.network.foreign_chains import blocked_groups
+from hafw.paths import NodePaths
 from hafw.status.differences import different_releases
+from hafw.status.facts import GateFacts
+from hafw.status.gather import read_gates
 from hafw.status.model import ProblemRow, ReportRow
 from hafw.status.rows import rotation_conflicts, rotation_progress, voter_conditions
 
@@ -68,3 +73,20 @@ def release_note(reports: Iterable[ReportRow]) -> str:
 def said_once(problems: list[ProblemRow], *, failures: bool) -> Said:
     """Return the scopes of each root cause, by its text and remedy."""
     return {(root.text, root.do): root.scopes for root in root_causes(problems, failures=failures)}
+
+
+def blocked_groups_as_text(
+    config: ClusterConfig, node_name: str, found: Sequence[BlockingChain]
+) -> dict[int, str]:
+    """Return a sentence for each group whose new flows a foreign chain drops."""
+    return {group: str(why) for group, why in blocked_groups(config, node_name, found).items()}
+
+
+def read_gates_as_text(
+    config: ClusterConfig, node: str, paths: NodePaths, alarms: list[str]
+) -> dict[int, GateFacts] | None:
+    """Read a node's gates, and append what is wrong with them to `alarms` as sentences."""
+    conditions: list[Condition] = []
+    gates = read_gates(config, node, paths, conditions)
+    alarms += sentences(conditions)
+    return gates

@@ -3,3 +3,5 @@
 from typing import Any
 
 Row = dict[str, Any]
+ReleasedProblem = dict[str, str]
+ReleasedVerdict = tuple[bool, str]

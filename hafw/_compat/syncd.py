@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, overload
 
+from hafw._compat.arguments import with_arguments
+from hafw.config.model import ClusterConfig
+from hafw.paths import NodePaths
+from sync import codecs
+from sync.assembly import SyncdParts
 from sync.conntrack.dumper import Dumper
+from sync.conntrack.sockets import RequestSocket
 from sync.groups import follower
 from sync.groups.delta_processor import StoppedAtNewerEpoch
+from sync.groups.holder_state import HeldGroupState, HolderServices
+from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import Superseded
-from sync.peers.inbox import Incoming
+from sync.peers.detour import Detour
+from sync.peers.inbox import Inbox, Incoming, ReceivedDeltas
+from sync.peers.link_state import PeerPaths
+from sync.peers.reachability import PeerReachability
+from sync.prober import PathProber
+from sync.snapshots.server import SnapshotServices
+from sync.wire.delta import Delta
 
 INSTRUCTION_BYTES = 8
 """The size of a classic BPF instruction, `struct sock_filter`."""
@@ -32,13 +47,157 @@ class Follower(follower.Follower):
         if ports is not None:
             arguments |= {"start_sweep": ports.start_sweep, "clock_ns": ports.clock_ns}
         super().__init__(**arguments)
-        self._ports = ports
+        if ports is not None:
+            _report_newer_epochs(self, ports.superseded)
 
-    def on_incoming(self, item: Incoming, *, now: float) -> StoppedAtNewerEpoch | None:
-        stopped = super().on_incoming(item, now=now)
-        while stopped is not None and self._ports is not None:
-            self._ports.superseded(stopped.newer)
-            previous, stopped = stopped, super().on_incoming(stopped.rest, now=now)
+
+def _report_newer_epochs(
+    reporter: follower.Follower, superseded: Callable[[Superseded], None]
+) -> None:
+    """Make a follower call `superseded` at a newer epoch and continue, instead of stopping."""
+    process = reporter.on_incoming
+
+    def on_incoming(item: Incoming, *, now: float) -> StoppedAtNewerEpoch | None:
+        stopped = process(item, now=now)
+        while stopped is not None:
+            superseded(stopped.newer)
+            previous, stopped = stopped, process(stopped.rest, now=now)
             if stopped == previous:
                 break  # The callback has not updated the epoch.
         return stopped
+
+    vars(reporter)["on_incoming"] = on_incoming
+
+
+class ReportingParts(SyncdParts):
+    """The parts of hafw-syncd, with a follower that reports newer epochs to a callback."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        ring: Any,
+        paths: NodePaths,
+        *,
+        superseded: Callable[[Superseded], None],
+    ) -> None:
+        super().__init__(config, node_name, ring, paths)
+        _report_newer_epochs(self.follower, superseded)
+
+
+class RawDumper(Dumper):
+    """A dumper that yields the kernel's bytes if `raw` is set."""
+
+    def __init__(
+        self, mark: int, mask: int, waker: Any, *, raw: bool = False, **arguments: Any
+    ) -> None:
+        def chunks() -> Iterator[bytes]:
+            with RequestSocket() as requests:
+                yield from requests.dump_raw(mark, mask, arguments.get("gather"))
+
+        super().__init__(mark, mask, waker, instead=chunks() if raw else None, **arguments)
+
+
+class PathsInbox(Inbox):
+    """An inbox that takes the link state and the detour separately."""
+
+    def __init__(
+        self,
+        keys: Mapping[int, bytes],
+        node_id: int,
+        cluster_id: int,
+        outbox: Any,
+        transport: Any,
+        *,
+        paths: PeerPaths,
+        detour: Detour,
+        **arguments: Any,
+    ) -> None:
+        reach = PeerReachability(paths, detour)
+        super().__init__(keys, node_id, cluster_id, outbox, transport, reach=reach, **arguments)
+
+
+class Prober(PathProber):
+    """A prober that takes the link state and the detour either together or separately."""
+
+    @overload
+    def __init__(
+        self, config: Any, reach: Any, transport: Any, outbox: Any, reader: Any, server: Any
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        config: Any,
+        paths: Any,
+        detour: Any,
+        transport: Any,
+        outbox: Any,
+        reader: Any,
+        server: Any,
+    ) -> None: ...
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        names = ("config", "paths", "detour", "transport", "outbox", "reader", "server")
+        if len(arguments) + len(keywords) == len(names):
+            keywords |= dict(zip(names, arguments, strict=False))
+            keywords["reach"] = PeerReachability(keywords.pop("paths"), keywords.pop("detour"))
+            arguments = ()
+        super().__init__(*arguments, **keywords)
+
+
+class Upkeep(ReplicaReconciler):
+    """A reconciler whose `delete_unknown_raw` callback is called `pass_over`."""
+
+    def __init__(
+        self,
+        registry: Any,
+        roles: Any,
+        applier: Any,
+        *,
+        pass_over: Callable[[bytes, int], int],
+        **arguments: Any,
+    ) -> None:
+        super().__init__(registry, roles, applier, delete_unknown_raw=pass_over, **arguments)
+
+
+def make_pump_for_port(registry: Any, random: Any, *, own_port: int) -> Any:
+    """Return the native event pump for an applier's netlink port, or None without the codec."""
+    applier: Any = SimpleNamespace(port_id=own_port, fileno=lambda: -1)
+    return codecs.make_pump(registry, random, applier)
+
+
+def arrived(
+    sender_id: int,
+    seq: int,
+    payload: bytes,
+    deltas: list[Delta] | None,
+    epoch: int,
+    delay_from_ns: int,
+) -> ReceivedDeltas:
+    """Build a datagram's deltas, which stay encoded in `payload` if `deltas` is None."""
+    content = payload if deltas is None else deltas
+    return ReceivedDeltas(sender_id, seq, content, epoch, delay_from_ns)
+
+
+def _holder_services(**given: Any) -> HolderServices:
+    """Build a holder's services that gather every raw dump and probe no hosts."""
+    return HolderServices(start_raw=given["start_gathered"], ask=lambda _entry: None, **given)
+
+
+holder_ports = with_arguments(
+    _holder_services,
+    "start_dump start_everywhere start_gathered send_to_leased note_clean strict",
+)
+held_group = with_arguments(
+    HeldGroupState,
+    "epoch liberal want_take want_repair want_refresh says_all recovering overrun ready scan "
+    "epoch_asked_at epoch_wait_until own_pass dump progress unheard everywhere strays "
+    "drains_wanted next_chunk_at retry_at digest_at refresh_at adopted_until",
+)
+snapshot_fetch = with_arguments(
+    follower.SnapshotFetch,
+    "group holder_id session phase progress_at head chunks resumed sweep buckets end_seq "
+    "spoilt=incomplete",
+)
+serving = with_arguments(SnapshotServices, "start dump position doubt=check_again plain")

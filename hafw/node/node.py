@@ -89,7 +89,7 @@ class Node:
         log: structlog.stdlib.BoundLogger,
         *,
         unsafe_gate: bool,
-        own: Instance,
+        own: Instance | None = None,
         notifier: Notifier | None = None,
     ) -> None:
         self._config, self._config_file, self._name, self._paths = config, config_file, name, paths
@@ -101,7 +101,9 @@ class Node:
         self.components = Components()
         self._add_components(own, notifier or Notifier({}), unsafe_gate=unsafe_gate)
 
-    def _add_components(self, own: Instance, notifier: Notifier, *, unsafe_gate: bool) -> None:
+    def _add_components(
+        self, own: Instance | None, notifier: Notifier, *, unsafe_gate: bool
+    ) -> None:
         """Build hafwd's components, each from those above it, and add them to the list."""
         config, config_file, name, paths = self._config, self._config_file, self._name, self._paths
         parts, cpus, log, arguments = self._parts, self._cpus, self._log, self._arguments
@@ -154,7 +156,8 @@ class Node:
             config, name, status, daemons, generations, reporter, drills, metrics, publish
         )
         api = add(ApiServer(paths, self.api_handler.handle))
-        add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
+        if own is not None:
+            add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
         add(LogCopier(paths, children.names))
         add(ServiceStatus(notifier, status.summary))
         add(repairs)

@@ -65,7 +65,7 @@ class Processes:
         commands: Mapping[str, Sequence[str]],
         cpus: CpuPlan,
         on_exit: Callable[[str, str], None],
-        cluster: ClusterConfig,
+        cluster: ClusterConfig | None = None,
     ) -> None:
         self._paths = paths
         self._commands = commands
@@ -73,7 +73,7 @@ class Processes:
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._running: dict[str, _Process] = {}
-        self._cluster_fd = cluster_memfd(cluster)
+        self._cluster_fd = cluster_memfd(cluster) if cluster else os.open(os.devnull, os.O_RDONLY)
 
     def start(self, name: str) -> ChildStarted | StartFailed:
         """Adopt the process that holds the lock of `name`, or else spawn one."""

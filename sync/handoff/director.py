@@ -101,11 +101,11 @@ class OwnerPeer(msgspec.Struct):
     answer: HandoffAnswer | None = None
     trusted_until: float = 0.0
     linked: bool = False
+    lost: bool = False
+    """True while nothing is dispatched to this gateway and its flows are being taken back."""
     barred: str = ""
     """Why the director gives this gateway no flows, whatever the gateway reports."""
     room: CongestionBackoff = msgspec.field(default_factory=CongestionBackoff)
-    lost: bool = False
-    """True while nothing is dispatched to this gateway and its flows are being taken back."""
 
     @property
     def count(self) -> int:

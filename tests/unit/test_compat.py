@@ -1,15 +1,19 @@
 """The adapters of released names behave as a program written for 17b8730 expects."""
 
+import inspect
+import re
 import struct
 import subprocess
 import sys
 from collections import Counter
 from importlib import import_module
+from unittest.mock import Mock
 
 import pytest
 
 from cluster.lease.events import OwnFaults
-from hafw.old_names import read_aliases
+from hafw.old_names import read_aliases, read_members
+from tests.support.aliases import PACKAGES
 
 
 def run_python(*arguments):
@@ -74,3 +78,57 @@ def test_the_local_socket_returns_raw_datagrams(tmp_path):
 def test_segments_down_is_an_event_that_the_lease_core_takes():
     event = import_module("cluster.lease_types").SegmentsDown(names=frozenset({"lan"}))
     assert event == OwnFaults(dead=frozenset({"lan"}))
+
+
+@pytest.mark.parametrize("first", ["pass", "import cluster.gate.attach"])
+def test_attach_is_both_a_function_and_a_module(first):
+    program = f"""{first}
+from cluster.gate import attach, attachment
+from cluster.gate.attach import GateWriter
+assert attach.GateWriter is GateWriter and attach.attach is attachment.attach
+try: attach()
+except TypeError as error: print(error)"""
+    assert run_python("-c", program).stdout.startswith("attach() missing")
+
+
+def test_every_renamed_member_has_a_successor_and_hides_nothing():
+    for module, rows in read_members().items():
+        for class_name, *pairs in rows:
+            owner = getattr(import_module(module), class_name)
+            classes = [base for base in owner.__mro__ if base.__module__.startswith(PACKAGES)]
+            source = "".join(map(inspect.getsource, classes))
+            for old, new in (pair.split("=") for pair in pairs):
+                defined = r"(?m)(^    (async def |def )?|self\.){}\b"
+                assert isinstance(vars(owner)[old], property)
+                assert re.search(defined.format(new.split(".")[0]), source), (class_name, new)
+                assert not re.search(rf"def {old}\(|self\.{old}\b", source), (class_name, old)
+
+
+def test_a_renamed_member_is_called_read_and_written_by_its_released_name():
+    notifier = import_module("hafw.node.notify").Notifier({})
+    assert notifier.turn == notifier.update
+    assert notifier.is_heard is False
+    fetch = import_module("sync.fetch").Fetch(1, 2, 3, None, 0.0, None, 7, spoilt=True)
+    assert (fetch.chunks, fetch.spoilt, fetch.incomplete) == (7, True, True)
+    fetch.spoilt = False
+    assert fetch.incomplete is False
+
+
+def test_the_prober_takes_the_arguments_of_both_releases():
+    prober, paths = import_module("sync.prober").Prober, Mock()
+    for reach in ([paths, Mock()], [Mock(paths=paths)]):
+        transport = Mock()
+        prober(Mock(), *reach, transport, Mock(), Mock(), server=Mock())
+        transport.set_unicast_peers.assert_called_once_with(paths.by_unicast)
+
+
+def test_an_unreadable_gate_is_reported_as_a_sentence(tmp_path):
+    config, alarms = Mock(nodes={"gw1": Mock(role="gateway")}), []
+    read_gates = import_module("hafw.node.status.gather").read_gates
+    assert read_gates(config, "gw1", Mock(bpf=tmp_path), alarms) is None
+    assert [type(alarm) for alarm in alarms] == [str]
+
+
+def test_the_session_window_accepts_each_number_once_from_zero():
+    window = import_module("cluster.session").ReplayWindow()
+    assert [window.fresh(seq) for seq in (0, 0, 2, 1, 1)] == [True, False, True, True, False]

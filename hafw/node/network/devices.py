@@ -66,7 +66,7 @@ class DeviceSetup:
         command: Sequence[str],
         cpus: frozenset[int],
         log: structlog.stdlib.BoundLogger,
-        cluster: ClusterConfig,
+        cluster: ClusterConfig | None = None,
     ) -> None:
         self._check = check
         self._command = command

@@ -41,8 +41,8 @@ class PolicyResult(msgspec.Struct, frozen=True):
     foreign_drops: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
-    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RulesetRecord(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from hafw.node.policy import channel
-from sync.prober import Prober
+from sync.prober import PathProber
 from sync.snapshots.server import SnapshotServer
 
 HEADERS_BYTES = {"127.0.0.1": 40, "::1": 60}
@@ -41,7 +41,7 @@ def test_the_segment_size_stays_bounded_when_a_narrow_path_is_repaired():
     reach, server = Mock(), Mock()
     reach.detour.doubted = []
     reach.paths.due.return_value = []
-    prober = Prober(Mock(), reach, Mock(), Mock(), Mock(), server)
+    prober = PathProber(Mock(), reach, Mock(), Mock(), Mock(), server)
     for datagram_bytes in (1024, 1400):
         reach.paths.probed, reach.paths.datagram_bytes = True, datagram_bytes
         prober.work(now=0.0)
