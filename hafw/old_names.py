@@ -17,7 +17,7 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import CodeType, MethodType, ModuleType
 from typing import Any
 
 TABLE = Path(__file__).with_name("_compat") / "aliases.txt"
@@ -52,7 +52,13 @@ def read_members() -> dict[str, list[list[str]]]:
 
 
 def _member_alias(path: str) -> property:
-    """Build a property that reads and writes the member at a dotted path."""
+    """Build a property that reads and writes the member at a dotted path.
+
+    A path of the form ``:function`` gives a method from `hafw._compat.members` instead."""
+    if path.startswith(":"):
+        return property(
+            lambda self: MethodType(getattr(import_module("hafw._compat.members"), path[1:]), self)
+        )
     owner, _, name = path.rpartition(".")
 
     def write(self: object, value: object) -> None:

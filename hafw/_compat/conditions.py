@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from cluster.lease.wire import VERSION
+from cluster.leased.meters import ClockRate
 from hafw.cli.show.overview import root_causes
 from hafw.conditions import Condition, fitness
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
@@ -32,6 +33,13 @@ SLOW_CODEC = "replication costs several times the CPU"
 TWO_NODE = str(TWO_NODE_QUORUM())
 
 Said = dict[tuple[str, str], list[str]]
+
+
+class ClockRateAsText(ClockRate):
+    """A meter of the clock's rate whose alarms are sentences."""
+
+    def alarms(self) -> list[str]:  # type: ignore[override]
+        return sentences(super().alarms())
 
 
 def other_keys(

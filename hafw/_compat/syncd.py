@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, overload
 
 from hafw._compat.arguments import with_arguments
+from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
 from sync import codecs
@@ -144,6 +145,9 @@ class Prober(PathProber):
             keywords["reach"] = PeerReachability(keywords.pop("paths"), keywords.pop("detour"))
             arguments = ()
         super().__init__(*arguments, **keywords)
+
+    def alarms(self, *, now: float) -> list[str]:  # type: ignore[override]
+        return sentences(super().alarms(now=now))
 
 
 class Upkeep(ReplicaReconciler):

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.lease.events import OwnFaults
+from hafw.conditions.fitness import NO_POLICY
 from hafw.old_names import read_aliases, read_members
 from tests.support.aliases import PACKAGES
 
@@ -100,7 +101,10 @@ def test_every_renamed_member_has_a_successor_and_hides_nothing():
             for old, new in (pair.split("=") for pair in pairs):
                 defined = r"(?m)(^    (async def |def )?|self\.){}\b"
                 assert isinstance(vars(owner)[old], property)
-                assert re.search(defined.format(new.split(".")[0]), source), (class_name, new)
+                if new.startswith(":"):
+                    assert callable(vars(owner)[old].fget(object()))
+                else:
+                    assert re.search(defined.format(new.split(".")[0]), source), (class_name, new)
                 assert not re.search(rf"def {old}\(|self\.{old}\b", source), (class_name, old)
 
 
@@ -112,6 +116,16 @@ def test_a_renamed_member_is_called_read_and_written_by_its_released_name():
     assert (fetch.chunks, fetch.spoilt, fetch.incomplete) == (7, True, True)
     fetch.spoilt = False
     assert fetch.incomplete is False
+
+
+def test_released_alarms_are_sentences():
+    clock_rate = import_module("cluster.leased.clock_rate")
+    rate = clock_rate.ClockRate(0, 0)
+    rate.observe(clock_rate.SPAN_NS * 21 // 20, clock_rate.SPAN_NS)
+    assert "5.0% too fast" in rate.alarms()[0]
+    assert import_module("hafw.node.runtime.repair_log").RepairLog.alarms.fget(
+        Mock(conditions_at=lambda _now: [NO_POLICY()])
+    )(0.0) == [str(NO_POLICY())]
 
 
 def test_the_prober_takes_the_arguments_of_both_releases():
