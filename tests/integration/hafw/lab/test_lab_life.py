@@ -128,7 +128,7 @@ MOMENTS = [
     ("topology", "create_namespace", 3),
     ("topology", "_build_switch", 0),
     ("topology", "_build_host", 2),
-    ("files", "claim_node_folders", 1),
+    ("files", "create_node_directories", 1),
     ("builder", "init_keys", 2),
     ("files", "write_state", 2),
 ]

@@ -250,7 +250,7 @@ def test_anybody_but_root_is_refused(world):
         "import os, sys\n"
         "from hafw.config import load\n"
         "from hafw.node import daemon\n"
-        "daemon.real_parts()\n"
+        "daemon.real_dependencies()\n"
         "load.load_cluster = lambda file, config=load.load_cluster("
         "__import__('pathlib').Path(sys.argv[4])): config\n"
         "os.setuid(65534)\n"
