@@ -14,10 +14,12 @@ def make_epoch(era: int, counter: int, node_id: int) -> int:
 
 
 def epoch_era(epoch: int) -> int:
+    """Return the era, which is the highest part of a lease epoch."""
     return epoch >> 40
 
 
 def epoch_counter(epoch: int) -> int:
+    """Return the counter that orders the lease epochs within one era."""
     return epoch >> 8 & 0xFFFFFFFF
 
 

@@ -97,6 +97,7 @@ class Keyring:
     flow_secret: bytes
 
     def get(self, key_id: int) -> RingKey | None:
+        """Return the key with this id, or None."""
         return next((key for key in self.keys if key.id == key_id), None)
 
     @property
@@ -113,10 +114,12 @@ class Keyring:
 
     @property
     def by_id(self) -> dict[int, bytes]:
+        """The keys' secret bytes by key id."""
         return {key.id: key.key for key in self.keys}
 
     @property
     def fingerprints(self) -> dict[int, int]:
+        """The keys' fingerprints by key id."""
         return {key.id: fingerprint(key.key) for key in self.keys}
 
 

@@ -87,6 +87,7 @@ def names_of(package: str, home: str | None = None) -> Callable[[str], Any]:
 
 
 def _is_submodule(package: str, name: str) -> bool:
+    """Return True if the package has a submodule of this name."""
     path = getattr(sys.modules.get(package), "__path__", None)
     return bool(path) and PathFinder.find_spec(f"{package}.{name}", path) is not None
 
@@ -95,6 +96,7 @@ class _CurrentModuleLoader(SourceFileLoader):
     """The standard loader of source files, which also adds the released names."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Create the module with a ``__getattr__`` that finds its released names."""
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = names_of(spec.name)
         return module
@@ -122,7 +124,7 @@ class _MovedModuleLoader:
         self._successor = successor
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        return None
+        """Let Python create an ordinary empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Bind the old name to the successor itself, or to a copy if their names differ."""
@@ -159,6 +161,7 @@ class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Find a current module on disk, or else a released module in the alias table."""
         if not name.startswith(_PACKAGES):
             return None
         spec = PathFinder.find_spec(name, path)

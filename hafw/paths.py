@@ -125,18 +125,23 @@ class NodePaths:
 
     @property
     def lease_key(self) -> Path:
+        """The file with the key that signs heartbeats."""
         return self.etc / "lease.key"
 
     @property
     def sync_key(self) -> Path:
+        """The file with the keys that encrypt replication."""
         return self.etc / "sync.key"
 
     @property
     def raft_key(self) -> Path:
+        """The file with the key that encrypts Raft's messages."""
         return self.etc / "raft.key"
 
     def pid(self, daemon: str) -> Path:
+        """Return the path of a daemon's pid file."""
         return _joined(self.run, f"{daemon}.pid")
 
     def lock(self, daemon: str) -> Path:
+        """Return the path of a daemon's lock file."""
         return _joined(self.run, f"{daemon}.lock")

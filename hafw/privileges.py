@@ -155,6 +155,7 @@ def _header() -> ctypes.Array[ctypes.c_char]:
 
 
 def _prctl(option: int, value: int) -> None:
+    """Call prctl(2). Raises OSError."""
     _check(_libc.prctl(option, value, 0, 0, 0))
 
 

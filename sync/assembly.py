@@ -79,6 +79,7 @@ class LocalBus(LocalSocket[SyncdMessage]):
             self.on_undelivered()
 
     def on_undelivered(self) -> None:
+        """Count a message that could not be delivered to another local daemon."""
         self.counters["local_unsent"] += 1
 
 

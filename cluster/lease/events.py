@@ -125,6 +125,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
+        """Derive one node's lease parameters from cluster.yaml."""
         node = config.nodes[node_name]
         return cls(
             node_id=node.id,

@@ -100,6 +100,7 @@ class AnnounceTimer:
             self.at_ns = now_ns
 
     def stop(self) -> None:
+        """Cancel the remaining announcements."""
         self.at_ns = None
 
     def due(self, now_ns: int) -> bool:

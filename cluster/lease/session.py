@@ -77,6 +77,7 @@ class SessionTable:
         """The cached result of `heard`. It is not cached while its order depends on time."""
 
     def next_seq(self) -> int:
+        """Return the sequence number for the next datagram that this node sends."""
         self._seq += 1
         return self._seq
 

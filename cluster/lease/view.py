@@ -57,6 +57,7 @@ class PeerView(msgspec.Struct):
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
+        """Record the latest round-trip time to this peer."""
         self.rtt_ns = max(0, took_ns)
         self.rtt_at_ns = now_ns
 
@@ -326,6 +327,7 @@ class NodeView:
         return peer.rtt_ns if peer is not None and peer.rtt_at_ns == now_ns else None
 
     def alive_peers(self, now_ns: int) -> list[PeerView]:
+        """Return the peers that are reachable now."""
         return [peer for peer in self.peers.values() if self._is_reachable(peer, now_ns)]
 
     def can_carry(self, node: int, now_ns: int) -> bool:

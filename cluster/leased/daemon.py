@@ -131,6 +131,7 @@ tables exist.
 
 
 def now_boottime_ns() -> int:
+    """Return CLOCK_BOOTTIME, the clock of all lease deadlines."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
@@ -453,6 +454,7 @@ class Leased:
             self._local.send(encode(Fitness(group, why_not, unheard)), self._syncd)
 
     def _on_signal(self, _signum: int, _frame: object) -> None:
+        """Ask the main loop to stop."""
         self._stopping = True
 
     def _execute(self, effects: list[Effect]) -> None:

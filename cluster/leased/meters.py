@@ -65,6 +65,7 @@ class SlidingHistogram:
         self._cached_until_ns = 0
 
     def add(self, duration_ns: int, now_ns: int) -> None:
+        """Add one measured delay to the histogram's current time window."""
         if now_ns >= self._until_ns:
             # After a minute without samples, this replaces every slice.
             for _ in range(min(_WINDOWS, 1 + (now_ns - self._until_ns) // _WINDOW_NS)):
@@ -132,6 +133,7 @@ class DelayMeter:
         self._woke_ns = now_ns
 
     def add(self, late_ns: int, now_ns: int) -> None:
+        """Record how late the lease loop woke up."""
         self._minute.add(late_ns, now_ns)
         bucket = max(0, late_ns - 1) // 1000
         self._buckets[min(bucket.bit_length(), LOOP_BUCKETS - 1)] += 1
@@ -139,6 +141,7 @@ class DelayMeter:
             self._worst_ns, self._worst_at_ns = late_ns, now_ns
 
     def read(self, now_ns: int) -> LoopDelay:
+        """Return the statistics of the lease loop's wake-up delays."""
         minute = self._minute.read(now_ns)
         if minute is None:
             return LoopDelay(p50_ms=0.0, p99_ms=0.0, max_ms=0.0)

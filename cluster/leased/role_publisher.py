@@ -51,6 +51,7 @@ class RolePublisher:
             self._wake_roled.post()
 
     def _send_wakeup(self) -> None:
+        """Send the datagram that tells hafw-roled to read the roles again."""
         # Use a new socket, because datagrams that a stopped reader leaves unread are charged to
         # the sender's buffer.
         kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

@@ -223,6 +223,7 @@ class DuplicateCache:
         """Look up a datagram's first copy. This is the dict's own method, to save a call."""
 
     def add(self, datagram: bytes, first: FirstCopy) -> None:
+        """Remember a received datagram, so that its copies from other paths are recognized."""
         self._known[datagram] = first
         self._order.append(datagram)
         if len(self._order) > RECENT_MAX:

@@ -102,6 +102,7 @@ def _voters_status(core: LeaseCore, voters: VoterSet | None, now_ns: int) -> Vot
 def _group_status(
     core: LeaseCore, index: int, now_ns: int, gate: Callable[[int], GateFacts] | None
 ) -> GroupLeaseStatus:
+    """Build the status of one group as this node's lease core sees it."""
     group = core.groups[index]
     held = group.proposer.held
     until_ns = held.deadline_ns if held is not None else group.acceptor.until_ns
@@ -125,6 +126,7 @@ def _group_status(
 
 
 def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> PeerStatus:
+    """Build the status of one peer as this node's lease core sees it."""
     view, peer = core.view, core.view.peers[node]
     lease_ns = core.params.lease_ns
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None

@@ -245,9 +245,11 @@ class Raftd:
         self._log.info("raftd_stopped")
 
     def _on_signal(self, _number: int, _frame: object) -> None:
+        """Ask the main loop to stop."""
         self._stopping = True
 
     def _on_message(self, sender: int, message: dict[str, Any]) -> None:
+        """Pass a peer's Raft message to the Raft log."""
         self._raft.on_message(sender, message)
 
     def _on_report(self, sender: int, report: bytes) -> None:

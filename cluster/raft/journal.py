@@ -219,6 +219,7 @@ class Journal:
         return len(self._entries)
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 pysyncobj's
+        """Note the index of the last committed log entry, in memory only."""
         self._commit = index
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802 pysyncobj's
@@ -236,6 +237,7 @@ class Journal:
         return self._term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802 pysyncobj's
+        """Return the node that this node voted for in the current term, or None."""
         return self._vote or None
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 pysyncobj's

@@ -66,6 +66,9 @@ class _Pickle:
         self.refused = 0
 
     def refuse(self, *_arguments: object, **_more: object) -> NoReturn:
+        """Raise ValueError in place of every pickle call of pysyncobj, since unpickling can run
+        code.
+        """
         self.refused += 1
         raise ValueError("nothing is pickled or unpickled by hafw-raftd")
 
@@ -124,6 +127,7 @@ class _Transport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         self._send_to = send
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
+        """Send one of pysyncobj's messages to a peer over hafw's own transport."""
         return self._send_to(int(node.id), message)
 
     def deliver(self, node: Any, message: dict[str, Any]) -> None:
@@ -307,10 +311,12 @@ class RaftLog:
         return refusal
 
     def _write_dump(self, file: str, entries: tuple[Entry, Entry, object]) -> None:
+        """Write a snapshot of the Raft state to a file, when pysyncobj compacts its log."""
         last, before, _ = entries
         write_dump(Path(file), encode(self.state), last, before)
 
     def _read_dump(self, file: str) -> tuple[Entry, Entry, list[object]]:
+        """Restore the Raft state from a snapshot file."""
         state, last, before = read_dump(Path(file))
         self.state = decode_state(state)
         return last, before, []

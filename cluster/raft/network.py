@@ -150,6 +150,7 @@ class RaftTransport:
         self._sockets = [(_open(link, port), link) for link in links]
 
     def sockets(self) -> list[socket.socket]:
+        """Return the open sockets, for the main loop to poll."""
         return [opened for opened, _ in self._sockets]
 
     def receive_from(self, now: float) -> None:

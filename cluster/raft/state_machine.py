@@ -322,10 +322,12 @@ def assigned(state: State, group: str) -> str | None:
 
 
 def find_group(state: State, name: str) -> GroupSettings | None:
+    """Return the agreed settings of the group with this name, or None."""
     return _find(state.groups, name)
 
 
 def find_member(state: State, name: str) -> ClusterMember | None:
+    """Return the cluster member with this name, or None."""
     return _find(state.members, name)
 
 
@@ -333,6 +335,7 @@ Named = TypeVar("Named", ClusterMember, GroupSettings)
 
 
 def _find(parts: Sequence[Named], name: str) -> Named | None:
+    """Return the item with this name, or None."""
     return next((part for part in parts if part.name == name), None)
 
 

@@ -165,12 +165,16 @@ class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_fiel
 
 
 class RequestVote(_Message, frozen=True, tag="request_vote"):
+    """A Raft candidate's request for a peer's vote."""
+
     term: U63
     last_log_index: U63
     last_log_term: U63
 
 
 class ResponseVote(_Message, frozen=True, tag="response_vote"):
+    """A peer's vote for a Raft candidate."""
+
     term: U63
 
 
@@ -221,6 +225,7 @@ _message_decoder = msgspec.msgpack.Decoder(Message)
 
 
 def encode_message(message: dict[str, Any]) -> bytes:
+    """Encode a Raft message as msgpack."""
     return msgspec.msgpack.encode(message)
 
 

@@ -75,6 +75,7 @@ def _types(btf: bytes, at: int, end: int) -> Iterator[tuple[int, int, int]]:
 def _members(
     btf: bytes, place_of: Callable[[int], int], number: int, strings: bytes
 ) -> dict[str, int]:
+    """Yield the members of a kernel struct or union as BTF describes them."""
     _, info, _ = _RECORD.unpack_from(btf, place_of(number))
     found: dict[str, int] = {}
     for place in range(info & 0xFFFF):

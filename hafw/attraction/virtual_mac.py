@@ -192,4 +192,5 @@ def _mld_frame(mac: str, source: IPv6Address, target: IPv6Address, body: bytes) 
 
 
 def _mac_bytes(mac: str) -> bytes:
+    """Convert a MAC address from text to its six bytes."""
     return bytes.fromhex(mac.replace(":", ""))

@@ -71,9 +71,11 @@ class LazyGroup(click.Group):
     """A click group that imports each command of `_COMMANDS` only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 click's
+        """Return the names of hafwctl's commands without importing them."""
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 click's
+        """Import and return one of hafwctl's commands, or None if the name is unknown."""
         if cmd_name not in _COMMANDS:
             return None
         module, name = _COMMANDS[cmd_name][0].split(":")
@@ -81,11 +83,13 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's
+        """Write the list of commands for --help without importing them."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
 
 
 def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
+    """Print hafw's version for --version, and exit."""
     if not value or ctx.resilient_parsing:
         return
     from hafw.version import running_version

@@ -58,6 +58,7 @@ def is_valid(name: str, value: Value) -> bool:
 
 
 def _has_type(kind: FieldType, value: Value) -> bool:
+    """Return True if a value is valid for a condition's field of this type."""
     if kind in (FieldType.NUMBER, FieldType.MEASURE):
         return isinstance(value, int | float) and value >= 0
     if kind is FieldType.FLAG:

@@ -163,4 +163,5 @@ def locate(document: Document, path: Path_, message: str, hint: str | None) -> C
 
 
 def in_file_order(problems: list[ConfigProblem]) -> list[ConfigProblem]:
+    """Sort configuration errors by their line in the file."""
     return sorted(problems, key=lambda problem: problem.line or 0)

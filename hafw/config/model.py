@@ -483,6 +483,7 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[str]:
 
 
 def _has_ipv4(vips: Sequence[object]) -> bool:
+    """Return True if any of the VIPs is an IPv4 address."""
     return any(isinstance(vip, IPv4Address) for vip in vips)
 
 
@@ -666,6 +667,7 @@ class GroupConfig(Model):
 
     @property
     def is_balanced(self) -> bool:
+        """Whether the group is active-active."""
         return self.balance != "off"
 
     def weight(self, candidate: str) -> int:
@@ -684,6 +686,7 @@ class GroupConfig(Model):
 
     @property
     def virtual_mac(self) -> str:
+        """The group's VRRP MAC address, which ends in its VRID (RFC 9568)."""
         return f"00:00:5e:00:01:{self.vrid:02x}"
 
     def device(self, segment: str) -> str:

@@ -119,6 +119,7 @@ def _read_object(source: str) -> bytes:
 
 
 def _object_path(source: str) -> Path:
+    """Return the path of the compiled object of a BPF source file."""
     return _OBJECTS / f"{source}.bpf.o"
 
 

@@ -31,6 +31,7 @@ class MissingModule(str):
 
 
 def _missing_module(symptom: str, option: str, module: str) -> MissingModule:
+    """Build the message that names a missing kernel module and how to load it."""
     message = MissingModule(f"{symptom}: {option} (modprobe {module}) is needed")
     message.module = module
     return message

@@ -142,6 +142,7 @@ def _containers() -> dict[str, int]:
 
 
 def _all_pids() -> Iterator[int]:
+    """Yield the id of every process in /proc."""
     return (int(entry) for entry in os.listdir("/proc") if entry.isdigit())
 
 

@@ -190,6 +190,7 @@ def _remove(path: Path) -> None:
 
 
 def _remove_if_empty(folder: Path) -> None:
+    """Remove a directory if it exists and is empty."""
     try:
         folder.rmdir()
     except OSError as error:

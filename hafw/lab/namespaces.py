@@ -80,6 +80,7 @@ class _Call(threading.Thread, Generic[T]):
         self.error: BaseException | None = None
 
     def run(self) -> None:
+        """Enter the network namespace in this thread, and call the function there."""
         try:
             enter(self._namespace)
             self.result = self._function()
@@ -122,6 +123,7 @@ class _Creation(threading.Thread):
         self.error: Exception | None = None
 
     def run(self) -> None:
+        """Create the network namespace in this thread, and keep any error for the caller."""
         try:
             self._create()
         except (KernelError, StateError) as error:  # Re-raised in the caller's thread.
@@ -146,6 +148,7 @@ class _Creation(threading.Thread):
 
     @staticmethod
     def _mount(source: bytes, target: bytes, flags: int) -> None:
+        """Call mount(2). Raises KernelError."""
         if _libc.mount(source, target, b"none", flags, None) != 0:
             raise KernelError(ctypes.get_errno(), "mount", os.fsdecode(target))
 

@@ -121,6 +121,7 @@ class Host:
 
     @property
     def namespace(self) -> str:
+        """The name of this lab host's network namespace."""
         return namespace_of(self.name)
 
 

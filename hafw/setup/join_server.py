@@ -372,4 +372,5 @@ _IF_NOT_YOU = (
 
 
 def _new_secret() -> bytes:
+    """Return the random secret for a new join token."""
     return secrets.token_bytes(SECRET_BYTES)

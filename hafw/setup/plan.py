@@ -196,6 +196,7 @@ def _likely_links(machine: MachineInventory, rest: list[str], keep: int) -> list
 
 
 def _has_ipv4(found: FoundDevice) -> bool:
+    """Return True if the interface has an IPv4 address."""
     return any(at.version == 4 for at in found.addresses)
 
 

@@ -409,6 +409,7 @@ def _expect(expectation: Expectation) -> list[bytes]:
 
 
 def _create(entry: FlowEntry, hold_s: int | None, *, with_master: bool = True) -> bytes:
+    """Build the ctnetlink request that creates a replica."""
     return build_create(entry, hold_s=hold_s, with_master=with_master)
 
 

@@ -289,6 +289,7 @@ class _Extra:
 
     @property
     def seqadj(self) -> tuple[SeqAdj, SeqAdj] | None:
+        """The TCP sequence adjustments of both directions, or None if either is missing."""
         if self.adj_orig is None or self.adj_reply is None:
             return None
         return self.adj_orig, self.adj_reply

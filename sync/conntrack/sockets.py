@@ -419,6 +419,7 @@ class RequestSocket(_Socket):
         return results
 
     def _send(self, message: bytes | bytearray) -> None:
+        """Send a batch of ctnetlink requests to the kernel. Raises KernelError."""
         try:
             self._sock.send(message)
         except OSError as error:

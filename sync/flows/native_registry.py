@@ -28,9 +28,11 @@ class _NativeHash(FlowHash):
         self._table = table
 
     def flow(self, key: FlowKey) -> int:
+        """Return the keyed hash that identifies a flow in the registry."""
         return self._table.hash(key)
 
     def contribution(self, entry: FlowEntry, incarnation: int) -> int:
+        """Return the value that a flow adds to its group's digest."""
         return self._table.contribution(entry, incarnation)
 
 

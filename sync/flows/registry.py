@@ -54,6 +54,7 @@ class ExpectTable:
         return key in self._known
 
     def get(self, key: FlowKey) -> Expectation | None:
+        """Return the known conntrack expectation with this key, or None."""
         return self._known.get(key)
 
     def of(self, master: FlowKey) -> tuple[Expectation, ...]:
@@ -65,6 +66,7 @@ class ExpectTable:
         return tuple(self._masters)
 
     def all(self) -> tuple[Expectation, ...]:
+        """Return all known conntrack expectations."""
         return tuple(self._known.values())
 
     def put(self, expectation: Expectation) -> bool:
@@ -80,6 +82,7 @@ class ExpectTable:
         return True
 
     def remove(self, key: FlowKey) -> Expectation | None:
+        """Forget the conntrack expectation with this key."""
         old = self._known.pop(key, None)
         if old is not None:
             keys = self._masters[old.master]
@@ -173,14 +176,19 @@ class Record(msgspec.Struct):
 
     @property
     def helper(self) -> str | None:
+        """The name of the flow's conntrack helper, if it has one."""
         return self.rich.helper
 
     @property
     def master(self) -> Tuple | None:
+        """The connection that this flow is related to, such as an FTP control connection, if
+        any.
+        """
         return self.rich.master
 
     @property
     def seqadj(self) -> tuple[SeqAdj, SeqAdj] | None:
+        """The flow's TCP sequence adjustments, if it has any."""
         return self.rich.seqadj
 
 
@@ -305,6 +313,7 @@ class Registry:
         return self._newest[1]
 
     def _get(self, flow: int) -> Record | None:
+        """Return the record of the flow with this hash, or None."""
         group = self._group_of.get(flow)
         return None if group is None else self._groups[group][flow]
 
@@ -358,6 +367,7 @@ class Registry:
             self._count_flags(group, flags, 1)
 
     def _add_group(self, group: int) -> None:
+        """Create the empty flow table and digest of a group."""
         self._groups[group] = {}
         self._sums[group], self._counts[group] = [0] * BUCKETS, [0] * BUCKETS
 

@@ -46,5 +46,6 @@ class CleanEpochs:
         self._store.post(self._now)
 
     def _write(self, epochs: dict[int, int]) -> None:
+        """Save the epochs to their file, and ignore a failure to write it."""
         with contextlib.suppress(StateError):
             write_atomically(self._file, msgspec.json.encode(epochs), mode=0o600)

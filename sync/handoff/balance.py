@@ -249,6 +249,7 @@ class BalancedGroup:
         return BalanceStatus(self._site.group, owners, len(self._owning.core.flows), staying)
 
     def counters(self) -> Counter[str]:
+        """Return the group's hand-off counters, for the status."""
         return self._directing.core.counters + self.windows.counters
 
     def alarms(self) -> list[Condition]:

@@ -52,6 +52,7 @@ class RoutedFlow(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, entry: FlowEntry, ingress: int) -> RoutedFlow:
+        """Take the values that decide a flow's route from its conntrack entry."""
         return cls(entry.key.orig, entry.reply, entry.mark >> UPLINK_SHIFT & UPLINK_IDS, ingress)
 
 

@@ -55,6 +55,7 @@ class DelayWindow:
         self._samples: deque[tuple[float, float]] = deque(maxlen=DELAY_SAMPLES)
 
     def add(self, delay_ms: float, now: float) -> None:
+        """Record one measured replication delay."""
         self._samples.append((now, delay_ms))
 
     def percentiles(self, now: float) -> tuple[float | None, float | None]:

@@ -88,6 +88,7 @@ class Outbox:
 
     @property
     def session(self) -> int:
+        """The id of this process's replication session."""
         return self.sealer.session
 
     @property

@@ -64,6 +64,7 @@ class _Link(msgspec.Struct):
 
     @property
     def family(self) -> socket.AddressFamily:
+        """The address family of this node's address on the link."""
         return socket.AF_INET6 if ":" in self.address else socket.AF_INET
 
     def close(self) -> None:
@@ -170,6 +171,7 @@ class Transport:
 
     @property
     def link_count(self) -> int:
+        """The number of sync links, not counting segments that stand in for them."""
         return sum(not link.segment for link in self._links)
 
     def watch_destinations(self, aim: Callable[[list[tuple[int, bytes, int]]], None]) -> None:
@@ -271,6 +273,7 @@ class Transport:
                 self.generation += 1
 
     def _close_link(self, link: _Link) -> None:
+        """Close the sockets of one link, and forget them."""
         link.close()
         self._ways = {sock: way for sock, way in self._ways.items() if way[0] != link.name}
 

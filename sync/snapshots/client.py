@@ -78,6 +78,7 @@ class SnapshotClient:
 
     @property
     def socket(self) -> zmq.Socket[bytes] | None:
+        """The ZeroMQ socket to the snapshot server, or None while there is no connection."""
         return self._socket
 
     @property
@@ -139,6 +140,7 @@ class SnapshotClient:
         return True
 
     def _connect(self, own: str, address: str, key: bytes) -> None:
+        """Open an encrypted ZeroMQ connection to the holder's snapshot server."""
         sock = self._context.socket(zmq.DEALER)
         self._socket, self._address, self._key = sock, address, key
         sock.setsockopt(zmq.MAXMSGSIZE, REPLY_BYTES_MAX)
@@ -177,6 +179,7 @@ class SnapshotClient:
             self._socket = None
 
     def _send(self, message: SnapshotRequest | SnapshotCredit) -> None:
+        """Send a message to the snapshot server, or drop it if that would block."""
         if self._socket is not None:
             with contextlib.suppress(zmq.Again):
                 self._socket.send(encode_snapshot(message), zmq.NOBLOCK)

@@ -174,6 +174,7 @@ class SnapshotServer:
 
     @property
     def sockets(self) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
+        """The ZeroMQ sockets that the main loop must poll."""
         return self._zap, self._router
 
     @property
@@ -197,6 +198,7 @@ class SnapshotServer:
         return problems
 
     def _endpoint(self, address: str) -> str:
+        """Return the ZeroMQ endpoint of the snapshot port on one address."""
         return f"tcp://{literal(address)}:{self._port}"
 
     def listen_on_segments(self, addresses: set[str]) -> None:
@@ -451,6 +453,7 @@ class SnapshotServer:
         return deltas
 
     def _refuse(self, identity: bytes, request: int, reason: str) -> None:
+        """Tell a client why its snapshot request is refused, and count the refusal."""
         self.counters["snapshots_refused"] += 1
         self._send(identity, SnapshotRefused(request, reason))
 
@@ -486,6 +489,7 @@ class SnapshotServer:
 
     @staticmethod
     def _receive(sock: zmq.Socket[bytes]) -> list[bytes] | None:
+        """Return the next message of a ZeroMQ socket, or None if none is waiting."""
         try:
             return sock.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:

@@ -205,9 +205,9 @@ def nack_ranges(datagram_bytes: int) -> int:
 
 
 def offers_room(datagram_bytes: int) -> int:
-    """Return the number of offers that fit into an order in a datagram of this size.
+    """Return how many flows the director can offer to an owner in one datagram of this size.
 
-    An offer takes at most 70 bytes, which is more than seven releases.
+    Each offer takes at most 70 bytes. Seven released flows take less room than one offer.
     """
     return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 70
 

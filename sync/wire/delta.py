@@ -68,6 +68,7 @@ class ExpectDestroy(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> FlowKey:
+        """The key of the expectation that this delta deletes."""
         return FlowKey(self.master.zone, self.expected)
 
 

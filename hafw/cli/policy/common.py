@@ -30,6 +30,7 @@ class Duration(click.ParamType[int]):
         self._least, self._most = least, most
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
+        """Parse a duration such as 60s from the command line, and check its range."""
         seconds = _seconds(str(value))
         if not _seconds(self._least) <= seconds <= _seconds(self._most):
             wanted = f"from {self._least} to {self._most}, such as 60s, 5m or 1h30m"

@@ -57,6 +57,9 @@ class _ConntrackGroup(click.Group):
     """A click group that also accepts the options of conntrack(8), such as -L, as subcommands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Translate the letter options of conntrack(8), such as -L, to subcommands before
+        parsing.
+        """
         verbs = [_LETTERS[word] for word in args if word in _LETTERS]
         return super().parse_args(ctx, verbs + [word for word in args if word not in _LETTERS])
 

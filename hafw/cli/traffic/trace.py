@@ -39,6 +39,7 @@ _EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
 
 
 def _parse_mac(text: str) -> bytes:
+    """Parse a MAC address from the command line. Raises ValueError."""
     if not re.fullmatch(r"[0-9a-f]{2}([:-][0-9a-f]{2}){5}", text.lower()):
         raise ValueError(f"{text} is not a MAC address, such as {SOME_MAC.hex(':')}")
     return bytes.fromhex(re.sub("[:-]", "", text))

@@ -70,6 +70,8 @@ class EntryMessage(nfct_msg):  # type: ignore[misc]  # pyroute2 has no types
     )
 
     class cta_help(nla):  # type: ignore[misc]  # noqa: N801 - pyroute2 finds it by this name
+        """The ctnetlink attribute CTA_HELP, which names an entry's conntrack helper."""
+
         nla_map = (("CTA_HELP_UNSPEC", "none"), ("CTA_HELP_NAME", "asciiz"))
 
 

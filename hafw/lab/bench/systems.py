@@ -224,9 +224,11 @@ class SyncdPair:
         flush_conntrack(*(node.space for node in self._testbed.nodes))
 
     def owner_pid(self) -> int:
+        """The process id of the hafw-syncd that sends the flows."""
         return self._testbed[1].pid
 
     def replica_pid(self) -> int:
+        """The process id of the hafw-syncd that receives the flows."""
         return self._testbed[2].pid
 
     def is_done(self, flows: int) -> bool:
@@ -298,9 +300,11 @@ class ConntrackdPair:
         flush_conntrack(*(node.space for node in self._testbed.nodes))
 
     def owner_pid(self) -> int:
+        """The process id of the conntrackd that sends the flows."""
         return self._daemons[0].pid
 
     def replica_pid(self) -> int:
+        """The process id of the conntrackd that receives the flows."""
         return self._daemons[1].pid
 
     def is_done(self, flows: int) -> bool:  # noqa: ARG002

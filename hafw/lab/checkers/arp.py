@@ -77,6 +77,7 @@ class ArpInjector(SequenceInjector):
         call_in(switch, lambda: _drop_answers(ports))
 
     def reset(self) -> None:
+        """Forget the ARP requests and answers that were recorded so far."""
         super().reset()
         self._sent_ns.clear()
 

@@ -58,6 +58,7 @@ class Drill:
 
     @property
     def variants(self) -> tuple[str, ...]:
+        """The names of the drill's variants."""
         return tuple(row.variant for row in self.rows)
 
 

@@ -95,6 +95,7 @@ class DrillResult(msgspec.Struct, frozen=True):
 
     @property
     def title(self) -> str:
+        """The drill's name with its variant, for headings."""
         return title_of(self.drill, self.variant)
 
 
@@ -411,6 +412,7 @@ def _arrow(before: str, after: str) -> str:
 
 
 def _indent(lines: Sequence[str]) -> list[str]:
+    """Indent each line by two spaces."""
     return [f"  {line}" for line in lines]
 
 

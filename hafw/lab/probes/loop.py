@@ -92,6 +92,7 @@ class Loop:
                     handler(mask)
 
     def stop(self) -> None:
+        """Make the event loop return after its current iteration."""
         self._running = False
 
     def close(self) -> None:

@@ -56,12 +56,15 @@ class ProbeHello(msgspec.Struct, frozen=True):
 
 
 class Frame(NamedTuple):  # A NamedTuple, because a dataclass is three times slower to create.
+    """One test datagram of a probe flow, with its sequence number and the time it was sent."""
+
     flow: int
     seq: int
     sent_ns: int
 
 
 def encode_hello(hello: ProbeHello) -> bytes:
+    """Encode the first message of a TCP probe, which tells the server what to send."""
     return _HELLO_FORMAT.pack(_HELLO, hello.kind, hello.flow, hello.salt, hello.octets_s)
 
 

@@ -80,6 +80,7 @@ def _compiler_hash() -> bytes:
 
 
 def _record_file(paths: NodePaths) -> Path:
+    """Return the path of the file that records which policy is loaded."""
     return paths.run / "policy.json"
 
 

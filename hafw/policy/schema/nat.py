@@ -57,6 +57,7 @@ class Pool:
         return address.version == self.version and 0 <= int(address) - int(self.first) < self.size
 
     def overlaps(self, other: Pool) -> bool:
+        """Return True if two NAT address pools share an address."""
         return other.first in self or self.first in other
 
     def __str__(self) -> str:
