@@ -81,6 +81,7 @@ class Instance:
         return held.st_dev, held.st_ino
 
     def _unlink_pid_file(self) -> None:
+        """Remove the daemon's pid file, if it exists."""
         self._pid_file.unlink(missing_ok=True)
 
     def _files_in_place(self, lock: tuple[int, int]) -> bool:

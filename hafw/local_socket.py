@@ -98,6 +98,7 @@ class LocalSocket(Generic[Message]):
         """Handle a datagram that the root helper could not deliver. Subclasses override this."""
 
     def close(self) -> None:
+        """Close the Unix socket and remove its file."""
         self._forget_peer()
         self.socket.close()
         with suppress(OSError):

@@ -306,6 +306,7 @@ class SyncdParts:
         )
 
     def _read_key_file(self) -> bytes:
+        """Read the contents of the replication key file."""
         return read_key_file(self._key_file)
 
     def reload_keys(self) -> str:
@@ -345,6 +346,7 @@ class SyncdParts:
         ]  # fmt: skip
 
     def close(self) -> None:
+        """Close all parts of hafw-syncd and their sockets."""
         self.verifier.close()
         self.holder.close()
         self.follower.close()

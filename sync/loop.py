@@ -154,6 +154,7 @@ class Syncd:
         self._log.info("syncd_stopped")
 
     def close(self) -> None:
+        """Close all parts of hafw-syncd."""
         self._parts.close()
 
     def _turn(self) -> None:

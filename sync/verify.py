@@ -96,6 +96,7 @@ class Verifier:
         return bool(group.suspects)
 
     def close(self) -> None:
+        """Cancel the running verification's dump, if there is one."""
         if self._current is not None and self._current.dump is not None:
             self._current.dump.cancel()
 

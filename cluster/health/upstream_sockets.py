@@ -56,6 +56,7 @@ class UpstreamSockets:
         return self._watch.failing()
 
     def close(self) -> None:
+        """Close the ping sockets of all upstream checks."""
         for index in range(len(self._plans)):
             self._close(index)
 

@@ -121,6 +121,7 @@ class HealthMonitor:
         return self.faults != before
 
     def close(self) -> None:
+        """Close the netlink sockets that watch this node's health."""
         for sock in (self._devices, self._routes, self._tables, self._queries, self._anchor):
             if sock is not None:
                 sock.close()

@@ -39,7 +39,8 @@ SET_ID_MAX = (1 << 63) - 1
 class Rng(Protocol):
     """The injected source of random numbers, such as `random.Random`."""
 
-    def randrange(self, stop: int, /) -> int: ...
+    def randrange(self, stop: int, /) -> int:
+        """Return a random integer below the given bound."""
 
 
 class GroupParams(msgspec.Struct, frozen=True):

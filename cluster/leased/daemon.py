@@ -316,6 +316,7 @@ class Leased:
             raise StateError(wrong)
 
     def close(self) -> None:
+        """Close the daemon's sockets and release its resources."""
         signal.set_wakeup_fd(-1)
         self._local.close()
         if self._machine is not None:

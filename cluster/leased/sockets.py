@@ -136,6 +136,7 @@ class _PathSocket:
             into.append((datagram, name))
 
     def close(self) -> None:
+        """Close this heartbeat path's socket in the background, since closing may block."""
         if self.socket is not None:
             self._executor.submit(self.socket.close)
             self.socket = self._joined = None
@@ -209,6 +210,7 @@ class LinkSockets:
         return datagrams
 
     def close(self) -> None:
+        """Close the sockets of all heartbeat paths."""
         for path in self._paths:
             path.close()
 

@@ -223,6 +223,7 @@ class Journal:
         self._commit = index
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802 pysyncobj's
+        """Return the index of the last committed log entry."""
         return self._commit
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802 pysyncobj's
@@ -234,6 +235,7 @@ class Journal:
         self._term, self._vote = term, vote or ""
 
     def getCurrentTerm(self) -> int:  # noqa: N802 pysyncobj's
+        """Return the Raft term that is stored in the journal."""
         return self._term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802 pysyncobj's

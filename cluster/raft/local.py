@@ -39,6 +39,7 @@ class Connection:
             self.close()
 
     def close(self) -> None:
+        """Close the connection to a local client of hafw-raftd."""
         self.socket.close()
         self.closed = True
 
@@ -103,6 +104,7 @@ class LocalServer:
             self._connections.append(Connection(opened, now + REQUEST_TIMEOUT_S))
 
     def close(self) -> None:
+        """Close hafw-raftd's local listening socket and its connections."""
         for connection in self._connections:
             connection.close()
         self.socket.close()

@@ -276,6 +276,7 @@ class RaftLog:
         self._journal.sync()
 
     def close(self) -> None:
+        """Shut down the pysyncobj instance."""
         self._sync.destroy()
 
     # ---- parts --------------------------------------------------------------------------------

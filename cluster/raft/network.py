@@ -321,6 +321,7 @@ class RaftTransport:
                 self._on_message(peer.id, decode_message(message))
 
     def close(self) -> None:
+        """Close Raft's UDP sockets."""
         for opened in self.sockets():
             opened.close()
 

@@ -39,6 +39,7 @@ class ClockRateAsText(ClockRate):
     """A meter of the clock's rate whose alarms are sentences."""
 
     def alarms(self) -> list[str]:  # type: ignore[override]
+        """Return the warnings about the clock's rate as sentences."""
         return sentences(super().alarms())
 
 

@@ -65,6 +65,7 @@ class CarrierWatch:
         return down
 
     def close(self) -> None:
+        """Close the netlink socket."""
         self.socket.close()
 
 

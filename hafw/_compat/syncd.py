@@ -147,6 +147,7 @@ class Prober(PathProber):
         super().__init__(*arguments, **keywords)
 
     def alarms(self, *, now: float) -> list[str]:  # type: ignore[override]
+        """Return the alarms about the sync links as sentences."""
         return sentences(super().alarms(now=now))
 
 

@@ -113,6 +113,7 @@ class CheckedNode:
 
     @property
     def is_gateway(self) -> bool:
+        """Whether the node is a gateway, and not a witness."""
         return self.node.role == "gateway"
 
 

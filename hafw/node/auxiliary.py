@@ -90,7 +90,7 @@ class AccountingDaemon(Component):
                 sysctl.apply(SYSCTLS)
 
     async def run(self) -> None:
-        """Request hafw-acctd, and stop one that still runs with an earlier cluster.yaml."""
+        """Have the supervisor run hafw-acctd, and restart one that has an earlier cluster.yaml."""
         running = running_pid(self._paths, ACCTD) is not None
         if self._wanted or running:
             self._children.want(ACCTD, once=not self._wanted)
@@ -257,7 +257,8 @@ class RoleDaemon(Reconciler):
         children.add_auxiliary(ROLED, command, ROLED_TIMERS)
 
     async def reconcile(self) -> NextPass:
-        """Request hafw-roled, or run it until it has undone what an earlier cluster.yaml left."""
+        """Have the supervisor run hafw-roled, if only to undo what an earlier cluster.yaml
+        left."""
         if self._wanted:
             self._children.want(ROLED)
             return WHEN_WOKEN

@@ -25,10 +25,12 @@ class ForwardingControl(Protocol):
     """The two functions of `hafw.node.dependencies.HafwdDependencies` that this module needs."""
 
     @property
-    def policy_in_kernel(self) -> Callable[[], bool]: ...
+    def policy_in_kernel(self) -> Callable[[], bool]:
+        """The function that tells whether hafw's policy is loaded in the kernel."""
 
     @property
-    def set_forwarding(self) -> Callable[[bool, tuple[str, ...]], list[str]]: ...
+    def set_forwarding(self) -> Callable[[bool, tuple[str, ...]], list[str]]:
+        """The function that switches IP forwarding on or off."""
 
 
 def role_by_keys(paths: NodePaths) -> Literal["gateway", "witness", "unknown"]:

@@ -66,6 +66,7 @@ class KernelEvents:
         self._loop.add_reader(self._nftables, self._read_nftables)
 
     def close(self) -> None:
+        """Stop listening to the kernel's notifications, and close the netlink sockets."""
         for sock in (self._route, self._nftables):
             self._loop.remove_reader(sock)
             sock.close()

@@ -78,6 +78,7 @@ class NodePlan:
 
     @property
     def is_witness(self) -> bool:
+        """Whether the planned node is a witness, which has no segments."""
         return not self.segments
 
     @property

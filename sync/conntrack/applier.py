@@ -107,6 +107,7 @@ class Applier:
         return self._socket.port_id
 
     def close(self) -> None:
+        """Close the ctnetlink socket through which replicas are written."""
         self._socket.close()
 
     def get(self, key: FlowKey) -> FlowEntry | None:

@@ -184,8 +184,11 @@ class Filter:
 class Readable(Protocol):
     """A conntrack table, local or remote, that supports dumps and lookups."""
 
-    def dump(self, only: DumpFilter) -> Iterator[bytes]: ...
-    def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]: ...
+    def dump(self, only: DumpFilter) -> Iterator[bytes]:
+        """Read the entries of a conntrack table."""
+
+    def get(self, keys: Sequence[FlowKey]) -> list[FlowEntry]:
+        """Look up one conntrack entry by its key."""
 
 
 def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterator[FlowEntry]:

@@ -171,9 +171,11 @@ class _Socket:
         """
 
     def fileno(self) -> int:
+        """Return the netlink socket's descriptor, for polling."""
         return self._sock.fileno()
 
     def close(self) -> None:
+        """Close the netlink socket."""
         self._sock.close()
 
     def __enter__(self) -> Self:
@@ -276,6 +278,7 @@ class RequestSocket(_Socket):
         return results
 
     def fileno(self) -> int:
+        """Return the netlink socket's descriptor, for polling."""
         return self._sock.fileno()
 
     def execute_batch(self, batch: Batch) -> list[tuple[int, int]]:
@@ -335,8 +338,8 @@ class RequestSocket(_Socket):
                     return
 
     def get_expectation(self, key: FlowKey) -> Expectation | None:
-        """Look up an expectation. Return None if it does not exist; raise KernelError
-        otherwise.
+        """Return the kernel's expectation with this key, or None. Raises KernelError if the lookup
+        fails.
         """
         self._send(build_expect_get(key, seq=self._next(1)))
         found: Expectation | None = None

@@ -91,6 +91,7 @@ class LocalConntrackTable:
         self._gather = gather
 
     def close(self) -> None:
+        """Close the ctnetlink socket to this node's conntrack table."""
         self._requests.close()
 
     def dump(self, only: DumpFilter) -> Iterator[bytes]:

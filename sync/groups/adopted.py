@@ -21,9 +21,11 @@ from sync.groups.table_pass import normal_timeout_s
 class EntryAccess(Protocol):
     """The part of `sync.conntrack.applier.Applier` that `AdoptedFlows` uses."""
 
-    def look_up(self, key: FlowKey) -> FlowEntry | None: ...
+    def look_up(self, key: FlowKey) -> FlowEntry | None:
+        """Look up a conntrack entry in the kernel."""
 
-    def apply(self, ops: Sequence[KernelOp]) -> None: ...
+    def apply(self, ops: Sequence[KernelOp]) -> None:
+        """Apply operations to the kernel's conntrack table."""
 
 
 class AdoptedFlows:

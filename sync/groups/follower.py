@@ -469,6 +469,7 @@ class Follower:
         self._abort("no_progress", now)
 
     def close(self) -> None:
+        """Cancel the follower's running dumps of the conntrack table."""
         self.reconciler.close()
         if self._fetch is not None and self._fetch.sweep is not None:
             self._fetch.sweep.cancel()

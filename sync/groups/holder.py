@@ -138,6 +138,7 @@ class Holder:
             self._previous[group] = held
 
     def close(self) -> None:
+        """Stop publishing the flows of all groups that this node holds."""
         for group in list(self.held):
             self.stop(group)
 

@@ -49,6 +49,7 @@ class TcpHostProber:
                 self._sockets[int(family)] = sock
 
     def close(self) -> None:
+        """Close the sockets through which hosts are probed."""
         for sock in self._sockets.values():
             sock.close()
 

@@ -46,7 +46,8 @@ from sync.wire.delta import Delta, Destroy, ExpectDestroy, ExpectUpsert, Upsert,
 class RandomBits(Protocol):
     """A source of random incarnations, such as `random.SystemRandom`."""
 
-    def getrandbits(self, bits: int, /) -> int: ...
+    def getrandbits(self, bits: int, /) -> int:
+        """Return a random integer of the given number of bits, as `random.Random` does."""
 
 
 class LookUp(msgspec.Struct, frozen=True):

@@ -217,6 +217,7 @@ class ReplicaReconciler:
             self._registry.clear_all(group, Flag.UNPASSED)
 
     def close(self) -> None:
+        """Cancel the running dump of the conntrack table, if there is one."""
         if self._sweep is not None:
             self._sweep.dump.cancel()
 

@@ -72,7 +72,9 @@ class SentTimes(Protocol):
     """The send time and published-flow count of each datagram that is still in the ring."""
 
     @property
-    def high_water(self) -> int: ...
+    def high_water(self) -> int:
+        """The sequence number of the newest datagram that was sent."""
+
     def sent(self, seq: int) -> tuple[int, float] | None:
         """Return the flows published up to datagram `seq` and its send time; None if not in the
         ring.

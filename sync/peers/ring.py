@@ -40,10 +40,16 @@ class DatagramRing(Protocol):
     """The interface of a ring that keeps a session's last datagrams for retransmission."""
 
     @property
-    def low_water(self) -> int: ...
+    def low_water(self) -> int:
+        """The lower bound of the sequence numbers that can still be retransmitted."""
+
     @property
-    def high_water(self) -> int: ...
-    def get(self, seq: int) -> bytes | None: ...
+    def high_water(self) -> int:
+        """The sequence number of the newest datagram that was sent."""
+
+    def get(self, seq: int) -> bytes | None:
+        """Return the sent datagram with this sequence number, if it is still kept."""
+
     def release(self, until: int) -> None:
         """Free the datagrams up to `until`, which all peers have acknowledged."""
 

@@ -68,6 +68,7 @@ class _Link(msgspec.Struct):
         return socket.AF_INET6 if ":" in self.address else socket.AF_INET
 
     def close(self) -> None:
+        """Close the link's unicast and multicast sockets."""
         for sock in (self.own, self.group):
             if sock is not None:
                 sock.close()
@@ -114,6 +115,7 @@ class Transport:
 
     @property
     def peer_ids(self) -> list[int]:
+        """The node ids of the other gateways, in ascending order."""
         return sorted(self._peers)
 
     @property
@@ -278,6 +280,7 @@ class Transport:
         self._ways = {sock: way for sock, way in self._ways.items() if way[0] != link.name}
 
     def close(self) -> None:
+        """Close the replication sockets of all links."""
         for link in self._links:
             self._close_link(link)
         self._update_destinations()

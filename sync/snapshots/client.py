@@ -174,6 +174,7 @@ class SnapshotClient:
         return None
 
     def close(self) -> None:
+        """Close the connection to the snapshot server, if there is one."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

@@ -20,9 +20,12 @@ class SnapshotScope(Protocol):
     """The scope of a snapshot request: a group, and some of its buckets (empty for all)."""
 
     @property
-    def group(self) -> int: ...
+    def group(self) -> int:
+        """The index of the group whose flows the snapshot holds."""
+
     @property
-    def buckets(self) -> frozenset[int]: ...
+    def buckets(self) -> frozenset[int]:
+        """The digest buckets that a partial snapshot is limited to."""
 
 
 def join_entry(registry: FlowRegistry, asked: SnapshotScope, entry: FlowEntry) -> Upsert | None:

@@ -259,6 +259,7 @@ class SnapshotServer:
         self._rebind()
 
     def close(self) -> None:
+        """Abort all running snapshots, and close the server's sockets."""
         for node_id in list(self._jobs):
             self._drop(node_id)
         if self._tables is not None:

@@ -61,6 +61,7 @@ class PeerTable:
         self._socket.sndtimeo = self._socket.rcvtimeo = ANSWER_MS
 
     def close(self) -> None:
+        """Close the connection to the peer whose conntrack table is read."""
         self._context.destroy(linger=0)
 
     def dump(self, only: DumpFilter | None) -> Iterator[bytes]:

@@ -43,6 +43,7 @@ class TableServer:
         self._answers: list[tuple[bytes, TableAnswer]] = []
 
     def close(self) -> None:
+        """Abort the dumps that peers have asked for, and close the conntrack table."""
         for client in list(self._dumps):
             self._drop(client)
         self._table.close()

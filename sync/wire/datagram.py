@@ -181,9 +181,13 @@ class DatagramSealer(Protocol):
     """The interface for encrypting one session's datagrams: `Sealer` or its native equivalent."""
 
     @property
-    def session(self) -> int: ...
+    def session(self) -> int:
+        """The id of the sender's replication session."""
+
     @property
-    def key_id(self) -> int: ...
+    def key_id(self) -> int:
+        """The id of the key that encrypts the datagrams."""
+
     def use_key(self, key_id: int, master: bytes) -> None:
         """Switch to this sync key for future datagrams."""
 

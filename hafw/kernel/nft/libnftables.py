@@ -89,6 +89,7 @@ class Nftables:
             function.argtypes = arguments
 
     def close(self) -> None:
+        """Free the libnftables context."""
         if self._context:
             self._lib.nft_ctx_free(self._context)
             self._context = None

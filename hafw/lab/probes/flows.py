@@ -37,12 +37,23 @@ class FlowSpec(msgspec.Struct, frozen=True):
 class ProbeFlow(Protocol):
     """The interface through which the agent drives any probe flow."""
 
-    def tick(self, now: int) -> None: ...
-    def exchange(self) -> None: ...
-    def quiet(self) -> None: ...
-    def report(self) -> FlowReport: ...
-    def forget(self) -> None: ...
-    def close(self) -> None: ...
+    def tick(self, now: int) -> None:
+        """Send whatever is due at this time."""
+
+    def exchange(self) -> None:
+        """Send a burst of requests over an idle flow."""
+
+    def quiet(self) -> None:
+        """Stop sending, so that losses can be counted."""
+
+    def report(self) -> FlowReport:
+        """Return the flow's current state and counters."""
+
+    def forget(self) -> None:
+        """Clear the recorded gaps."""
+
+    def close(self) -> None:
+        """Close the flow's socket."""
 
 
 def error_name(error: OSError) -> str:
@@ -103,6 +114,7 @@ class BaseFlow:
         self._record.gaps = []
 
     def close(self) -> None:
+        """Stop watching the flow's socket, and close it."""
         self._loop.forget(self._fd)
         self._socket.close()
 

@@ -96,6 +96,7 @@ class Loop:
         self._running = False
 
     def close(self) -> None:
+        """Close the event loop's epoll and timer descriptors."""
         self._epoll.close()
         os.close(self._timer)
 

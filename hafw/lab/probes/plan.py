@@ -76,6 +76,7 @@ class DrillProbe(msgspec.Struct, frozen=True):
 
     @property
     def is_tcp(self) -> bool:
+        """Whether the probe is a TCP connection."""
         return self.spec.kind.startswith("tcp")
 
     @property

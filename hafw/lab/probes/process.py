@@ -75,6 +75,7 @@ class LineProcess:
 
     @property
     def pid(self) -> int:
+        """The id of the child process."""
         return self._process.pid
 
     def ask(self, line: bytes, *, timeout_s: float) -> bytes:

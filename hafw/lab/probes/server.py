@@ -55,6 +55,7 @@ class DatagramServer:
         return [_report(flow, record, "open") for flow, record in records.items()]
 
     def close(self) -> None:
+        """Stop answering probe datagrams, and close the socket."""
         self._loop.forget(self._socket.fileno())
         self._socket.close()
 
@@ -115,6 +116,7 @@ class AcceptedConnection:
         return msgspec.structs.replace(report, error=self._error, written=written)
 
     def close(self) -> None:
+        """Stop serving this probe connection, and close it."""
         self._loop.forget(self._fd)
         self._socket.close()
 
@@ -213,6 +215,7 @@ class TcpServer:
         return [accepted.report() for accepted in self._accepted]
 
     def close(self) -> None:
+        """Close the listening socket and all accepted probe connections."""
         for accepted in self._accepted:
             accepted.close()
         self._loop.forget(self._socket.fileno())

@@ -55,7 +55,8 @@ class GatewayHost(Protocol):
         forwarding.
         """
 
-    async def sleep(self, seconds: float) -> None: ...
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some seconds. Simulations replace this to control time."""
 
     async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
         """Send a request to these gateways at once, possibly this one too; return the answers."""

@@ -131,6 +131,7 @@ class GenerationManager(Component):
         return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
 
     async def sleep(self, seconds: float) -> None:
+        """Wait for some seconds on the real clock."""
         await asyncio.sleep(seconds)
 
     async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:

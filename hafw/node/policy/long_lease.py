@@ -30,9 +30,12 @@ _POLL_S = 0.01
 class LongLeaseClient(Protocol):
     """The methods of `hafw.node.local.client.LocalClient` that are needed to lengthen a lease."""
 
-    def tell_heavy_work(self, for_s: float) -> bool: ...
+    def tell_heavy_work(self, for_s: float) -> bool:
+        """Tell hafw-leased that a policy load begins or has ended, so that it adjusts its
+        leases."""
 
-    async def ask_leased_async(self, timeout_s: float = ...) -> LeasedStatus | Unavailable: ...
+    async def ask_leased_async(self, timeout_s: float = ...) -> LeasedStatus | Unavailable:
+        """Ask hafw-leased for its status."""
 
 
 class HeavyWorkTracker:

@@ -51,7 +51,8 @@ class _Versioned(Protocol):
     """Any address or network that has an IP version."""
 
     @property
-    def version(self) -> int: ...
+    def version(self) -> int:
+        """The IP version, 4 or 6."""
 
 
 def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:

@@ -79,10 +79,12 @@ class _WithMarks(Protocol):
     """The sections of a policy that define its marks."""
 
     @property
-    def uplinks(self) -> dict[Name, Uplink]: ...
+    def uplinks(self) -> dict[Name, Uplink]:
+        """The policy's `uplinks` section."""
 
     @property
-    def marks(self) -> list[Mark]: ...
+    def marks(self) -> list[Mark]:
+        """The policy's `marks` section."""
 
 
 def mark_mask(policy: _WithMarks) -> int:

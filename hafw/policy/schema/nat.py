@@ -234,10 +234,12 @@ class _WithNat(typing.Protocol):
     """The sections of a policy that the checks of `nat` read."""
 
     @property
-    def nat(self) -> Nat: ...
+    def nat(self) -> Nat:
+        """The policy's `nat` section."""
 
     @property
-    def zones(self) -> dict[Name, Segments]: ...
+    def zones(self) -> dict[Name, Segments]:
+        """The policy's `zones` section."""
 
 
 def nat_problems(policy: _WithNat) -> Iterator[str]:
