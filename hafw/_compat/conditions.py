@@ -36,7 +36,7 @@ Said = dict[tuple[str, str], list[str]]
 
 
 class ClockRateAsText(ClockRate):
-    """A meter of the clock's rate whose alarms are sentences."""
+    """The released `ClockRate`, which warns in plain strings if the lease clock is slewed."""
 
     def alarms(self) -> list[str]:  # type: ignore[override]
         """Return the warnings about the clock's rate as sentences."""

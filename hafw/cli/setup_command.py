@@ -297,7 +297,10 @@ def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
 
 
 def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles:
-    """Show a token for each other node, serve the files to them, and return the final files."""
+    """Print a join token for each other node, and send it its configuration and keys.
+
+    Return the files as they were adapted to the interfaces that the joining nodes reported.
+    """
     from hafw.setup.join_server import JoinServer
 
     def invite(name: str, token: str) -> None:

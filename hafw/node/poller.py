@@ -151,7 +151,7 @@ class DaemonPoller(Reconciler):
         return DaemonAnswers(leased, syncd, raft)
 
     async def _send(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
-        """Send the report, and update tunnel endpoints and weights from the peers' reports."""
+        """Send this node's status to its peers, and take endpoints and weights from theirs."""
         self._send_at = time.monotonic() + REPORT_S
         if not isinstance(raft, Unavailable):
             await self._reporter.send(replace(report, endpoints=self._endpoints.told()))

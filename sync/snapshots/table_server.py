@@ -49,7 +49,7 @@ class TableServer:
         self._table.close()
 
     def on_ask(self, client: bytes, ask: TableAsk, *, now: float) -> None:
-        """Handle a client's request. `answers` returns the reply when it is ready."""
+        """Handle a peer's request for conntrack entries. `answers` returns the reply later."""
         if isinstance(ask, TableKeys):
             self._answers.append((client, self._by_keys(ask)))
         elif isinstance(ask, TableDump):

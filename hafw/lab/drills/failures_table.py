@@ -71,7 +71,7 @@ def _line(cells: Iterable[str]) -> str:
 
 
 def main() -> None:
-    """Print the table for the JSON reports named on the command line."""
+    """Print the manual's table of failures from the drill reports named on the command line."""
     parser = argparse.ArgumentParser(prog="failures_table")
     parser.add_argument("reports", nargs="+", type=Path)
     arguments = parser.parse_args()
