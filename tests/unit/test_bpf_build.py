@@ -1,4 +1,6 @@
-"""bpf/build.py compiles what is outdated, and says what to install if it cannot."""
+"""Test that bpf/build.py rebuilds outdated objects, and names the packages to install if it
+fails.
+"""
 
 import os
 import runpy

@@ -1,4 +1,4 @@
-"""The adapters of released names behave as a program written for 17b8730 expects."""
+"""Test that the adapters for released names behave as a program written for 17b8730 expects."""
 
 import inspect
 import re

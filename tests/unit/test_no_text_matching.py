@@ -1,4 +1,4 @@
-"""No module of the product searches the text of one of hafw's own messages.
+"""Test that no module of the product searches the text of one of hafw's own messages.
 
 This is a heuristic. It finds string searches whose subject is named like a message, and searches
 for a phrase that the catalogue of conditions contains.

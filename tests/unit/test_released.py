@@ -1,4 +1,4 @@
-"""What the released commits offered is still there.
+"""Test that everything that the released commits offered is still available.
 
 released.json was taken from 17b8730. The functions and classes of 52ede1a are read from git."""
 

@@ -1,4 +1,4 @@
-"""Rules of the layout that no linter checks, such as which package may import which."""
+"""Test the rules of the source layout that no linter checks, such as the import layers."""
 
 import ast
 import re

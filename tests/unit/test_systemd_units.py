@@ -1,4 +1,4 @@
-"""The order of hafw's systemd units among those of Debian. `make vm-test` boots them."""
+"""Test the ordering of hafw's systemd units among Debian's. `make vm-test` boots them."""
 
 from collections import defaultdict
 from graphlib import TopologicalSorter

@@ -1,4 +1,4 @@
-"""A refusal is logged once, however many there are."""
+"""Test that repeated refusals of one kind are all counted but logged only once."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""docs/reference/refusals.md names what the code counts and logs, and all that it watches."""
+"""Test that docs/reference/refusals.md matches the counters and log events in the code."""
 
 import re
 from pathlib import Path

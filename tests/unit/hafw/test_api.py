@@ -1,4 +1,4 @@
-"""`hafw.api` agrees with its reference page, and the page's examples run."""
+"""Test that `hafw.api` matches its reference page, and that the page's examples run."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""The users of `hafw.attraction` work with a method that has no virtual MAC.
+"""Test that the users of `hafw.attraction` work with a method that has no virtual MAC.
 
 A structure test lists the modules that may know about virtual MACs."""
 

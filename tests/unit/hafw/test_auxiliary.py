@@ -1,4 +1,4 @@
-"""A hafw-acctd that an earlier hafwd left running is adopted, and stopped if it is outdated."""
+"""Test that a hafw-acctd left running by an earlier hafwd is adopted, or stopped if outdated."""
 
 import asyncio
 import signal

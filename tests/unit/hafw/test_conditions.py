@@ -1,4 +1,4 @@
-"""The catalogue of conditions is consistent, and works with other releases."""
+"""Test that the catalogue of conditions is consistent and compatible with other releases."""
 
 import ast
 import graphlib

@@ -1,5 +1,7 @@
-"""Every `hafwctl` line that the pages show at a node's prompt is a command as it is today. What
-they name in a sentence or a table is at least the beginning of one."""
+"""Test that the `hafwctl` command lines in the manual are valid.
+
+A command that is named in a sentence or a table must be at least a prefix of a valid one.
+"""
 
 import re
 import shlex

@@ -1,4 +1,4 @@
-"""The files of install.md are valid, also with the additions that other pages show."""
+"""Test that the files of install.md are valid, also with the additions that other pages show."""
 
 from __future__ import annotations
 

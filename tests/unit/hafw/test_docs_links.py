@@ -1,4 +1,4 @@
-"""The links, headings and source paths that the README and the docs refer to exist."""
+"""Test that the links, headings and source paths in the README and the manual exist."""
 
 import re
 from collections import Counter

@@ -1,4 +1,7 @@
-"""One instance a daemon: the lock is the truth, the pid file only its name."""
+"""Test the lock that allows only one instance of a daemon, and the checks on key files.
+
+The lock decides whether a daemon runs. The pid file only names the process.
+"""
 
 import os
 import shutil

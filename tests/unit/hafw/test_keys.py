@@ -1,4 +1,4 @@
-"""Keys: made once, the same on every node, never overwritten by accident."""
+"""Test that keys are created once, are equal on all nodes and are not overwritten by accident."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The choice of users, and the calls of an unprivileged process to its root helper."""
+"""Test which user each daemon runs as, and how an unprivileged process calls its root helper."""
 
 import grp
 import os

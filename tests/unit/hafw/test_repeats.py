@@ -1,4 +1,4 @@
-"""What repeats in a log: some lines, then a count; and a link that comes and goes."""
+"""Test that repeated log lines are suppressed after the first few and reported as a count."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""What has come before, held against a set of numbers."""
+"""Test the replay window against a plain set of the sequence numbers seen."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The version tells builds apart, and later builds sort higher."""
+"""Test that different builds get different versions, and that later builds sort higher."""
 
 import subprocess
 from itertools import pairwise

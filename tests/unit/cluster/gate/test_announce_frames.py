@@ -1,4 +1,4 @@
-"""Announcements as bytes, read back field by field."""
+"""Test the bytes of gratuitous ARP, neighbour advertisements and multicast listener reports."""
 
 from ipaddress import IPv4Address, IPv6Address
 

@@ -1,4 +1,4 @@
-"""Which frames go when: counted, not timed."""
+"""Test how the frames that announce VIPs are ordered and split into batches."""
 
 from ipaddress import IPv4Address, IPv6Address
 

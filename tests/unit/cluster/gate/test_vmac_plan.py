@@ -1,5 +1,7 @@
-"""The plan carried out on a model of the kernel: it converges, and no device is ever up without
-its gate because of it."""
+"""Test the plan that sets up virtual MAC interfaces, on a model of the kernel.
+
+The plan must converge, and must never bring an interface up without its gate.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What rtnetlink tells is read, and held against what the node's groups need."""
+"""Test how a node's fitness follows from rtnetlink messages and from what its groups need."""
 
 import struct
 from ipaddress import ip_interface

@@ -1,4 +1,4 @@
-"""The upstream check: its judgement, and what the lease makes of it."""
+"""Test when the upstream check fails and recovers, and how the lease core reacts."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""One voter of one group."""
+"""Test how a voter answers the claims, renewals and releases of one group."""
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.wire import (

@@ -1,4 +1,4 @@
-"""Who claims first, and how long an unsynced candidate waits."""
+"""Test which candidate claims a free group first, and how long an unsynced one waits."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""What the core does about a dead segment."""
+"""Test how the lease core reacts when a segment loses its carrier."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The lease core: events in, effects out."""
+"""Test how the lease core claims, renews and loses leases, by the effects of each event."""
 
 from cluster.lease.events import (
     Announce,

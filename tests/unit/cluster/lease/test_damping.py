@@ -1,4 +1,4 @@
-"""Flap damping: who came and went too often is not preferred until quiet, and never shut out."""
+"""Test flap damping: an unstable node ranks lower for a while, but is never excluded."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""The first release, 17b8730, reads requests to move a group, and refuses dry runs unread."""
+"""Test that no dry run of a move reaches the first release, 17b8730, which lacks dry runs."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""A node that cannot forward: what the core does about it, as holder, as candidate, and alone."""
+"""Test how the lease core treats a node that cannot forward: as holder, candidate or alone."""
 
 import pytest
 

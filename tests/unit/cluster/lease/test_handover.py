@@ -1,4 +1,4 @@
-"""Planned hand-over: transcripts of the old holder, the target, and who was asked instead."""
+"""Test a planned handover on the old holder, the target, and a node that relays the request."""
 
 import pytest
 

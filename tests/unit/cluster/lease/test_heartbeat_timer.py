@@ -1,4 +1,4 @@
-"""When a node beats: by itself, or in step with the holder whose renewals it grants."""
+"""Test when a node sends heartbeats: on its own timer, or in step with a holder's renewals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long leases around heavy work: asked of the voters, bounded, and over when the work is."""
+"""Test the longer leases that a holder requests during heavy work, and their bounds."""
 
 import asyncio
 

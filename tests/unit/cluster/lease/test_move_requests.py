@@ -1,4 +1,4 @@
-"""Forced moves: transcripts of the target, the holder, and what nothing overrides."""
+"""Test forced moves on the target and the holder, and the refusals that force cannot override."""
 
 from cluster.lease.events import MoveRequested, PlacementChanged, ReplyMove, SetGate
 from cluster.lease.move_requests import FORCE_MS

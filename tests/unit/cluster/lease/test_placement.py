@@ -1,4 +1,4 @@
-"""What Raft agreed on as leased uses it: who ranks where, who claims nothing, and its file."""
+"""Test how hafw-leased applies and stores the group orders, drains and maintenance from Raft."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Contiguous: whether nobody else can have held the group since this node did."""
+"""Test when a lease is contiguous, meaning that no other node can have held the group between."""
 
 from __future__ import annotations
 

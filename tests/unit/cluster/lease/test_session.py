@@ -1,4 +1,4 @@
-"""Sessions: two tables that talk, and an attacker who recorded everything."""
+"""Test the session handshake between two nodes, and its protection against replay."""
 
 from itertools import count
 

@@ -1,4 +1,7 @@
-"""When one of two nodes without a witness may decide alone; what the simulation leaves out."""
+"""Test when one of two nodes without a witness may decide alone.
+
+These are the cases that the simulation does not cover.
+"""
 
 from random import Random
 

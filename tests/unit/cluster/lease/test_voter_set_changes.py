@@ -1,4 +1,4 @@
-"""For whom the next voter set waits to come into force, on one node among played peers."""
+"""Test which peers a node waits for before the next voter set comes into force."""
 
 from cluster.lease.voters import SETTLE_WAITS_MAX
 from cluster.lease.wire import Beat, GroupBeat

@@ -1,4 +1,4 @@
-"""Changes of the voter set, on one node among peers that the test plays."""
+"""Test how one node follows changes of the voter set, with scripted peers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The lease channel's wire: what is not ours, not whole or not of our key is refused by name."""
+"""Test the lease wire format, and that foreign, truncated or wrongly signed data is refused."""
 
 import hashlib
 import hmac

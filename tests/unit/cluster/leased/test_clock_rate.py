@@ -1,4 +1,4 @@
-"""A clock that is slewed too fast is an alarm while it is."""
+"""Test that an alarm is raised for as long as the clock is slewed too fast."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""The durable files of leased: an era never says that there is a voters file before there is."""
+"""Test how hafw-leased writes and restores its era file and voters file.
+
+The era file must never record that a voters file exists before it does.
+"""
 
 import shutil
 import socket

@@ -1,4 +1,4 @@
-"""The era file: read with suspicion, written durably or not at all."""
+"""Test that the era file is validated when read, and is written durably or not at all."""
 
 import pytest
 

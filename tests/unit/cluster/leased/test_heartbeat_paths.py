@@ -1,5 +1,4 @@
-"""Heartbeats of a gateway with many segments go over a few of them at a time, and find a lost peer
-over any."""
+"""Test that heartbeats rotate over a gateway's segments, and use all of them for a lost peer."""
 
 import pytest
 

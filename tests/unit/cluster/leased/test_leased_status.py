@@ -1,4 +1,4 @@
-"""What leased says of itself."""
+"""Test the status, alarms and measurements that hafw-leased reports."""
 
 import json
 import subprocess

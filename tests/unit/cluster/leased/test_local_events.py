@@ -1,4 +1,4 @@
-"""What comes over the local socket wakes a gateway only while a gate waits for it."""
+"""Test that local messages wake hafw-leased only while a gate is waiting for one."""
 
 from cluster.lease.events import MoveRequested, SyncdMessageReceived
 from cluster.lease.wire import LeaseAccepted, LeasePrepare, LeaseRelease, Promise, Propose

@@ -1,4 +1,4 @@
-"""The voters file."""
+"""Test how the voters file is written and read, also when it is missing or damaged."""
 
 import zlib
 

@@ -1,4 +1,4 @@
-"""The journal: durable, and damage is refused, kept and never guessed at."""
+"""Test that the Raft journal is durable, and that a damaged one is refused and preserved."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""What pysyncobj does to the process that imports it."""
+"""Test that importing pysyncobj does not break the formatting of IP addresses."""
 
 import subprocess
 import sys

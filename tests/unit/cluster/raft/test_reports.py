@@ -1,4 +1,4 @@
-"""Reports between nodes: who gets this node's when, and what hafwd is told of the others'."""
+"""Test when hafw-raftd sends status reports to peers, and passes theirs on to hafwd."""
 
 import pytest
 

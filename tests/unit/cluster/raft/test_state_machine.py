@@ -1,4 +1,7 @@
-"""The replicated state machine: deterministic, and a refusal changes nothing."""
+"""Test the commands of Raft's state machine, which must be deterministic.
+
+A refused command must change nothing.
+"""
 
 import msgspec
 import pytest

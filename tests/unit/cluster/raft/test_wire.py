@@ -1,4 +1,4 @@
-"""Raft's datagrams: nothing that is not sealed is decoded, nothing that runs code can be said."""
+"""Test that Raft datagrams are authenticated before decoding, and cannot carry code."""
 
 import os
 import pickle

@@ -1,4 +1,4 @@
-"""The assembler's bytes against the kernel's documentation (Documentation/bpf/standardization)."""
+"""Test the BPF assembler's output against the kernel's Documentation/bpf/standardization."""
 
 import struct
 

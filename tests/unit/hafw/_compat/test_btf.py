@@ -1,4 +1,4 @@
-"""Members are found where the kernel's description says, in nameless parts and bit fields too."""
+"""Test that struct members are located in BTF, including anonymous members and bit fields."""
 
 import struct
 

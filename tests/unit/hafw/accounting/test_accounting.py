@@ -1,4 +1,4 @@
-"""Accounting without a kernel: files, filters, strange packets, the section, bits for rules."""
+"""Test accounting without a kernel: files, filters, unusual packets and configuration."""
 
 import json
 import struct

@@ -1,4 +1,4 @@
-"""What collectors and log shippers need: start times of parts, plain records, readable files."""
+"""Test what collectors and log shippers need: start times, plain records and readable files."""
 
 import grp
 import os

@@ -1,4 +1,4 @@
-"""What a classifier is given, what it may answer, and how its packets wait."""
+"""Test what a classifier receives, which answers are valid, and how packets queue for it."""
 
 import struct
 

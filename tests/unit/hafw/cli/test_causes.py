@@ -1,4 +1,4 @@
-"""Status shows root causes, and folds what follows from them."""
+"""Test that `hafwctl status` shows root causes and groups their consequences under them."""
 
 from hafw.cli.show.causes import causes
 from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status

@@ -1,4 +1,4 @@
-"""hafwctl as a command: exit codes, words on stderr, nothing heavy for --help."""
+"""Test hafwctl's exit codes and error messages, and that --help imports nothing heavy."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Every command on machines where something is missing, damaged, forbidden or full."""
+"""Test that no command ends in a traceback on a damaged, restricted or incomplete machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""hafwctl node: what it says of a change that was made by half."""
+"""Test what `hafwctl node` checks and reports, also when a change is only partly made."""
 
 from types import SimpleNamespace
 

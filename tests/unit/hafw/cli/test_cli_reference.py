@@ -1,4 +1,4 @@
-"""The page of all commands in the repository is the one that the commands give."""
+"""Test that the committed command reference is complete and matches the commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""hafwctl reads conntrack tables off the lease loop's CPU."""
+"""Test that hafwctl stays off the lease loop's CPU when it reads conntrack tables."""
 
 import os
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""hafwctl cluster voters: which voter a name or an id means, and what is proposed for it."""
+"""Test how `hafwctl cluster voters` resolves names and ids, and which changes it proposes."""
 
 import json
 

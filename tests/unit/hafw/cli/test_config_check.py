@@ -1,4 +1,4 @@
-"""check_file: what kind a file is, what is wrong with it, what is worth a look."""
+"""Test how `hafwctl check` recognizes a file's kind and reports its errors and warnings."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""The reference pages in the repository are those that the models give."""
+"""Test that the committed configuration reference and schemas match the models."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The cluster on one screen: 80 columns, no word broken, all nodes whoever is asked."""
+"""Test that the status overview fits 80 columns, breaks no word and shows every node."""
 
 from datetime import UTC, datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""What hafwctl top and watch make of statuses and of a conntrack dump."""
+"""Test what `hafwctl top` and `hafwctl watch` derive from statuses and conntrack dumps."""
 
 import asyncio
 from ipaddress import ip_address

@@ -1,4 +1,4 @@
-"""What a person sees first when nothing passes, or when the node that is asked is cut off."""
+"""Test what status shows first during an outage, or when the queried node is isolated."""
 
 from datetime import UTC, datetime
 

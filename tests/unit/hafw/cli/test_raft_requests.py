@@ -1,4 +1,4 @@
-"""What a command proposes again when Raft's leader changes under it, and what it then says."""
+"""Test how commands retry a Raft proposal when the leader changes, and what they report."""
 
 from pathlib import Path
 

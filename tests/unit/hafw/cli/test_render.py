@@ -1,4 +1,4 @@
-"""One renderer for people, shell and programs."""
+"""Test the renderer's table, TSV and JSON output."""
 
 import json
 

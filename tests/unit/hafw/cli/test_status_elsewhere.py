@@ -1,4 +1,4 @@
-"""`hafwctl status --node` of a node on another machine is refused, not shown as an outage."""
+"""Test that `hafwctl status --node` refuses a remote node instead of reporting an outage."""
 
 import pytest
 

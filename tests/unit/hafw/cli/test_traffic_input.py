@@ -1,4 +1,4 @@
-"""What `hafwctl conntrack` and `hafwctl trace` refuse before they ask anybody."""
+"""Test that `hafwctl conntrack` and `hafwctl trace` validate input before querying a daemon."""
 
 import pytest
 from click.testing import CliRunner

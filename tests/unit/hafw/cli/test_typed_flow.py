@@ -1,4 +1,4 @@
-"""Which flows people mean by what they type."""
+"""Test how flow queries and filters on the command line are parsed and matched."""
 
 from ipaddress import ip_address, ip_network
 

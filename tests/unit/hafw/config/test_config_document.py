@@ -1,4 +1,4 @@
-"""Files as plain values with lines: what is no document, what is hidden in one, JSON and YAML."""
+"""Test how YAML and JSON files are read into plain values with line numbers, or refused."""
 
 from __future__ import annotations
 

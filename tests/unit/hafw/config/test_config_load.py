@@ -1,4 +1,4 @@
-"""cluster.yaml: each mistake is named with file, line, path, value and what would be right."""
+"""Test that each error in cluster.yaml is reported with its file, line, key, value and a hint."""
 
 from pathlib import Path
 

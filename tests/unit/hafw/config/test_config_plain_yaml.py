@@ -1,4 +1,4 @@
-"""The fast reader of plain YAML says what the whole one says, or nothing."""
+"""Test that the fast YAML reader either agrees with the full reader or declines the input."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What is given by mistake is refused at once; what Windows writes is read."""
+"""Test that unsuitable files are refused at once, and that files saved on Windows are read."""
 
 import os
 import subprocess

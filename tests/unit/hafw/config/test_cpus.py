@@ -1,4 +1,4 @@
-"""Which CPU is whose: the pure plan, and what the machine is asked."""
+"""Test how the machine's CPUs are discovered and assigned to the daemons."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A daemon that hafwd starts has the cluster as hafwd read it, without a reader of its own."""
+"""Test that a child of hafwd inherits the cluster configuration without parsing it again."""
 
 import json
 import os

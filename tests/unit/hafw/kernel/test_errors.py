@@ -1,4 +1,4 @@
-"""What the kernel shells say when something is not there; no root needed."""
+"""Test the errors for missing sysctls, namespaces and other kernel objects, without root."""
 
 import os
 import struct

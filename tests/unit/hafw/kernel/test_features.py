@@ -1,5 +1,4 @@
-"""What a kernel or a process lacks, in words: every branch, with other answers in place of the
-kernel's."""
+"""Test how missing kernel features and privileges are reported, using fake probe results."""
 
 import errno
 from dataclasses import replace

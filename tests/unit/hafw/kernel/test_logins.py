@@ -1,4 +1,4 @@
-"""Who is logged in, from lines of /proc/net/tcp and tcp6."""
+"""Test how SSH sessions are found in /proc/net/tcp and /proc/net/tcp6."""
 
 from ipaddress import ip_address
 

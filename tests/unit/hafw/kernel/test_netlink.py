@@ -1,4 +1,4 @@
-"""The netlink layer: its numbers are the kernel's, and its parsers withstand any input."""
+"""Test that the netlink constants match the kernel's, and that the parsers withstand any input."""
 
 import ast
 import errno

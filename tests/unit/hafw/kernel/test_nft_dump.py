@@ -1,4 +1,4 @@
-"""What of our tables changes by itself, what only by a hand, and the transaction made of them."""
+"""Test how drift is detected in nftables dumps, and how a dump becomes a transaction."""
 
 import struct
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The judges' arithmetic against a dumb oracle on a small clock, and what they must catch."""
+"""Test the split-brain checkers against a simple oracle, and on overlaps that they must catch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docker-compose.yml says in Docker's words what hafw/lab/cluster.yaml and the lab's plan say."""
+"""Test that docker-compose.yml matches hafw/lab/cluster.yaml and the lab's network plan."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The verdict on a drill and how it is shown: every reason to fail fails."""
+"""Test that each kind of failure fails a drill, and how the verdict is displayed."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""What a drill makes of its faults."""
+"""Test how a drill attributes moves, delays and lost packets to each injected fault."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""docs/operating/failures.md says what the drills say, for each of them, with figures."""
+"""Test that docs/operating/failures.md has a matching row with figures for every drill."""
 
 import msgspec
 

@@ -1,4 +1,4 @@
-"""Rows of the table of faults fail without their property: the verdict, given what they deny."""
+"""Test that each drill in the fault table fails when the property it checks is violated."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""The judges of the balanced drills catch what is planted."""
+"""Test that the checkers of the drills for balanced groups catch planted errors."""
 
 import struct
 

@@ -1,4 +1,4 @@
-"""A node's wall clock in the lab: what a process started with it sees before and after a step."""
+"""Test that stepping a lab node's wall clock is visible to its running processes."""
 
 import json
 import os

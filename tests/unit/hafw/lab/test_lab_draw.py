@@ -1,4 +1,4 @@
-"""Drawn labs are valid clusters of the size asked for, and can be built."""
+"""Test that generated labs are valid clusters of the requested size and can be built."""
 
 import pytest
 from click.testing import CliRunner

@@ -1,4 +1,4 @@
-"""The lab's plan, its nft input, its configuration and labd's patience: no kernel involved."""
+"""Test the lab's network plan, nft input, configuration and restart delays, without a kernel."""
 
 import pytest
 

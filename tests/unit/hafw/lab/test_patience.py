@@ -1,4 +1,4 @@
-"""How long is waited for what a busy machine delays."""
+"""Test how the lab's timeouts stretch on a busy machine while staying bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Judge (b)'s frames: right on the wire, known again, anything else ignored."""
+"""Test that the forwarding checker builds valid frames, recognizes them and ignores others."""
 
 import struct
 

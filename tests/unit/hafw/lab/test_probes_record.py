@@ -1,4 +1,4 @@
-"""Outage, alive, lost: the arithmetic on what a flow saw."""
+"""Test how outages, progress and losses are computed from the records of a probe flow."""
 
 from itertools import pairwise
 

@@ -1,4 +1,4 @@
-"""What probes send: every wrong byte is seen."""
+"""Test that every wrong byte in the streams and frames of the probes is detected."""
 
 import pytest
 from hypothesis import given

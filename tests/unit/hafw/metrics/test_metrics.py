@@ -1,4 +1,4 @@
-"""Names, figures and texts of metrics; the alert rules under Prometheus' own promtool."""
+"""Test the names, values and formats of metrics, and check the alert rules with promtool."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""hafwctl import: what the files of a keepalived and conntrackd pair become."""
+"""Test how `hafwctl import` converts the files of a keepalived and conntrackd pair."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""hafwctl import with drawn pairs, and with files that are broken."""
+"""Test `hafwctl import` with randomly generated keepalived pairs and with damaged files."""
 
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The report of `hafwctl import` calls nothing unnecessary that is lost."""
+"""Test that the report of `hafwctl import` never describes a lost feature as unnecessary."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Asking hafwd for long work: only one that answers at all is waited for."""
+"""Test that a client waits for a long operation only if hafwd is responding."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""Which groups somebody else's chains block, and that leased hears of it until it is over."""
+"""Test which groups are blocked by foreign nftables chains, and how hafw-leased is informed."""
 
 import asyncio
 from typing import cast

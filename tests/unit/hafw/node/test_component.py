@@ -1,4 +1,4 @@
-"""The reconcile loop that hafwd's components share."""
+"""Test the reconcile loop that hafwd's components share."""
 
 import asyncio
 import time

@@ -1,4 +1,7 @@
-"""hafwd refuses to start without its BPF loader, and so leaves the running daemons alone."""
+"""Test that hafwd refuses to start on a gateway without libbpf or the compiled gate.
+
+The refusal leaves the running daemons untouched.
+"""
 
 import pytest
 

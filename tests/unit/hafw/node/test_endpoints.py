@@ -1,4 +1,4 @@
-"""What the next ACTIVE node knows of WireGuard's peers."""
+"""Test how the endpoints of WireGuard peers are passed on to the next ACTIVE node."""
 
 from hafw.node.network.endpoints import (
     PEERS_MAX,

@@ -1,4 +1,4 @@
-"""A gateway needs its segments' devices; a link's may be missing, and is told."""
+"""Test that a gateway refuses a missing segment interface, but only reports a missing link."""
 
 import pytest
 

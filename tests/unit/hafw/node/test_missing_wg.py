@@ -1,4 +1,4 @@
-"""A gateway without the program wg says that its tunnels are not taken over."""
+"""Test that a gateway without the wg program warns that its tunnels will not fail over."""
 
 import asyncio
 

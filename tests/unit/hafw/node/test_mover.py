@@ -1,4 +1,4 @@
-"""Which groups a node hands over by itself, when, and why not."""
+"""Test when a node hands groups over automatically, and the reasons it gives when it cannot."""
 
 from itertools import pairwise
 

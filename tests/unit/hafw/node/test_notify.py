@@ -1,4 +1,4 @@
-"""What is said to the service manager, at sockets that the test makes."""
+"""Test the notifications that hafwd sends to systemd, using sockets that the tests create."""
 
 import os
 import socket

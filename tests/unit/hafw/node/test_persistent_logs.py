@@ -1,4 +1,4 @@
-"""The children's logs reach the disk, whole, once, and within a bound."""
+"""Test that the logs of hafwd's children are copied to disk exactly once, within a size limit."""
 
 import os
 

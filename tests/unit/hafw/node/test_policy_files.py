@@ -1,4 +1,4 @@
-"""A gateway's policy files follow the generations, and edits of older ones are recognized."""
+"""Test that a gateway's policy files follow the generations, and that stale edits are detected."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""What hafwd says around a policy load. Worker and leased are stand-ins that keep the order."""
+"""Test that hafwd notifies hafw-leased before and after a policy load.
+
+The worker and hafw-leased are fakes that record the order of calls.
+"""
 
 import asyncio
 import os

@@ -1,5 +1,7 @@
-"""What hafwd does when somebody flushes its tables. Kernel and worker are stand-ins; the worker
-refuses a file with a typo, or none."""
+"""Test how hafwd restores its nftables tables after another program flushes them.
+
+The kernel and the worker are fakes. The worker refuses a file that has a typo or is missing.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""How hafwd starts its children."""
+"""Test the priorities and the configuration with which hafwd starts its children."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""What hafwd mends by itself again and again is said with a count and logged once a minute."""
+"""Test that hafwd's repeated repairs are reported with a count and logged once a minute."""
 
 from hafw.conditions import Severity
 from hafw.conditions.model import sentences

@@ -1,4 +1,4 @@
-"""hafwd keeps the last report of each node, until the node's raftd is another process."""
+"""Test when hafwd refreshes its report, and that it forgets the report of a restarted node."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Rotating a key: whatever is done in whatever order, what one seals every other opens."""
+"""Test key rotation: in any order of steps, every node can decrypt what the others send."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""hafwd misses files of its children that were there, and no others."""
+"""Test that hafwd reports a child's run file as lost only if the file existed before."""
 
 import asyncio
 import os

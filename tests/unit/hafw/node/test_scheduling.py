@@ -1,4 +1,4 @@
-"""Somebody moved the lease loop to another CPU or class: hafwd puts it back."""
+"""Test that hafwd restores the lease loop's CPU and scheduling class after a foreign change."""
 
 from __future__ import annotations
 

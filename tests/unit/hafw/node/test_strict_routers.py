@@ -1,4 +1,4 @@
-"""Which segments have a VIP outside the own networks, and how ARP is asked there."""
+"""Test the detection of VIPs outside a node's own subnets, and the ARP requests sent for them."""
 
 from ipaddress import IPv4Address
 

@@ -1,4 +1,4 @@
-"""The supervisor's core: events in, effects out, on a clock of its own."""
+"""Test how the supervisor's core starts, restarts and stops children, on a fake clock."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Which step of the voter set hafwd asks for, when, and what is said of it."""
+"""Test which change of the voter set hafwd requests next, and how status reports it."""
 
 import pytest
 from hafw.node.status.daemon_rows import voter_conditions

@@ -1,4 +1,4 @@
-"""Weights of balanced groups: agreed on, told to syncd, shown, and waited for by a drain."""
+"""Test how weights of balanced groups are agreed, passed to hafw-syncd, shown and drained."""
 
 from datetime import UTC, datetime
 

@@ -1,4 +1,4 @@
-"""Which changes of a policy are warned of because they cut established flows."""
+"""Test which policy changes cause a warning because they cut established flows."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Devices beside the segments: what may be said of them, and what the ruleset makes of them."""
+"""Test how devices other than segments are configured, and the rules compiled for them."""
 
 import json
 from typing import Any

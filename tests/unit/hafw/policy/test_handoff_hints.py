@@ -1,4 +1,4 @@
-"""`owner`, `handoff`, `ask` and `classifiers` in policy.yaml."""
+"""Test the keys `owner`, `handoff`, `ask` and `classifiers` of policy.yaml."""
 
 import msgspec
 import pytest

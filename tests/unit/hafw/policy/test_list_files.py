@@ -1,4 +1,4 @@
-"""Address lists as feeds and spreadsheets write them, and the check that they spare the site."""
+"""Test the formats of address list files, and the check that a list spares the site's networks."""
 
 from ipaddress import ip_address, ip_network
 

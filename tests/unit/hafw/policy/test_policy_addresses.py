@@ -1,4 +1,4 @@
-"""Named lists of addresses: how they are read, from files too, and the sets they become."""
+"""Test how named address lists are read, also from files, and compiled to nftables sets."""
 
 from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 

@@ -1,4 +1,4 @@
-"""Policies as people type them, and what `hafwctl check` says of them."""
+"""Test what `hafwctl check` reports for policies with common spellings and mistakes."""
 
 from ipaddress import IPv4Address
 

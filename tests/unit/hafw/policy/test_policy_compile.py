@@ -1,6 +1,7 @@
-"""The compiler: golden documents (one command a line), and the properties that must hold in any.
+"""Test the policy compiler against golden files, and the properties of every compiled ruleset.
 
-After a wanted change: ``HAFW_GOLDEN=write pytest THIS_FILE``; then read what differs.
+The golden files have one command per line. After an intended change, run ``HAFW_GOLDEN=write
+pytest THIS_FILE`` and review the diff.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""What a translation says is compared with what it becomes: parts that come to nothing."""
+"""Test that the parts of a NAT rule that compile to nothing are reported."""
 
 import json
 

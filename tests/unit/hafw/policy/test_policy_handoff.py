@@ -1,4 +1,4 @@
-"""Which rules of nft files keep the flows of a balanced group on the director."""
+"""Test which rules of nft files keep the flows of a balanced group on the director."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Around a load: the culprit of a refusal, what is counted, the result, the records."""
+"""Test how a policy load finds the rule that the kernel refused, and records its result."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""policy.yaml: what may be written, what is refused and in which words."""
+"""Test what policy.yaml accepts, and the error messages for what it refuses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is refused of translations, marks and uplinks, what is warned of, and the recipes."""
+"""Test the errors and warnings for NAT, marks and uplinks, and the documented recipes."""
 
 import re
 from typing import get_args

@@ -1,4 +1,4 @@
-"""Rules that refuse what a dnat lets in are told, with their numbers."""
+"""Test that filter rules that block a port forward are reported with their numbers."""
 
 import pytest
 

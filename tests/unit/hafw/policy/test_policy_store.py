@@ -1,4 +1,4 @@
-"""What a gateway keeps of generations: damaged, not needed any more, or of another cluster."""
+"""Test how a gateway handles stored generations that are damaged, obsolete or foreign."""
 
 import os
 

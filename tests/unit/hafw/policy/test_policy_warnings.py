@@ -1,4 +1,4 @@
-"""Policies that are right and mean something else than they say: `check` and `apply` warn."""
+"""Test the warnings of `check` and `apply` about policies that are valid but probably wrong."""
 
 import re
 

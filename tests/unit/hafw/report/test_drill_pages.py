@@ -1,4 +1,4 @@
-"""The page of a drill, the diary, and dates as people type them."""
+"""Test the HTML page of a drill, the history of scheduled drills, and the parsing of dates."""
 
 import re
 import time

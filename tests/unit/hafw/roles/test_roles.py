@@ -1,4 +1,4 @@
-"""The keys by which the system follows a role, and the order of commands."""
+"""Test the settings that make the system follow a node's role, and the order of role commands."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""hafwctl setup as a person types it, up to the files."""
+"""Test `hafwctl setup` from the command line up to the files that it writes."""
 
 from ipaddress import ip_interface
 

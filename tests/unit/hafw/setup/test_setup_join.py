@@ -1,4 +1,4 @@
-"""A node fetches its files from the first one: over loopback, with tokens good, used and wrong."""
+"""Test how a joining node fetches its files over loopback, with valid, used and wrong tokens."""
 
 import asyncio
 import os

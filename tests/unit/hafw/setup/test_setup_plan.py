@@ -1,4 +1,4 @@
-"""What hafwctl setup proposes and writes, from devices and addresses alone."""
+"""Test what `hafwctl setup` proposes and writes for given interfaces and addresses."""
 
 from ipaddress import ip_address, ip_interface
 

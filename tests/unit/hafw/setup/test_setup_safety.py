@@ -1,4 +1,4 @@
-"""Setup keeps ssh open on every gateway, and gives neither the witness nor strangers too much."""
+"""Test that setup keeps SSH open on every gateway, and limits what witnesses and strangers get."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""hafwctl setup starts hafwd by systemd where it runs, and says how where it does not."""
+"""Test that `hafwctl setup` starts hafwd through systemd, or prints the command to run."""
 
 import socket
 

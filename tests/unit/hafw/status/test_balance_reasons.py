@@ -1,4 +1,4 @@
-"""`check`, `status` and the doctor beside a balanced group."""
+"""Test what `check`, `status` and `doctor` report about a balanced group."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What differs between gateways: found by what they report, said with what to type."""
+"""Test how differences between gateways are found in their reports and shown with a remedy."""
 
 from typing import Any
 

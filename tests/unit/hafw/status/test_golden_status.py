@@ -1,4 +1,4 @@
-"""What status, doctor, the metrics and `watch` show for each fault of `faults`.
+"""Test the output of status, doctor, metrics and `watch` for each fault against recordings.
 
 After a deliberate change, run ``python -m tests.unit.hafw.status.test_golden_status`` and read the
 diff.

@@ -1,4 +1,4 @@
-"""hafw-leased names groups and nodes as cluster.yaml does."""
+"""Test that hafw-leased uses the group and node names of cluster.yaml in its messages."""
 
 from cluster.lease.events import LeaseParams
 from cluster.lease.handover import no_candidate

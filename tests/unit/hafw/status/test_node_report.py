@@ -1,4 +1,4 @@
-"""What a node says of itself: bounded, and to be read by other releases."""
+"""Test that a node's report is bounded in size and readable by other releases."""
 
 import msgspec
 

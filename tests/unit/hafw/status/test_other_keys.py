@@ -1,4 +1,4 @@
-"""Whose keys are wrong, from who refuses whom."""
+"""Test how the node with the wrong keys is identified from which peers refuse each other."""
 
 import pytest
 

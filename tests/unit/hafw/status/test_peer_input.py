@@ -1,4 +1,7 @@
-"""Whatever a peer or hafw-raftd sends, root gets printable text, known commands and no crash."""
+"""Test that input from a peer or hafw-raftd cannot crash hafwd or inject text or commands.
+
+Root must get only printable text and known commands.
+"""
 
 import asyncio
 import base64

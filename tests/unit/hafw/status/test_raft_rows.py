@@ -1,4 +1,4 @@
-"""Raft in status and in hafwctl cluster; what a node reports to the history."""
+"""Test how status and `hafwctl cluster` show Raft, and what a node adds to the history."""
 
 import asyncio
 from types import SimpleNamespace

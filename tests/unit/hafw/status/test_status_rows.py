@@ -1,4 +1,7 @@
-"""Status: rows from facts, and the verdict over rows. The keys are a contract."""
+"""Test the status rows built from a node's facts, and the problems derived from them.
+
+The keys of the rows are a public contract.
+"""
 
 import json
 

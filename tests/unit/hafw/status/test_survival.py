@@ -1,4 +1,4 @@
-"""Would the cluster survive losing one node, link or segment now?"""
+"""Test the prediction of whether the cluster would survive losing one node, link or segment."""
 
 from msgspec import structs
 

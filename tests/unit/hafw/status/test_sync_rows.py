@@ -1,4 +1,4 @@
-"""The rows of `hafwctl sync`."""
+"""Test the rows that `hafwctl sync` prints."""
 
 import re
 

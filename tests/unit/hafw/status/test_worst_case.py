@@ -1,4 +1,4 @@
-"""hafwctl timers: the sums, the relations, what is measured and what is assumed."""
+"""Test the worst-case times of `hafwctl timers`, and which terms are measured or assumed."""
 
 from __future__ import annotations
 

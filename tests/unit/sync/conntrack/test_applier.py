@@ -1,4 +1,4 @@
-"""What becomes of refusals: repaired, or kept with their errno."""
+"""Test that conntrack writes that the kernel refuses are repaired or recorded with their errno."""
 
 import errno
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Requests, read back by a dumb attribute reader that knows nothing of the builder's layouts."""
+"""Test ctnetlink requests by decoding them with a simple, independent attribute reader."""
 
 import struct
 from typing import Any

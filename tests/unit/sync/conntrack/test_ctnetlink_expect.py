@@ -1,4 +1,4 @@
-"""Expectations over ctnetlink: recorded messages of a 6.18 kernel, and a dumb writer as oracle."""
+"""Test ctnetlink expectations against messages recorded on Linux 6.18 and a simple encoder."""
 
 import struct
 from dataclasses import replace

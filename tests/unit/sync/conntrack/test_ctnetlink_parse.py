@@ -1,4 +1,4 @@
-"""What the kernel says of flows: golden messages, a dumb writer as oracle, garbage."""
+"""Test the ctnetlink flow parser with recorded messages, a simple encoder and garbage."""
 
 import struct
 from ipaddress import ip_address

@@ -1,4 +1,6 @@
-"""When the kernel is asked whether the node sets labels, and what an unclear answer changes."""
+"""Test when the kernel is probed for the use of conntrack labels, and how unclear results
+count.
+"""
 
 from sync.conntrack.labels import ASK_S, LabelWatch
 

@@ -1,4 +1,4 @@
-"""Digests: what is said, how it travels, what a follower makes of it."""
+"""Test how flow digests are built and encoded, and how a follower acts on a mismatch."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The registry against a dumb dictionary, by everything that can be done with it."""
+"""Test every operation of the flow registry against a plain dictionary."""
 
 from __future__ import annotations
 

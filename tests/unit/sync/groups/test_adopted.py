@@ -1,4 +1,4 @@
-"""What becomes of a timeout that adoption wrote by key, when the key was another's by then."""
+"""Test the correction of a timeout that adoption wrote to a newer connection on the same ports."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Expectations in the cores: what the holder says, what a receiver does, what travels."""
+"""Test how conntrack expectations are published, encoded and applied by followers."""
 
 from dataclasses import replace
 from random import Random

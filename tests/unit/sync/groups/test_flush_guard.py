@@ -1,4 +1,4 @@
-"""What somebody deleted: orders, and a flush that pauses. The kernel is a table here."""
+"""Test that requested deletions are obeyed and table flushes are undone, on a fake kernel."""
 
 from typing import cast
 

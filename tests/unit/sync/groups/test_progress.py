@@ -1,4 +1,4 @@
-"""How far a pass is."""
+"""Test the progress that is reported for table passes and snapshots."""
 
 from hafw.messages import SyncPassStatus
 from sync.groups.follower import SnapshotFetch, SnapshotPhase

@@ -1,4 +1,4 @@
-"""What the holder says: events in, deltas out."""
+"""Test which deltas the holder publishes for each conntrack event."""
 
 from dataclasses import replace
 from random import Random

@@ -1,4 +1,4 @@
-"""What a receiver does with a delta."""
+"""Test how a follower applies or rejects each delta."""
 
 from dataclasses import replace
 

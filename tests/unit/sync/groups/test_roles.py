@@ -1,4 +1,4 @@
-"""Who holds a group, and what follows when that changes."""
+"""Test how hafw-syncd tracks each group's holder, and what it does when the holder changes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The judgement "synced": each reason, and what does not spoil it."""
+"""Test when a node counts as synced for a group, and each reason why it may not."""
 
 import pytest
 from msgspec.structs import replace

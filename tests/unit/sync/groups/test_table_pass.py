@@ -1,4 +1,4 @@
-"""The owner's pass over its own entries."""
+"""Test the holder's pass over its conntrack table, which adopts replicas and finds lost flows."""
 
 from dataclasses import replace
 from random import Random

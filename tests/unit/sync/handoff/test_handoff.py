@@ -1,4 +1,4 @@
-"""Shares, wishes, and what fits a datagram."""
+"""Test the shares of gateways, hand-off hints, and the encoding of hand-off messages."""
 
 from ipaddress import ip_address
 

@@ -1,4 +1,4 @@
-"""Which codec is taken, and what is said of it."""
+"""Test when the native codec or the reference codec is selected, and how that is reported."""
 
 import importlib
 

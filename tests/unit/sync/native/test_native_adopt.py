@@ -1,4 +1,4 @@
-"""A pass with the native adopter ends as that of the reference alone."""
+"""Test that a table pass gives the same result with the native adopter as with the reference."""
 
 from dataclasses import replace
 from random import Random

@@ -1,4 +1,4 @@
-"""What libcrypto seals and hashes is what `cryptography` and hashlib do, byte for byte."""
+"""Test that libcrypto encrypts and hashes exactly as `cryptography` and hashlib do."""
 
 from hashlib import blake2b
 

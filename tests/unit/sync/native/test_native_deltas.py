@@ -1,4 +1,4 @@
-"""The native reader of deltas and the native builders against the reference: equal, both ways."""
+"""Test that the native delta decoder and request builders agree with the reference."""
 
 from __future__ import annotations
 

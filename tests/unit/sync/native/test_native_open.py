@@ -1,4 +1,7 @@
-"""Datagrams taken natively end as by the reference: in kernel, registry, stream and counters."""
+"""Test that datagrams have the same effect in the native codec as in the reference.
+
+The tests compare the kernel, the registry, the stream and the counters.
+"""
 
 import errno
 from dataclasses import replace

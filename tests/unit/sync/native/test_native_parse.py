@@ -1,6 +1,6 @@
-"""The native reader of conntrack messages and writer of deltas, held equal to the reference.
+"""Test that the native conntrack parser and delta encoder agree with the reference.
 
-Generated, recorded and damaged messages: the same values, or both refuse.
+For generated, recorded and damaged messages, both must return the same values or both refuse.
 """
 
 import contextlib

@@ -1,5 +1,4 @@
-"""The native publisher of events beside the reference: the same messages, the same deltas in the
-same order, the same registry."""
+"""Test that the native publisher produces the same deltas and registry as the reference."""
 
 from __future__ import annotations
 

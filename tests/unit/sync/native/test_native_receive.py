@@ -1,4 +1,4 @@
-"""The native receiving path does what the reference does: same requests, registry and counters."""
+"""Test that the native receive path yields the reference's requests, registry and counters."""
 
 import pytest
 

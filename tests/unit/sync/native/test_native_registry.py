@@ -1,4 +1,4 @@
-"""The registry over the native table, step by step beside the reference."""
+"""Test the registry on the native table against the reference registry, step by step."""
 
 from dataclasses import replace
 

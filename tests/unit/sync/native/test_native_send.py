@@ -1,5 +1,7 @@
-"""The native sending end is the reference: the same datagrams to the same links, the same ring,
-ledger and counters, whatever is said in whatever order."""
+"""Test that the native sender behaves like the reference for any sequence of operations.
+
+The tests compare the datagrams on each link, the ring, the acknowledgements and the counters.
+"""
 
 import errno
 import os

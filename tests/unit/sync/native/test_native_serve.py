@@ -1,4 +1,4 @@
-"""Snapshots from raw dumps: what is plain natively, beside the join of the reference."""
+"""Test that snapshots built natively from raw dumps match those of the reference."""
 
 from collections import Counter
 from dataclasses import replace

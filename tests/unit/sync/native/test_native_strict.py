@@ -1,4 +1,4 @@
-"""Liberal flows of a raw dump, natively, beside what the reference makes of the same entries."""
+"""Test that the native scan of a raw dump for liberal TCP flows agrees with the reference."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""The native registry table against a dictionary, its hashes against the reference's words."""
+"""Test the native registry table against a dictionary, and its hashes against the reference."""
 
 import pytest
 from hypothesis import given, settings

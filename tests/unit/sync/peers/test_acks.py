@@ -1,4 +1,4 @@
-"""What is at risk, and how long it took: by what the peers say."""
+"""Test how the flows at risk and the replication delay follow from peers' acknowledgements."""
 
 import pytest
 

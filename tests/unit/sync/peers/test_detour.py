@@ -1,5 +1,4 @@
-"""Whom no link reaches and what stands in, as `sync.peers.detour` judges it. Two nodes, ways
-between."""
+"""Test when two nodes fall back to a segment because no link connects them."""
 
 from collections.abc import Callable
 

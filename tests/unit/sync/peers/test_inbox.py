@@ -1,4 +1,4 @@
-"""What a node owes to a peer that asks who it is: an answer each, whatever somebody replays."""
+"""Test how the inbox answers challenges and handles control messages, also under replay."""
 
 from __future__ import annotations
 

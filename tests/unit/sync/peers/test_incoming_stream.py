@@ -1,4 +1,4 @@
-"""The stream core: transcripts of what comes in, when, and what is done about it."""
+"""Test how the stream receiver orders datagrams, requests missing ones and verifies sessions."""
 
 from itertools import count
 from random import Random

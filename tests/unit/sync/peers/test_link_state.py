@@ -1,5 +1,4 @@
-"""What works between two nodes, as `sync.peers.link_state` judges it. Two of them, and a way
-between."""
+"""Test how two nodes probe a simulated link for multicast and the largest datagram size."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The socket filter of links and segments, run by the kernel on loopback sockets."""
+"""Test the socket filter of links and segments in the kernel, on loopback sockets."""
 
 import socket
 

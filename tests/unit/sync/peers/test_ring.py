@@ -1,4 +1,4 @@
-"""What a sender sends again, to whom, and how often."""
+"""Test which datagrams a sender retransmits, to which peers, and how often."""
 
 from functools import partial
 

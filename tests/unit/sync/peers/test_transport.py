@@ -1,4 +1,4 @@
-"""Over which ways a datagram goes, with links, and with a segment in their place."""
+"""Test which paths a datagram takes, both over links and when a segment replaces them."""
 
 import socket
 from typing import cast

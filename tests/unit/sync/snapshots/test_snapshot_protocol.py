@@ -1,4 +1,4 @@
-"""Keys and messages of snapshots."""
+"""Test the keys and the message encoding of the snapshot protocol."""
 
 import msgspec
 import pytest

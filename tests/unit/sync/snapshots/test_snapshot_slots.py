@@ -1,4 +1,4 @@
-"""Who gets a slot of the snapshot server. Real sockets that nobody connects to."""
+"""Test how the snapshot server allocates its slots, on real sockets that have no clients."""
 
 from __future__ import annotations
 

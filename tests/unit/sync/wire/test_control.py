@@ -1,4 +1,4 @@
-"""Control payloads: round trips, bounds, garbage."""
+"""Test that control messages round-trip, respect their bounds and reject garbage."""
 
 import msgspec
 import pytest

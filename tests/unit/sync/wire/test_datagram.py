@@ -1,4 +1,4 @@
-"""Sealed datagrams: what opens, and every way in which one must not."""
+"""Test that encrypted datagrams round-trip, and that altered or foreign ones are refused."""
 
 import hashlib
 import hmac

@@ -1,4 +1,4 @@
-"""Deltas: round trips, the pinned bytes, sizes, and everything that must be refused."""
+"""Test the delta encoding: round trips, pinned bytes, sizes and invalid input."""
 
 import struct
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The two flow hashes: vectors, what they cover, how they spread."""
+"""Test the two flow hashes: test vectors, the fields that they cover and their distribution."""
 
 from collections import Counter
 from dataclasses import replace

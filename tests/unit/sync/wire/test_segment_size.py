@@ -1,5 +1,8 @@
-"""TCP on the links never takes its segment size from the interface, whose MTU a switch on the way
-may not carry. The loopback interface, with its MTU of 65,536, stands for a jumbo interface."""
+"""Test that TCP on the links never takes its segment size from the interface's MTU.
+
+A switch on the path may not carry that MTU. The loopback interface, with its MTU of 65,536, stands
+in for a jumbo interface.
+"""
 
 import socket
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""bench-failover: what is shown of what was measured, and what is measured again."""
+"""Test how bench-failover presents its measurements and merges repeated ones."""
 
 import json
 import struct

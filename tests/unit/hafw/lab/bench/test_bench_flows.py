@@ -1,4 +1,4 @@
-"""The flows that are measured with, and the arithmetic of the figures."""
+"""Test the flows that the benchmarks generate, and how their figures are computed."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The churn's flows do not clash by themselves."""
+"""Test that the flows generated for churn have distinct tuples."""
 
 from hafw.flow import FlowEntry
 from hafw.lab.bench.churn_flows import random_flow
