@@ -1,6 +1,6 @@
-"""Fuzzing of everything that reads bytes from a peer or the kernel, by mutation of good ones.
+"""Fuzz every decoder of bytes from a peer or the kernel by mutating valid input.
 
-The seed is the parameter: a failure is replayed by running that case alone.
+The seed is the test's parameter, so a failure is reproduced by running that case alone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The native codec under the sanitizers: no input makes it touch memory that is not its own."""
+"""Test under the sanitizers that no input makes the native codec access memory out of bounds."""
 
 import json
 

@@ -1,5 +1,7 @@
-"""The Debian package: what is in it, and what its installation, upgrade, removal and purge leave
-on a copy of this machine. There is no systemd, as in a container."""
+"""Test the contents of the Debian package, and its installation, upgrade, removal and purge.
+
+The package is installed on a copy of this machine that runs no systemd, like a container.
+"""
 
 import os
 import re

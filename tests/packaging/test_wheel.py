@@ -1,4 +1,4 @@
-"""The wheel, not the tree: built from the sdist, and installed as the manual says."""
+"""Test the wheel, built from the sdist and installed as the manual describes."""
 
 import re
 import shutil

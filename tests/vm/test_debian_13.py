@@ -1,11 +1,11 @@
-"""Three Debian 13 machines with systemd and Debian's kernel, a node each: `make vm-test`.
+"""Test a cluster of three Debian 13 machines with systemd and Debian's kernel (`make vm-test`).
 
-One story, told in order.
+The tests build on each other and must run in order.
 
-The gateways' segments are VLANs on a bond of two devices: gw1 has them from ifupdown, and gw2 from
-systemd-networkd, with cloud-init enabled. The client and the server live in namespaces of the
-witness. Everything is provisioned by what Vagrant runs, and at the end once more by what the
-install page says.
+The gateways' segments are VLANs on a bond of two interfaces. gw1 configures them with ifupdown,
+and gw2 with systemd-networkd and cloud-init enabled. The client and the server are namespaces on
+the witness. The machines are provisioned with Vagrant's scripts, and at the end once more as the
+install page describes.
 """
 
 import re

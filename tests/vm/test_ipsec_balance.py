@@ -1,6 +1,6 @@
-"""IPsec without an interface in a balanced group, with Debian's kernel and package.
+"""Test IPsec without an interface in a balanced group, with Debian's kernel and package.
 
-Not every kernel has ESP, so the whole lab stands in one virtual machine (`ipsec_story`).
+Not every kernel has ESP, so the whole lab runs in one virtual machine (`ipsec_story`).
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""docs/reference/iptables.md with the kernel and the nft of Debian 13: `make rows-test`."""
+"""Test docs/reference/iptables.md with the kernel and nft of Debian 13 (`make rows-test`)."""
 
 from pathlib import Path
 

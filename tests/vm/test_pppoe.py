@@ -1,6 +1,7 @@
-"""PPPoE as docs/reference/roles.md shows it, with Debian's kernel and package: `make pppoe-test`.
+"""Test the PPPoE setup of docs/reference/roles.md with Debian's kernel and package.
 
-Not every kernel has PPP, so the whole lab stands in one virtual machine (`pppoe_story`).
+Run with `make pppoe-test`. Not every kernel has PPP, so the whole lab runs in one virtual machine
+(`pppoe_story`).
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""The adapters of released names that talk to the kernel."""
+"""Test the compatibility adapters that talk to the kernel."""
 
 from importlib import import_module
 

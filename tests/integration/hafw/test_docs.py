@@ -1,7 +1,8 @@
-"""Every command that the README and the docs show (``$ `` in a console block) is run here.
+"""Run every command that the README and the docs show (``$ `` in a console block).
 
-``make drill``, ``make check`` and ``make test`` are not run inside a test run: the drills have
-`test_drills.py`, the other two are what CI calls. Here their targets must exist and resolve.
+``make drill``, ``make check`` and ``make test`` are exceptions: `test_drills.py` covers the
+drills, and CI calls the other two. For these, the test only checks that the targets exist and
+resolve.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The main drill, from a wheel and from git, in a folder that is no checkout."""
+"""Test the main drill outside a checkout, with hafw installed from a wheel and from git."""
 
 import subprocess
 import sys

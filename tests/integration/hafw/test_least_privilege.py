@@ -1,4 +1,4 @@
-"""What the running daemons may do, as /proc shows it."""
+"""Test that the running daemons have only the privileges that they need, as /proc shows them."""
 
 import os
 import signal

@@ -1,6 +1,7 @@
-"""The lab of `make test`: a power cut, planned moves and a policy change, with strict TCP and NAT.
+"""Test a power cut, planned moves and a policy change in a lab with strict TCP and NAT.
 
-The control, the same power cut without replication, is in `test_drills_fail.py`.
+This is the lab of `make test`. The control experiment, the same power cut without replication, is
+in `test_drills_fail.py`.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A cluster is upgraded from each release node by node, as docs/operating/upgrade.md says."""
+"""Test the node-by-node upgrade from each release that docs/operating/upgrade.md describes."""
 
 import msgspec
 import pytest

@@ -1,7 +1,8 @@
-"""Real packets of every protocol through a replica: tuples, translation and state are whole.
+"""Test with real packets of every protocol that a replica has complete tuples, NAT and state.
 
-As in `test_ctnetlink_traffic`: a is heard, b has only what an event and a delta brought it, and
-drops what is new or invalid. Both ends speak through raw sockets where the kernel has no protocol.
+As in `test_ctnetlink_traffic`, the test reads the events of gateway a. Gateway b has only the
+entries created from them, and drops new and invalid packets. Both ends use raw sockets for
+protocols that the kernel does not implement.
 """
 
 import socket

@@ -1,4 +1,4 @@
-"""RST and FIN of connections that are silent since the takeover: a stranger's, and true ones."""
+"""Test forged and genuine RST and FIN on connections that have been idle since a takeover."""
 
 from __future__ import annotations
 

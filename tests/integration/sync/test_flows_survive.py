@@ -1,5 +1,8 @@
-"""Plain flows through a power cut and through there-and-back: ping, ICMP errors, UDP of one and of
-two ways, idle TCP, TCP whose ACKs die in the fault. Without sync every one of them ends."""
+"""Test that plain flows survive a power cut, and a failover followed by a failback.
+
+The flows are ping, ICMP errors, one-way and two-way UDP, idle TCP, and TCP whose ACKs are lost in
+the fault. Without replication, every one of them ends.
+"""
 
 from __future__ import annotations
 

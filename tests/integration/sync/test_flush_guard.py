@@ -1,4 +1,4 @@
-"""Entries that somebody deletes on the gateway which holds their group."""
+"""Test what happens when another program deletes conntrack entries on their group's holder."""
 
 import socket
 from contextlib import ExitStack

@@ -1,8 +1,9 @@
-"""Real protocols with helpers through a power cut and through there-and-back.
+"""Test that protocols with conntrack helpers survive a power cut, and a failover with failback.
 
-FTP against pyftpdlib, and, where the moment of the data connection matters (pyftpdlib connects at
-PORT), against a server of a few lines that waits. Every promise has its counter-test: the same
-run with a syncd that forgets expectations, or sequence adjustment, fails (in `make test-all`).
+FTP is tested against pyftpdlib, which connects as soon as it gets PORT. Where the timing of the
+data connection matters, a minimal server that waits is used instead. Each guarantee has a control
+in `make test-all`: the same run must fail with a hafw-syncd that omits expectations or sequence
+adjustment.
 """
 
 from __future__ import annotations

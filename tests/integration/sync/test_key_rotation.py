@@ -1,4 +1,4 @@
-"""Rotating the sync key under real syncds, while flows come and go."""
+"""Test the rotation of the sync key with real hafw-syncd daemons while flows come and go."""
 
 import json
 import shutil

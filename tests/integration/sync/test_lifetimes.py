@@ -1,7 +1,7 @@
-"""How long replicas live: never less than their owner's flow, and not for long after it.
+"""Test that a replica lives at least as long as its owner's flow, and not much longer.
 
-The kernel says nothing when packets refresh a flow. In `make test` all timers are some seconds;
-the long test has the kernel's own UDP timeouts and ten minutes of traffic.
+The kernel sends no event when packets refresh a flow. In `make test` all timers are a few seconds.
+The long test uses the kernel's default UDP timeouts and ten minutes of traffic.
 """
 
 import time

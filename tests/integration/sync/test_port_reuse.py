@@ -1,4 +1,4 @@
-"""Ports that are used again after a reset, across a takeover: each connection is its own."""
+"""Test that connections which reuse a port after a reset are kept apart across a takeover."""
 
 import socket
 import struct

@@ -1,7 +1,9 @@
-"""SIP through a power cut and through there-and-back, by SIPp: INVITE before the fault, RTP that
-begins after it, both ways, BYE afterwards; and a call to a telephone that registered before it.
+"""Test with SIPp that SIP survives a power cut, and a failover followed by a failback.
 
-What must fail without its part of the replication, and there-and-back, is in `make test-all`.
+The INVITE is sent before the fault. RTP begins after the fault in both directions, and BYE
+follows. Another test calls a telephone that registered before the fault.
+
+The failback, and the controls that must fail without expectations, are in `make test-all`.
 """
 
 import signal

@@ -1,4 +1,4 @@
-"""Who is synced after a takeover, and by what."""
+"""Test which gateways are synced after a takeover, and whether they need a snapshot for that."""
 
 import signal
 

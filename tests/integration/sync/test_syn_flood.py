@@ -1,7 +1,7 @@
-"""A SYN flood of 100,000 from spoofed sources: it replicates nothing and harms nothing.
+"""Test that a flood of 100,000 SYNs from spoofed sources is not replicated and does no harm.
 
-The sources are translated like any other, the server answers each SYN, and nobody answers that:
-the entries come as far as SYN_RECV.
+The sources are translated like any other. The server answers each SYN and gets no reply, so the
+entries stay in SYN_RECV.
 """
 
 import socket

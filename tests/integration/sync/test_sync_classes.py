@@ -1,4 +1,4 @@
-"""`sync: always | delayed | never` under traffic: what a listener hears, what a dump shows."""
+"""Test which flows appear in events and dumps under `sync: always | delayed | never`."""
 
 import socket
 import time

@@ -1,4 +1,8 @@
-"""Two real syncds: equal tables, takeover, return with stale entries, foreign hands."""
+"""Test replication between two real hafw-syncd daemons.
+
+The tests cover equal tables, takeovers, a node that returns with stale entries, and changes made
+by other programs.
+"""
 
 import signal
 import time

@@ -1,4 +1,8 @@
-"""Three syncds; snapshots from strangers; big tables beside the beacon."""
+"""Test hafw-syncd with three nodes, with snapshot requests from non-members, and with large
+tables.
+
+Work on a large table must not keep the daemon from checking the beacon.
+"""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""syncd without a free descriptor: what is open goes on, what fails is tried again."""
+"""Test that hafw-syncd keeps its open sockets and retries failed work when out of descriptors."""
 
 import errno
 import os

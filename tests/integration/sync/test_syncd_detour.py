@@ -1,4 +1,4 @@
-"""Real syncds with both sync links cut and a segment left: replication goes on over it."""
+"""Test that replication continues over a segment when both sync links are cut."""
 
 from collections import Counter
 from signal import SIGKILL

@@ -1,4 +1,4 @@
-"""What replication lost is found by digests, and repaired: no restart, no full snapshot."""
+"""Test that digests find and repair replication losses without a restart or a full snapshot."""
 
 import signal
 import time

@@ -1,4 +1,4 @@
-"""Flows that come and go when nobody speaks for them, and replicas that a kernel drops itself."""
+"""Test flows that change while no holder publishes them, and replicas that the kernel drops."""
 
 import signal
 import time

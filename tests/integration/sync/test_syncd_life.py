@@ -1,4 +1,6 @@
-"""Two real syncds: restarts, what leased says and does not say, starts and ends."""
+"""Test how two hafw-syncd daemons start, restart and stop, and react to hafw-leased or its
+silence.
+"""
 
 import signal
 import subprocess

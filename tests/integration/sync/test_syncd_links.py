@@ -1,4 +1,4 @@
-"""Two real syncds: lossy, cut and vanished links, lost events, bad peers."""
+"""Test two hafw-syncd daemons with lossy, cut and vanished links, lost events and bad peers."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Two real syncds on a network that swallows multicast or large datagrams, and says nothing."""
+"""Test hafw-syncd on a network that silently drops multicast or large datagrams."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""A snapshot whose connection breaks goes on over the next link where it was."""
+"""Test that a snapshot whose connection breaks resumes over the next link."""
 
 import signal
 from contextlib import contextmanager

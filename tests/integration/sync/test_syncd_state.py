@@ -1,4 +1,7 @@
-"""Every kind of state through real syncds: there, adopted and back; and what never leaves."""
+"""Test that every kind of flow state is replicated, adopted and replicated back.
+
+The tests also check which flows never leave their node.
+"""
 
 import socket
 from dataclasses import replace

@@ -1,5 +1,8 @@
-"""What somebody on a sync link can do to syncd, without the key or with a recording: nothing that
-lasts. Each attempt is refused, counted under its name, and harmless."""
+"""Test that a sender on a sync link cannot harm hafw-syncd without the key or by replaying
+packets.
+
+Each attempt must be refused, counted under its reason, and have no lasting effect.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Two real syncds, and what upsets one of them from beside: a leased that is silent for a moment,
-somebody who rewrites marks or flushes the table."""
+"""Test that hafw-syncd recovers from a briefly silent hafw-leased, rewritten marks and a table
+flush.
+"""
 
 import signal
 

@@ -1,4 +1,6 @@
-"""A verification by hand finds what differs and repairs nothing; a resync fetches all again."""
+"""Test that a manual verification only reports differences, and that a resync fetches all
+flows.
+"""
 
 from dataclasses import replace
 

@@ -1,9 +1,9 @@
-"""Real servers and clients with much to say: http.server and curl, dnsmasq's TFTP and curl.
+"""Test that large transfers between curl and real HTTP and TFTP servers survive failovers.
 
-curl writes into a pipe that the test reads, so that the test decides how far a transfer is: when
-nobody reads, the receive window fills, far above 4 MB. Each step reads more than all buffers hold,
-so that megabytes pass at every gateway. Every byte is compared. One transfer for each of SNAT and
-DNAT, IPv4 and IPv6, all at once.
+The servers are http.server and dnsmasq. curl writes into a pipe that the test reads, so the test
+controls the progress: while it does not read, the receive window fills, far above 4 MB. Each step
+reads more than all buffers hold, so megabytes pass through every gateway. Every byte is compared.
+Transfers through SNAT and DNAT, in IPv4 and IPv6, run at the same time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What would be lost if the owner died now: counted on the owner, by what its peer confirms."""
+"""Test that an owner counts flows as at risk until its peer acknowledges them."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""The gate in a real kernel: shut, opened by a store, shut by time, and by nothing else opened."""
+"""Test in a real kernel that the gate opens only when a deadline is written, and closes on
+time.
+"""
 
 import errno
 import os

@@ -1,6 +1,7 @@
-"""The gate's programs, run on single frames with BPF_PROG_TEST_RUN.
+"""Test the gate's BPF programs on single frames with BPF_PROG_TEST_RUN.
 
-Each is compared with its rule, and with the program that earlier releases assembled."""
+Each program is compared with its specification and with the program of earlier releases.
+"""
 
 import errno
 import mmap

@@ -1,4 +1,4 @@
-"""An upgrade or a downgrade never opens a closed gate, and never interrupts an open one.
+"""Test that an upgrade or downgrade never opens a closed gate or interrupts an open one.
 
 The earlier releases run from this checkout's history, while packets flow through the gate."""
 

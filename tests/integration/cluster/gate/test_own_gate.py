@@ -1,4 +1,4 @@
-"""A daemon that is bound to a VIP speaks while its node is ACTIVE, and not a packet longer."""
+"""Test that a daemon bound to a VIP can send only while its node is ACTIVE."""
 
 import socket
 

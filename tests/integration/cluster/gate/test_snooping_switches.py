@@ -1,7 +1,6 @@
-"""hafw behind switches that look into multicast: what arrives, and what a takeover needs.
+"""Test packet delivery and takeovers behind switches that snoop on multicast.
 
-The switch is Linux' bridge with IGMP and MLD snooping (net/bridge/br_multicast.c). Every wait is
-bounded and named.
+The switch is the Linux bridge with IGMP and MLD snooping (net/bridge/br_multicast.c).
 """
 
 import socket

@@ -1,4 +1,4 @@
-"""Packets that stray to a gateway that does not hold their group are dropped."""
+"""Test that a gateway drops stray packets of a group that it does not hold."""
 
 import socket
 

@@ -1,4 +1,6 @@
-"""Virtual MAC devices on a segment: who answers, who is believed, what announcements teach."""
+"""Test which gateway answers for a virtual MAC, and what switches and hosts learn from
+announcements.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A segment without carrier, in a running cluster."""
+"""Test how a running cluster reacts when a segment loses its carrier."""
 
 import subprocess
 import time

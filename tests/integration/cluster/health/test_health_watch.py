@@ -1,4 +1,4 @@
-"""What a gateway needs to forward is lost and comes back: the kernel tells leased at once."""
+"""Test that hafw-leased learns at once when a gateway loses or regains the ability to forward."""
 
 import os
 import select

@@ -1,4 +1,4 @@
-"""Echo requests of the upstream check, between two namespaces."""
+"""Test the echo requests of the upstream check between two namespaces."""
 
 import os
 import subprocess

@@ -1,5 +1,7 @@
-"""Upstream checks that nobody answers. That a dead segment moves its group is a row of
-`test_failures.py`."""
+"""Test that no group moves when the upstream check fails on every gateway.
+
+The move of a group away from a dead segment is tested in `test_failures.py`.
+"""
 
 import time
 

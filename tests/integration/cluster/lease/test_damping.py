@@ -1,5 +1,8 @@
-"""A cable that comes and goes, with preemption on: the group goes back to its node a few times,
-then stays where it is; without damping it goes back every time."""
+"""Test that damping limits failbacks when a cable flaps and preemption is on.
+
+With damping, the group returns to its preferred node a few times and then stays where it is.
+Without damping, it returns every time.
+"""
 
 from contextlib import contextmanager
 

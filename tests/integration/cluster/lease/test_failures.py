@@ -1,7 +1,7 @@
-"""Each row of docs/operating/failures.md: its fault in a running cluster, and what came of it.
+"""Test each row of docs/operating/failures.md by injecting its fault into a running cluster.
 
-One lab, one row after the other. The rows of `QUICK` run in CI with those of `test_drills.py`; the
-others take longer than a few seconds.
+The rows run one after another in one lab. The rows in `QUICK` run in CI with those of
+`test_drills.py`; the others take longer than a few seconds.
 """
 
 import os

@@ -1,5 +1,7 @@
-"""Rows of docs/operating/failures.md in labs that are built without what protects the flows: these
-rows must fail. A module of its own, as the rows themselves share the lab that others use, too."""
+"""Test that rows of docs/operating/failures.md fail in labs that do not protect their flows.
+
+These tests have their own module because `test_failures.py` uses the shared lab.
+"""
 
 import pytest
 

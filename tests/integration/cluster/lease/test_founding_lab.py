@@ -1,4 +1,4 @@
-"""A cluster is founded without a node that did not come, and the node is added when it does."""
+"""Test that a cluster can be founded without an absent node, which is added when it starts."""
 
 import json
 import re

@@ -1,6 +1,6 @@
-"""What must hold of a running cluster whatever happens to it: the lease, the gate, the restart.
+"""Test the guarantees of the lease, the gate and restarts in a running cluster under faults.
 
-Real daemons, real kernel, in the lab. Everything is judged by the kernel's gate and by frames.
+The lab runs real daemons. All checks rely on the kernel's gate and on observed frames.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""20,000 rules on the ACTIVE node, fast profile: held by a long lease, and nothing moves."""
+"""Test that a long lease keeps the group in place while the ACTIVE node loads 20,000 rules.
+
+The cluster uses the fast profile.
+"""
 
 import sys
 import threading

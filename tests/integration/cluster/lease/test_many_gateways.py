@@ -1,4 +1,4 @@
-"""Three and four gateways, several groups ACTIVE on different ones at the same time."""
+"""Test failover with three and four gateways that hold different groups at the same time."""
 
 import pytest
 

@@ -1,7 +1,8 @@
-"""Two gateways without a witness: real hafw-leased and kernel gates, one shared segment to cut.
+"""Test two gateways without a witness, with real hafw-leased daemons and kernel gates.
 
-The daemons run without syncds, so nobody is synced and a claim takes five leases more; the times
-of a takeover are the simulation's business. Nor is there a hafwd: an empty policy is in force.
+The gateways share one segment, which the test can cut. No hafw-syncd runs, so no node is synced
+and a claim takes five more leases; the simulation tests takeover times. No hafwd runs either, and
+an empty policy is loaded.
 """
 
 import signal

@@ -1,6 +1,6 @@
-"""hafw-leased as a process: what it says, what it refuses, and what it survives.
+"""Test what the hafw-leased process sends, refuses and survives.
 
-A witness, because it needs no gate; the peers are sockets of the test.
+The daemon runs as a witness, which needs no gate. Its peers are sockets of the test.
 """
 
 from __future__ import annotations

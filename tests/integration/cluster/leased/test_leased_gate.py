@@ -1,4 +1,7 @@
-"""hafw-leased of a gateway gives up if the gate that it writes is not the one that is asked."""
+"""Test how a gateway's hafw-leased depends on its gate.
+
+In particular, the daemon exits if the gate that it writes is not the one that the kernel reads.
+"""
 
 import socket
 import subprocess

@@ -1,5 +1,8 @@
-"""Whoever changes a device holds one lock of the whole kernel (RTNL): a driver that resets its
-card, for a second or two. Here it is the removal of thousands of bridges."""
+"""Test that the lease holds while another process holds the kernel's RTNL lock.
+
+Every change of an interface takes this global lock, and a driver that resets its card holds it for
+a second or two. The test holds it by removing thousands of bridges.
+"""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The lease loop's sockets follow a device that was made anew, without a call that waits."""
+"""Test that the lease loop's sockets follow a recreated interface without a blocking call."""
 
 import os
 import subprocess

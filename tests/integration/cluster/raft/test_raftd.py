@@ -1,4 +1,6 @@
-"""hafw-raftd as processes: elects, keeps its state, refuses what is forged, says what it lacks."""
+"""Test that hafw-raftd processes elect a leader, keep state, refuse forgeries and report
+problems.
+"""
 
 import json
 import os

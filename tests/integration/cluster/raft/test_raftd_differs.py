@@ -1,4 +1,4 @@
-"""When hafw-raftd says that its cluster.yaml is not what the cluster has agreed on."""
+"""Test when hafw-raftd reports that its cluster.yaml differs from what the cluster agreed on."""
 
 import time
 

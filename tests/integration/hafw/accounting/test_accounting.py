@@ -1,4 +1,4 @@
-"""hafw-acctd on one gateway with a real policy, real packets and a real collector."""
+"""Test hafw-acctd on one gateway with a real policy, real packets and a real collector."""
 
 import io
 import json

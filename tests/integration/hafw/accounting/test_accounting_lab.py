@@ -1,4 +1,4 @@
-"""Flows that two gateways carry are counted once, and each of their packets once."""
+"""Test that a flow carried by two gateways is counted once, as is each of its packets."""
 
 import json
 import os

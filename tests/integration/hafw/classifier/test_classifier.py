@@ -1,4 +1,6 @@
-"""`owner`, `handoff` and `ask` under real packets: one gateway, and hafw-classd without hafwd."""
+"""Test `owner`, `handoff` and `ask` with real packets, on one gateway with hafw-classd but no
+hafwd.
+"""
 
 import os
 import re

@@ -1,4 +1,7 @@
-"""hafwd starts hafw-classd, speaks for it, leaves it running, kills it if it hangs, stops it."""
+"""Test how hafwd supervises hafw-classd.
+
+hafwd starts the daemon, reports its state, leaves it running, kills it if it hangs, and stops it.
+"""
 
 import os
 import signal

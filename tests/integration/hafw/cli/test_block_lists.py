@@ -1,4 +1,6 @@
-"""`hafwctl set` with public feeds, in a lab: they must not cut off the site or its operator."""
+"""Test in a lab that public feeds loaded by `hafwctl set` cannot cut off the site or its
+operator.
+"""
 
 import pytest
 

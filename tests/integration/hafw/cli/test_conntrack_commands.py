@@ -1,5 +1,8 @@
-"""hafwctl conntrack beside a balanced lab. With ``--node gw2`` it knows what it would on that
-machine, which forwards the long flows and is not ACTIVE."""
+"""Test `hafwctl conntrack` against a lab with a balanced group.
+
+With ``--node gw2`` the command knows only what it would know on that machine, which forwards the
+long flows and is not ACTIVE.
+"""
 
 import json
 import signal

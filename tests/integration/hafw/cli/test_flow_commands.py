@@ -1,5 +1,7 @@
-"""hafwctl beside a balanced lab: weights move flows, every node says where they are, and a drain
-waits for them. With ``--node`` a command knows what it would on a machine of its own."""
+"""Test the hafwctl commands that move, locate and drain the flows of a balanced group.
+
+With ``--node`` a command knows only what it would know on that node's own machine.
+"""
 
 import json
 import socket

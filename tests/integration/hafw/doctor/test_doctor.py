@@ -1,4 +1,4 @@
-"""`hafwctl doctor` on nodes whose daemons are down: real mistakes in the lab's namespaces."""
+"""Test that `hafwctl doctor` finds real mistakes on lab nodes whose daemons are stopped."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""`hafwctl doctor` beside running daemons: a healthy cluster, and mistakes between its nodes."""
+"""Test `hafwctl doctor` on a running cluster, both healthy and with mistakes between its nodes."""
 
 import json
 import time

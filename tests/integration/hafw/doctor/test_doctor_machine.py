@@ -1,5 +1,8 @@
-"""`hafwctl doctor` and what all namespaces share. Each test runs in a thread whose /proc, /sys,
-/etc and /run are plain files: a machine of 5 CPUs, with a card of 4 queues below a bond."""
+"""Test the checks of `hafwctl doctor` for settings that all network namespaces share.
+
+Each test runs in a thread whose /proc, /sys, /etc and /run are plain files. They describe a
+machine with 5 CPUs and a network card with 4 queues below a bond.
+"""
 
 import ctypes
 import errno

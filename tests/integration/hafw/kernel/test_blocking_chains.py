@@ -1,4 +1,6 @@
-"""Others' chains that let no new flow through are told from those that may, by a real kernel."""
+"""Test in a real kernel that foreign chains are reported only if they block all new flows or
+heartbeats.
+"""
 
 import subprocess
 

@@ -1,4 +1,4 @@
-"""The devices that hafwd sees are those that iproute2 sees, whatever kind they are."""
+"""Test that hafwd sees the same interfaces as iproute2, whatever their kind."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A connection through DNAT goes on although somebody flushes all of nftables."""
+"""Test that a connection through DNAT survives a flush of the whole nftables ruleset."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""The routes that somebody set, read from a real kernel in a namespace."""
+"""Test that manually configured routes and rules are read from a real kernel."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""The judges against a real kernel: each lands with the mistakes that it must catch."""
+"""Test the split-brain checkers against a real kernel, each with the mistakes that it must
+catch.
+"""
 
 import os
 import signal

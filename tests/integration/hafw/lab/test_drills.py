@@ -1,4 +1,4 @@
-"""The drills in a running lab: they pass, they leave things as they were, they refuse."""
+"""Test that drills in a running lab pass, restore the lab, and refuse to run when they should."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""A balanced group passes a small drill, and its bench gives figures."""
+"""Test that a balanced group passes a small drill, and that its benchmark produces figures."""
 
 import pytest
 from click.testing import CliRunner

@@ -1,4 +1,6 @@
-"""Drills that must fail do: without sync, without the gate; and an interrupted one cleans up."""
+"""Test that drills fail without replication or the gate, and that an interrupted drill cleans
+up.
+"""
 
 import json
 import os

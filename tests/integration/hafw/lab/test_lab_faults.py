@@ -1,5 +1,8 @@
-"""Silence drops every frame both ways, at once, and leaves the switch's table as it was; a power
-cut takes all of a node's kernel state and nothing of its disk."""
+"""Test the faults that the lab can inject.
+
+Silence drops every frame in both directions at once and leaves the switch's table unchanged. A
+power cut erases all of a node's kernel state and keeps its disk.
+"""
 
 import os
 import signal

@@ -1,5 +1,8 @@
-"""labd restarts what dies as systemd would, leaves alone what is held, and ends cleanly; first
-with a stand-in for hafwd, then with the real one."""
+"""Test that labd restarts dead daemons as systemd would, leaves held ones alone, and exits
+cleanly.
+
+The first tests use a stub for hafwd, and the later ones use the real daemon.
+"""
 
 import os
 import signal

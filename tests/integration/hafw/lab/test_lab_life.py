@@ -1,4 +1,7 @@
-"""Up and down: nothing is left behind, whatever moment the builder died at; refusals are clear."""
+"""Test that a lab is built and removed without leftovers, even if the builder is killed.
+
+The tests also check that refusals have clear messages.
+"""
 
 import contextlib
 import json

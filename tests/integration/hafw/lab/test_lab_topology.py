@@ -1,5 +1,4 @@
-"""The bare lab has the addresses that people rely on, by the word of iproute2 rather than of the
-code."""
+"""Test with iproute2 that a lab without daemons has the addresses that users rely on."""
 
 import json
 import shutil

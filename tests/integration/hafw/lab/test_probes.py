@@ -1,4 +1,4 @@
-"""Probe agents between two namespaces joined by one cable: what they measure, what they catch."""
+"""Test what probe agents measure and detect between two directly connected namespaces."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Metrics, top and watch beside a lab, with a real Prometheus on its LAN."""
+"""Test metrics, `top` and `watch` against a lab that has a real Prometheus on its LAN."""
 
 import asyncio
 import json

@@ -1,5 +1,7 @@
-"""Each row of docs/reference/iptables.md, with a packet that it should touch and one that it
-should not: its nft words through the second door, and its example through an import."""
+"""Test each row of docs/reference/iptables.md with a matching and a non-matching packet.
+
+A row's nft syntax is tested in a policy, and its iptables example through an import.
+"""
 
 import os
 import re

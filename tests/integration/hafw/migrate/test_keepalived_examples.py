@@ -1,5 +1,7 @@
-"""The example files from which `hafwctl import` is tested are real ones: keepalived and conntrackd
-take them. And a machine that is one of the nodes gives its own addresses."""
+"""Test that keepalived and conntrackd accept the example files used to test `hafwctl import`.
+
+Another test checks that an import on one of the nodes finds that machine's own addresses.
+"""
 
 import os
 import subprocess

@@ -1,5 +1,8 @@
-"""An original ruleset in a plain router and its import in a gateway: the same packets get the same
-verdict, reach the same host and port from the same source, and are answered alike."""
+"""Test that an imported ruleset on a gateway behaves like the original on a plain router.
+
+The same packets must get the same verdict, reach the same host and port from the same source, and
+get the same answer.
+"""
 
 import random
 import shutil

@@ -1,4 +1,4 @@
-"""hafwctl policy import as people type it: what it writes, reports and refuses."""
+"""Test what the command `hafwctl policy import` writes, reports and refuses."""
 
 import json
 import re

@@ -1,4 +1,6 @@
-"""An import of incomplete files is refused or is "more open", and it reports what it changes."""
+"""Test that an import of incomplete files is refused or called "more open", and reports its
+changes.
+"""
 
 import shutil
 from pathlib import Path

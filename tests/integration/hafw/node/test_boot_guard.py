@@ -1,4 +1,4 @@
-"""hafw-boot.service's process against a real kernel."""
+"""Test the process of hafw-boot.service against a real kernel."""
 
 import os
 import socket

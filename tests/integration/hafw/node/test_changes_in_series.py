@@ -1,4 +1,4 @@
-"""A gateway is set up for one change of cluster.yaml after another, without a reboot."""
+"""Test that a gateway can be set up for a series of changes to cluster.yaml without a reboot."""
 
 import errno
 import json

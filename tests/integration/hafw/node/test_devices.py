@@ -1,8 +1,8 @@
-"""Flows by devices that hafw did not make, over two gateways and through a move and a power cut.
+"""Test that flows over interfaces that hafw did not create survive a move and a power cut.
 
-A far site hangs on a tunnel that ends at the gateways' VIP (a VXLAN: it needs no module). Each
-direction is a flow of its own, as are those that are translated, IPv4 and IPv6. The same host is a
-roaming peer of a WireGuard tunnel, too.
+A remote site is connected by a tunnel that ends at the gateways' VIP. The tunnel is a VXLAN, which
+needs no module. There are separate flows for each direction and for NAT, in IPv4 and IPv6. The
+remote host is also a roaming peer of a WireGuard tunnel.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""One policy for the cluster and live lists, in a lab, as an operator types it. What is in force
-is read from the kernels: each policy has its name in a comment."""
+"""Test cluster-wide policies and live lists in a lab, with the commands that an operator types.
+
+Each policy has its name in a comment, so the tests can read from each kernel which one is loaded.
+"""
 
 import json
 import os

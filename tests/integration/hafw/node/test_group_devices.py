@@ -1,4 +1,4 @@
-"""Tunnels that carry a group's flows, as hafwd sees them come, go and be set down."""
+"""Test that hafwd reports a tunnel of a group that is missing or down."""
 
 import asyncio
 import subprocess

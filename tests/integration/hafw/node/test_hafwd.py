@@ -1,5 +1,8 @@
-"""hafwd as a process, with stand-ins for what it starts (`stub_node`): who lives on, who comes
-back, what is refused, and what it says."""
+"""Test how the hafwd process starts, stops and restarts its children, and what it refuses and
+reports.
+
+The children are stubs (`stub_node`).
+"""
 
 import json
 import os

@@ -1,5 +1,8 @@
-"""hafwd and hafwctl in a running cluster: what they mend, what they must not disturb, and that
-`hafwctl status` says what the kernel says."""
+"""Test hafwd and hafwctl in a running cluster.
+
+The tests check what they repair, what they must not disturb, and that `hafwctl status` agrees with
+the kernel.
+"""
 
 import json
 import os

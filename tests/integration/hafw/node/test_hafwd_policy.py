@@ -1,4 +1,4 @@
-"""hafwd and what it must keep in place: a policy in force, devices, a gate that is one."""
+"""Test that hafwd keeps a policy loaded, its interfaces set up and the gate effective."""
 
 import json
 import signal

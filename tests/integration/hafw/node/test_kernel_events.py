@@ -1,4 +1,4 @@
-"""The kernel's word that somebody changed what hafwd has set, in a namespace of its own."""
+"""Test the kernel's notifications that another program changed what hafwd has configured."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""An interface that is deleted, renamed or unusable is a dead segment, and the others go on."""
+"""Test that a deleted, renamed or unusable interface stops only its own segment."""
 
 import socket
 import subprocess

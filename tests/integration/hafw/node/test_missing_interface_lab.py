@@ -1,4 +1,6 @@
-"""A cluster that loses the interfaces of a guest segment and of a link goes on forwarding."""
+"""Test that a cluster keeps forwarding when it loses the interfaces of a guest segment and a
+link.
+"""
 
 import json
 import re

@@ -1,4 +1,6 @@
-"""Drain, maintenance, order, preemption and force, by hafwctl, in a running cluster."""
+"""Test drain, maintenance, group order, preemption and forced moves with hafwctl in a running
+cluster.
+"""
 
 import os
 import signal

@@ -1,4 +1,7 @@
-"""Who is answered by a gateway's hafwd, in a namespace that has both gateways' addresses."""
+"""Test which clients a gateway's hafwd answers on the policy channel.
+
+The tests run in one namespace that has the addresses of both gateways.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""Node set-up against a real kernel: once, again, after damage, after a change, and refused."""
+"""Test a node's network setup against a real kernel.
+
+The tests cover the first run, repeated runs, repairs, configuration changes and refusals.
+"""
 
 import json
 import socket

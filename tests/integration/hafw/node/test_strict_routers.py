@@ -1,5 +1,7 @@
-"""A router that answers ARP only to senders it has a route to, and a gateway with a private
-address there and a public VIP."""
+"""Test a gateway behind a router that answers ARP only for senders to which it has a route.
+
+On the router's segment, the gateway has a private address and a public VIP.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The voter set changes by hafwctl, in a running cluster: nobody loses a lease by it."""
+"""Test that changing the voter set of a running cluster with hafwctl costs no node its lease."""
 
 import json
 import shutil

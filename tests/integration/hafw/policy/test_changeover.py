@@ -1,4 +1,4 @@
-"""What a change of policy does to established connections and classifiers, on one gateway."""
+"""Test on one gateway how a policy change affects established connections and classifiers."""
 
 import socket
 

@@ -1,6 +1,7 @@
-"""What the compiled policy lets the kernel say of each flow, counted by a listener of its own.
+"""Test which conntrack events the compiled policy lets the kernel send for each flow.
 
-The numbers stand in docs/internals/state.md: change both.
+An independent listener counts the events. The numbers also appear in docs/internals/state.md, so
+change them in both places.
 """
 
 import re

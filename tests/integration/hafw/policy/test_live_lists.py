@@ -1,4 +1,4 @@
-"""Drawn changes of a live list, beside a table of every address and in a real kernel."""
+"""Test random changes of a live list in a real kernel against a table of every address."""
 
 import asyncio
 import json

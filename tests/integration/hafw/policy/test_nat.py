@@ -1,4 +1,4 @@
-"""Translations, marks and uplinks under real traffic: one gateway, both families."""
+"""Test NAT, marks and uplinks with real IPv4 and IPv6 traffic through one gateway."""
 
 import select
 import socket

@@ -1,5 +1,7 @@
-"""Every kind of translation, uplinks and helpers in a lab with strict TCP: all through one power
-cut, and what hafwd does about uplinks."""
+"""Test that every kind of NAT, uplinks and helpers survive a power cut in a lab with strict TCP.
+
+The tests also check how hafwd maintains the routes of uplinks.
+"""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""Files and conditions in nftables' own language."""
+"""Test the files and conditions of a policy that are written in nft syntax."""
 
 import re
 import socket

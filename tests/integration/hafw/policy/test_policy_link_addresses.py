@@ -1,4 +1,4 @@
-"""A rule to `self` opens neither the link addresses nor hafw's TCP ports."""
+"""Test that a rule to `self` opens neither the link addresses nor hafw's TCP ports."""
 
 import socket
 

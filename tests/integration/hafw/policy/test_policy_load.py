@@ -1,4 +1,4 @@
-"""Loading through the real worker: what survives a load, what is refused and how, drift."""
+"""Test policy loading through the real worker: what survives a load, refusals, and drift."""
 
 import errno
 import json

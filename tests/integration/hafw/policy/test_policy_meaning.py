@@ -1,4 +1,4 @@
-"""What a policy says is what packets meet, in both families, and what is right is loaded."""
+"""Test that valid policies load, and that IPv4 and IPv6 packets are treated as the policy says."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Random policies in the real kernel, against a reader of policies that knows nothing of nftables:
-does this policy accept that first packet?
+"""Test random policies in the real kernel against an oracle that knows nothing of nftables.
 
-A seed draws the policies and the packets. Each packet carries a number, which is looked for where
-the packet belongs: at a host's device, or behind the gateway's own rules.
+The oracle decides whether a policy accepts a first packet. A seed determines the policies and the
+packets. Each packet carries a number, which the test looks for at the packet's destination: a
+host's interface, or behind the gateway's own rules.
 """
 
 from __future__ import annotations

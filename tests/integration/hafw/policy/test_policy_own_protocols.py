@@ -1,4 +1,7 @@
-"""hafw's own packets under the lab's policy: untracked, for peers alone, and no way around it."""
+"""Test that hafw's own packets are untracked, are accepted from peers only, and open no bypass.
+
+The tests use the lab's policy.
+"""
 
 import select
 import socket

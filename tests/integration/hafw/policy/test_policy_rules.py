@@ -1,4 +1,4 @@
-"""Each key of a rule, with packets that it should and should not touch, in both families."""
+"""Test each key of a rule with matching and non-matching packets, in IPv4 and IPv6."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""The lab's policy under real traffic: one gateway, both families."""
+"""Test the lab's policy with real IPv4 and IPv6 traffic through one gateway."""
 
 import ftplib
 import socket

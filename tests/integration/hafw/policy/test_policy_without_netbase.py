@@ -1,4 +1,4 @@
-"""A minimal system has no /etc/protocols, and a policy loads there all the same."""
+"""Test that a policy loads on a minimal system that has no /etc/protocols."""
 
 import subprocess
 import sys

@@ -1,8 +1,10 @@
-"""What 30 published rulesets of gateways use, each feature as a policy written by hand, with
-packets of both families that it should and should not touch; and how many of the 30 that makes.
+"""Test the features that 30 published gateway rulesets use, and count the rulesets that they
+cover.
 
-The rulesets are not here. A survey counted their features, and sorted them by what they need.
-Whole rulesets that were written after it are compared in test_policy_import.py.
+Each feature is a hand-written policy, tested with matching and non-matching packets in IPv4 and
+IPv6. The rulesets themselves are not in the repository: a survey counted their features and
+grouped them by what they need. test_policy_import.py compares whole rulesets that were modelled on
+the survey.
 """
 
 import re

@@ -1,4 +1,6 @@
-"""nft loads what `nft list ruleset` has saved of hafw's tables (docs/operating/policy.md)."""
+"""Test that nft can load hafw's tables as `nft list ruleset` saves them
+(docs/operating/policy.md).
+"""
 
 import subprocess
 

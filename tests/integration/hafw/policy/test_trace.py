@@ -1,4 +1,4 @@
-"""hafwctl trace and --flush-changed beside one gateway without daemons."""
+"""Test `hafwctl trace` and `--flush-changed` on one gateway without daemons."""
 
 import json
 import socket

@@ -1,4 +1,6 @@
-"""Scheduled drills and reports, typed as on real nodes, under strict TCP and NAT."""
+"""Test scheduled drills and their reports under strict TCP and NAT, with the commands for real
+nodes.
+"""
 
 import json
 import os

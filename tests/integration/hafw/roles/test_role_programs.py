@@ -1,6 +1,7 @@
-"""The programs of docs/reference/roles.md, as Debian packs them, under systemd: `make roles-test`.
+"""Test Debian's packages of the programs in docs/reference/roles.md under systemd.
 
-One story, told in order. The server is the far end of everything.
+Run with `make roles-test`. The tests build on each other and must run in order. The server is the
+remote end for every program.
 """
 
 import re

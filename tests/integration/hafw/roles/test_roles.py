@@ -1,4 +1,4 @@
-"""Routes and commands follow the role, and end with the lease whichever daemon fails."""
+"""Test that routes and commands follow the role, and end with the lease whichever daemon fails."""
 
 import os
 import signal

@@ -1,4 +1,6 @@
-"""Three machines without files become a cluster by `hafwctl setup` and what it says to type."""
+"""Test that `hafwctl setup` and the commands that it prints turn three bare machines into a
+cluster.
+"""
 
 import os
 import re

@@ -1,5 +1,7 @@
-"""Three nodes that share no /run and know of each other by their links alone: each hafwd hears
-what the others' say, and whoever is asked says that their policies differ."""
+"""Test that three nodes exchange status reports over their links, without a shared /run.
+
+Each hafwd receives the reports of the others, so every node can tell that their policies differ.
+"""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Masters, children and expectations in a real kernel, and what happens when one is missing."""
+"""Test how master flows, their children and expectations are applied, also when one is missing."""
 
 from dataclasses import replace
 

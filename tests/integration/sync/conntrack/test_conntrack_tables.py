@@ -1,4 +1,6 @@
-"""Filters beside those of `conntrack`, and a peer's table by its hafw-syncd."""
+"""Test flow filters against those of conntrack(8), and access to a peer's table through
+hafw-syncd.
+"""
 
 import subprocess
 from contextlib import closing

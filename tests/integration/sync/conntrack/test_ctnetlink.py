@@ -1,7 +1,7 @@
-"""The codec against the kernel: create, update, get, delete, clashes.
+"""Test the ctnetlink codec against the kernel: create, update, get, delete and clashes.
 
-What the kernel holds is read back by conntrack(8) and by a dumb attribute reader, not only by the
-codec under test.
+The kernel's entries are read back by conntrack(8) and by a simple attribute reader, not only by
+the codec under test.
 """
 
 import errno

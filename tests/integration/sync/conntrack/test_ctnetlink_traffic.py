@@ -1,7 +1,8 @@
-"""A replica that went event -> delta -> creation carries real packets: strict TCP, IPv4 and IPv6.
+"""Test that a replica created from an event and its delta carries real packets.
 
-Gateway a translates and is heard; gateway b has nat hooks but no rule that translates, and drops
-every new or invalid packet. What passes b passes because of the replica.
+The tests use strict TCP, in IPv4 and IPv6. Gateway a translates the flows, and the test reads its
+events. Gateway b has NAT hooks but no NAT rule, and drops every new or invalid packet, so only a
+replica can let a packet through b.
 """
 
 from __future__ import annotations

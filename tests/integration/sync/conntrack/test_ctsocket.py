@@ -1,4 +1,4 @@
-"""The sockets to the kernel: events and their loss, errors, dumps in pieces."""
+"""Test the conntrack sockets: events, lost events, errors and incremental dumps."""
 
 import errno
 import itertools

@@ -1,4 +1,6 @@
-"""The socket filter of the event socket: what it drops, what it must not, and a syncd without."""
+"""Test which events the socket filter drops and keeps, and that hafw-syncd works without the
+filter.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Single flows that gw1 directs and gw2 owns, in both families, through SNAT and strict TCP."""
+"""Test single flows that gw1 directs and gw2 owns, in IPv4 and IPv6, with SNAT and strict TCP."""
 
 import os
 import signal

@@ -1,4 +1,7 @@
-"""A flow moves only if its owner would treat it as the director does. All tests share one lab."""
+"""Test that a flow is handed off only if its owner would treat it as the director does.
+
+All tests share one lab.
+"""
 
 from contextlib import ExitStack, closing, contextmanager
 from ipaddress import ip_address

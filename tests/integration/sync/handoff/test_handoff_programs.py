@@ -1,6 +1,7 @@
-"""The dispatch and admit programs, run on single frames with BPF_PROG_TEST_RUN.
+"""Test the dispatch and admit programs on single frames with BPF_PROG_TEST_RUN.
 
-Each is checked on examples, and compared with the program that earlier releases assembled."""
+Each program is checked on examples and compared with the program of earlier releases.
+"""
 
 import mmap
 import random

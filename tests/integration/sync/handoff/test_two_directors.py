@@ -1,4 +1,4 @@
-"""Two balanced groups, each gateway the director of one and the owner of the other's flows."""
+"""Test two balanced groups, where each gateway directs one group and owns the other's flows."""
 
 import socket
 from contextlib import ExitStack

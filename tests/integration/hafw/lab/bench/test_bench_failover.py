@@ -1,4 +1,4 @@
-"""bench-failover measures hafw and keepalived alike, and leaves nothing behind."""
+"""Test that bench-failover measures hafw and keepalived in the same way, and cleans up."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Every figure of `hafwctl drill bench-forward` could be true."""
+"""Test that every figure of `hafwctl drill bench-forward` is plausible."""
 
 import pytest
 

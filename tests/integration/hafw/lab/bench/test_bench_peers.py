@@ -1,4 +1,6 @@
-"""bench-peers gives the peer its due, and sees a loss where there is one."""
+"""Test that bench-peers sees the compared system's flows survive with replication, and only
+then.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The benchmark runs, small. No figure is judged."""
+"""Test that the policy benchmark runs at a small size. Its figures are not checked."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Every figure of `hafwctl drill bench-rest` could be true, and all nodes live after it."""
+"""Test that every figure of `hafwctl drill bench-rest` is plausible, and that all nodes survive
+it.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Every figure of `hafwctl drill bench-sync` is produced and could be true."""
+"""Test that every figure of `hafwctl drill bench-sync` is produced and plausible."""
 
 from __future__ import annotations
 

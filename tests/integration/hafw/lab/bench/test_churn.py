@@ -1,4 +1,7 @@
-"""Both tables equal after churn under loss, and the judge of that finds what is planted."""
+"""Test that both conntrack tables are equal after churn with packet loss.
+
+The comparison itself is tested with planted differences.
+"""
 
 from __future__ import annotations
 
