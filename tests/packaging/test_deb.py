@@ -55,7 +55,9 @@ def field(deb, name):
 
 
 def test_it_depends_on_netbase_and_does_not_block_a_newer_default_python(deb):
-    """apt removes a package that blocks a release upgrade, and with hafw all filtering."""
+    """apt removes a package that blocks a release upgrade, and removing hafw removes all
+    filtering.
+    """
     depends = field(deb, "Depends").split(", ")
     assert {"libbpf1", "netbase"} <= set(depends)
     assert [one for one in depends if re.fullmatch(r"python3\.\d+", one)]
@@ -97,7 +99,7 @@ def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
 
 
 def test_its_bytecode_is_believed(unpacked, tmp_path):
-    """Else each start would compile all anew."""
+    """Otherwise every start would recompile all modules."""
     python = unpacked / "usr/lib/hafw/bin/python3"
     said = run(python, "-v", "-c", "import hafw.node.node", cwd=tmp_path).stderr
     assert re.search(rf"# {unpacked}\S+/hafw/node/\S+\.pyc matches", said)
@@ -113,7 +115,7 @@ def test_the_man_pages_have_all_commands_and_no_mistake(unpacked):
 
 
 def completed(unpacked, line):
-    """What a press of TAB at the end of `line` offers in bash."""
+    """Return the completions that bash offers for TAB at the end of `line`."""
     script = unpacked / "usr/share/bash-completion/completions/hafwctl"
     code = f"""
       source {script}

@@ -17,8 +17,10 @@ PAGE = ROOT / "docs/reference/machine.md"
 
 @pytest.fixture(scope="module")
 def gateway(wheel, tmp_path_factory):
-    """A machine on which the commands of "Without the package" have been typed. It has no network:
-    the packages that pip asks for lie beside the wheel."""
+    """Yield a machine on which the commands of "Without the package" have been run.
+
+    The machine has no network, so the packages that pip needs are placed next to the wheel.
+    """
     folder = tmp_path_factory.mktemp("copied")
     for file in (wheel, ROOT / "requirements-run.txt", *ROOT.glob("debian/*.service")):
         shutil.copy(file, folder)

@@ -81,7 +81,7 @@ done
 
 
 def on_all(machines, do, *args, **more):
-    """At the same time."""
+    """Call `do` on all machines in parallel."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda machine: do(machine, *args, **more), machines.values()))
 
@@ -129,7 +129,10 @@ def wait_healthy(machines):
 
 
 def active(machines):
-    """Whose port the switch knows the virtual MAC behind. It forgets what is behind a dead one."""
+    """Return the gateway on whose port the switch has learned the virtual MAC, or None.
+
+    The switch forgets the MACs of a dead port.
+    """
     told = subprocess.run(["bridge", "fdb"], stdout=subprocess.PIPE, text=True, check=True).stdout
     found = re.search(rf"{VIRTUAL_MAC} dev (gw\d)-", told)
     return found and machines[found[1]]
@@ -149,7 +152,9 @@ def make_active(machines, name):
 
 @contextmanager
 def living_flows(machines, capsys, what, longest_gaps_ms):
-    """Through both translations, in both families. Each has to live on."""
+    """Run flows through SNAT and DNAT in both families during the block, and require that all
+    survive.
+    """
     wit = machines["wit"]
 
     def spawn(host, argv, options):
@@ -223,7 +228,7 @@ def test_vagrants_provisioning_makes_a_cluster(machines):
 
 
 def test_a_new_rule_shows_in_metrics_and_accounting(machines, capsys):
-    """Within what the unit allows hafwd."""
+    """The test runs hafwd under the restrictions of its systemd unit."""
     holder = active(machines)
     rule = "\nrules:\n  - {from: lan, to: wan, action: accept, comment: new}\n"
     policy = holder.run("cat /etc/hafw/policy.yaml")  # It lets ssh in.
@@ -252,7 +257,7 @@ def move(machines):
 
 
 def pull_a_cable(machines):
-    """Of the bond's device that is in use."""
+    """Unplug the active interface of the ACTIVE gateway's bond."""
     holder = active(machines)
     slave = holder.run("cat /sys/class/net/bond0/bonding/active_slave").strip()
     holder.plug({"eth1": 0, "eth2": 1}[slave], on=False)
@@ -264,7 +269,7 @@ def configure_the_network_again(machines):
 
 
 def upgrade(machines):
-    """As docs/operating/upgrade.md says, with ten times the patience."""
+    """Upgrade the cluster as docs/operating/upgrade.md describes, with ten times the timeout."""
     on_all(machines, Machine.write, "/root/newer.deb", NEWER.read_bytes())
     on_all(machines, Machine.run, "apt-get install -y /root/newer.deb")
     on_all(machines, Machine.run, "hafwctl check /etc/hafw/cluster.yaml")
@@ -276,7 +281,9 @@ def upgrade(machines):
 
 
 def reboot(machines):
-    """Reboot the ACTIVE gateway, which has ifupdown. It answers for a while yet."""
+    """Reboot the ACTIVE gateway, which uses ifupdown. It keeps answering briefly after the
+    command.
+    """
     holder = make_active(machines, WITH_IFUPDOWN)
     holder.run(f"{FORWARD_AT_BOOT} && touch /run/old-boot && systemctl reboot", codes=(0, 255))
     wait_for(f"{holder.name} is back", lambda: holder.answers("! test -e /run/old-boot"), BOOT_S)
@@ -347,7 +354,10 @@ BUILT_BEFORE = {"make deb", "scp dist/hafw_*.deb gw1:"}
 
 
 def commands(page):
-    """In its order: ``gw1# command`` of its blocks, and what its list and its table show."""
+    """Return the page's commands in order, as (machine, command).
+
+    They come from ``gw1# command`` lines in its blocks, and from its list and its table.
+    """
     in_block = r"^ *(?:(\w+)[#$]|\$) (.+?)(?: {2,}#.*)?$"
     in_text = r"^(?:\||- \*\*).*?`((?:systemctl|apt-get) .+?)`"
     found = re.findall(f"{in_block}|{in_text}", page.read_text(), re.MULTILINE)
@@ -359,8 +369,11 @@ ROLES = "--segment lan=lan0 --segment wan=wan0 --link sync0 --link sync1"
 
 
 def set_up(machines):
-    """`hafwctl setup` with all else that it proposes, and what it shows for the others. Nothing
-    starts yet: emulated machines need longer leases."""
+    """Run `hafwctl setup`, accept its proposals, and run the commands that it shows for the
+    others.
+
+    Nothing is started yet, because emulated machines need longer leases first.
+    """
     gw1 = machines["gw1"]
     typed = gw1.start_command(
         f"hafwctl setup {ROLES} --no-start", "-tt",

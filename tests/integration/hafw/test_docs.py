@@ -34,7 +34,7 @@ def run(command):
 
 
 def heads(text):
-    """The first lines of tables that hafwctl prints, cell by cell: widths are the contents'."""
+    """Return the header cells of the tables that hafwctl printed, ignoring column widths."""
     lines = (tuple(re.split(" {2,}", line.strip())) for line in text.splitlines())
     return {cells for cells in lines if cells[0] in HEADS and len(cells) > 2}
 

@@ -19,7 +19,10 @@ class Operator:
         self._conductor, self._lab = conductor, conductor.lab
 
     def change_over(self, node, programs):
-        """To another release: drained by the old hafwctl, restarted, online by the new one."""
+        """Switch a node to another release.
+
+        The old hafwctl drains the node, and after the restart the new hafwctl sets it online.
+        """
         conductor, lab = self._conductor, self._lab
         is_gateway = node in lab.gateways
         if conductor.observer.holder().node == node:
@@ -65,7 +68,10 @@ def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
 
 
 def leave_out_own_packets(judge):
-    """A BACKUP of the first release lets out what itself says with a VIP as source."""
+    """Make the checker ignore frames that a node itself sends from a VIP.
+
+    A BACKUP of the first release does not block them.
+    """
     take = judge.take
 
     def taken():

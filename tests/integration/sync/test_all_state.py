@@ -52,7 +52,7 @@ def net():
 
 
 class Raw:
-    """Two raw sockets of one protocol, and where each side sends."""
+    """Two raw sockets of one protocol, with the address to which each side sends."""
 
     def __init__(self, net, version, nat, proto):
         translated, plain = CLIENTS[version]
@@ -92,7 +92,7 @@ class Raw:
 
 
 class Association:
-    """Of a client's port 1000 with a server's port 2000."""
+    """An SCTP association between the client's port 1000 and the server's port 2000."""
 
     def __init__(self, raw):
         self._raw = raw
@@ -188,8 +188,11 @@ def test_without_the_replica_they_do_not(gateways, proto):
 
 @pytest.fixture
 def _unchecked(net):
-    """nf_conntrack_proto_udp.c, udplite_error, computes the checksum as if it were UDP's: where
-    the device has not done it, each packet of UDP-Lite is INVALID."""
+    """Disable conntrack's checksum verification on both gateways.
+
+    udplite_error in nf_conntrack_proto_udp.c computes the checksum as for UDP. Unless the
+    interface has verified the checksum, every UDP-Lite packet is therefore INVALID.
+    """
     name = "net.netfilter.nf_conntrack_checksum"
     for value in (0, 1):
         for space in (net.a, net.b):
@@ -202,7 +205,7 @@ def _unchecked(net):
 @nats
 @pytest.mark.usefixtures("_unchecked")
 def test_udp_lite_goes_on(gateways, version, nat):
-    """By hand (RFC 3828): Linux 7.3 has no sockets for it."""
+    """The test builds the packets itself (RFC 3828), because Linux 7.3 has no UDP-Lite sockets."""
     with Raw(gateways.net, version, nat, UDPLITE) as raw:
 
         def echo(text):
@@ -331,7 +334,7 @@ SYNPROXY = """
 
 
 def proxied(net):
-    """A stream whose client shook hands with gateway a."""
+    """Return both ends of a connection whose handshake with the client was done by gateway a."""
     with entered(net.server):
         listener = socket.socket(family_of(4), socket.SOCK_STREAM)
     with listener:

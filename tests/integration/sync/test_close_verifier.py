@@ -30,7 +30,7 @@ FIN_ACK, RST, RST_ACK = 0x11, 0x04, 0x14
 
 @dataclass
 class Stream:
-    """A connection from the inside, silent since before the power cut."""
+    """A connection from the inside that has been idle since before the power cut."""
 
     world: HelperWorld
     version: int
@@ -55,7 +55,7 @@ class Stream:
         wait_for(lambda: f"{what}: {self.state()}", lambda: right(*self.state()))
 
     def forge(self, flags):
-        """In the client's name, with a sequence number that is none of its."""
+        """Send a segment with the client's address and port, but a wrong sequence number."""
         ports = self.client.getsockname()[1], 8080
         ends = INSIDE[self.version], OUTSIDE[self.version]
         with entered(self.world.inside):
@@ -70,7 +70,7 @@ class Stream:
 
 @pytest.fixture(scope="module")
 def open_streams():
-    """New streams, each in both families; gw2 has taken them over."""
+    """Yield a function that returns one unused stream per family, which gw2 has taken over."""
     with helper_world() as world, ExitStack() as stack:
         made: list[Stream] = []
         for version, address in OUTSIDE.items():

@@ -47,7 +47,7 @@ ThreadedFTPServer((sys.argv[1], 21), FTPHandler).serve_forever()
 
 
 class Client(ftplib.FTP):
-    """In the namespace where it was made, also for its data connections."""
+    """An FTP client that opens its data connections in its own network namespace."""
 
     trust_server_pasv_ipv4_address = True  # The rewritten reply is what is tested.
 
@@ -66,7 +66,7 @@ class Session:
     ftp: Client
 
     def transfer(self, text):
-        """Both ways, and a command before and after."""
+        """Download and upload a file, with a command before and after."""
         assert self.ftp.pwd() == "/"
         got = io.BytesIO()
         self.ftp.retrbinary("RETR file", got.write)
@@ -101,7 +101,10 @@ def servers(world, folder):
 
 
 def open_sessions(stack, world):
-    """Active and passive, through SNAT and DNAT, IPv4 and IPv6; each has used its connection."""
+    """Open FTP sessions for active and passive mode, SNAT and DNAT, IPv4 and IPv6.
+
+    Each session has completed one transfer.
+    """
     sessions = []
     for version, translation, passive in product((4, 6), ("snat", "dnat"), (False, True)):
         space, target = (
@@ -124,7 +127,10 @@ def open_sessions(stack, world):
 
 
 def failures(sessions, when):
-    """All at once: those that fail take their time."""
+    """Run a transfer on every session, and return the errors by name.
+
+    The transfers run in parallel, because those that fail are slow.
+    """
 
     def tried(session):
         try:
@@ -180,8 +186,11 @@ def test_ftp_there_and_back(tmp_path):
 
 @dataclass(frozen=True)
 class Pending:
-    """A control connection on which PORT or PASV was said; `finish` makes the data connection
-    and sends a word each way over it, and then one over the control connection."""
+    """An FTP control connection on which PORT or PASV has been sent.
+
+    `finish` opens the data connection, sends a word each way over it, and then uses the control
+    connection once more.
+    """
 
     name: str
     finish: Callable[[], None]
@@ -195,7 +204,7 @@ def exchange(one, other, word):
 
 
 def talk(client, server):
-    """A command and its answer: whole lines, or the helper loses its place."""
+    """Exchange a command and its answer. The helper needs whole lines to keep its position."""
     client.sendall(b"NOOP\r\n")
     assert server.recv(1000) == b"NOOP\r\n"
     server.sendall(b"200 NOOP command successful.\r\n")
@@ -224,7 +233,7 @@ def pasv_reply(version, address, port):
 
 
 def pending(stack, world, version, translation, passive):
-    """One conversation, up to the answer that announces the data connection."""
+    """Run an FTP conversation up to the answer that announces the data connection."""
     snat = translation == "snat"
     near, far = (world.inside, world.outside) if snat else (world.outside, world.inside)
     own, there = (INSIDE, OUTSIDE) if snat else (OUTSIDE, INSIDE)
@@ -299,7 +308,9 @@ def test_without_expectations_it_does_not():
 
 
 def test_expected_data_comes_by_a_node_that_joined_later():
-    """gw2's syncd starts after PORT and PASV: it has the expectations from the snapshot."""
+    """gw2's hafw-syncd starts after PORT and PASV, so it gets the expectations from the
+    snapshot.
+    """
     with helper_world() as world, ExitStack() as stack:
         second = world.cluster[2]
         second.stop()
@@ -331,7 +342,7 @@ def test_expected_data_comes_after_there_and_back():
 
 
 def test_tftp_that_is_answered_after_the_cut():
-    """The answer comes from a port of its own: without the expectation it is dropped."""
+    """The answer comes from a new port, so it would be dropped without the expectation."""
     assert tftp_answers("") == {4: True, 6: True}
 
 

@@ -26,13 +26,15 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch):
-    """Gaps are given up in less than a second."""
+    """Shorten the rotation's settling time, since gaps are abandoned in less than a second
+    here.
+    """
     monkeypatch.setattr(rotation, "SETTLED_S", 1.5)
 
 
 @pytest.fixture
 def trio(tmp_path):
-    """gw1 holds the group, gw2 and gw3 follow."""
+    """Yield three synced gateways, of which gw1 holds the group."""
     with syncd_world(tmp_path, 3) as world:
         world.start()
         world.lead(1, 1)
@@ -43,7 +45,9 @@ def trio(tmp_path):
 
 @contextmanager
 def churn(gateway):
-    """Flows that are born and die on this node; the count of rounds."""
+    """Keep creating and deleting flows on the gateway, and yield a list with the count of
+    rounds.
+    """
     rounds = [0]
     ending = threading.Event()
 
@@ -71,7 +75,9 @@ def do(gateway, step, source=None, without=()):
 
 
 def do_in_time(gateway, step, without=()):
-    """It refuses while the old key may still be asked for."""
+    """Perform a rotation step, retrying while it is refused because the old key may still be
+    needed.
+    """
     until = time.monotonic() + rotation.SETTLED_S + 5
     while True:
         try:
@@ -103,7 +109,7 @@ def churned(rounds):
 
 
 def unhappy(world):
-    """Counters that a rotation must leave alone."""
+    """Return the counters that a rotation must not change, and require that there is no alarm."""
     found: dict[str, int] = {}
     for gateway in world.gateways:
         status = gateway.status()

@@ -23,7 +23,7 @@ SHORT = Timers(udp_s=8, hold_s=4, refresh_s=1)
 
 
 def udp(world, number):
-    """By a dump, which evicts what has expired."""
+    """Return the gateway's UDP entries from a dump, which evicts expired entries."""
     table = world.cluster[number].table()
     return [entry for key, entry in table.items() if key.orig.proto == IPPROTO_UDP]
 
@@ -37,7 +37,9 @@ def steady(world, flows, seconds, every_s):
 
 
 def survives(timers, seconds, every_s):
-    """UDP of one and of two ways, steady on its owner; how many replicas expired meanwhile."""
+    """Run one-way and two-way UDP steadily, then cut the power. Return how many replicas
+    expired.
+    """
     with helper_world(timers=timers) as world, ExitStack() as stack:
         flows = opened(world, stack, [OneWayUdp, TwoWayUdp])
         world.replicated()
@@ -56,7 +58,7 @@ def test_steady_udp_outlives_its_hold_and_then_its_owner():
 
 @pytest.mark.long
 def test_a_holder_whose_role_comes_and_goes_refreshes_all_the_same():
-    """leased falls silent for a moment, again and again, always before a refresh is due."""
+    """hafw-leased repeatedly goes silent for a moment, each time just before a refresh is due."""
     timers = Timers(udp_s=7, hold_s=7, refresh_s=7)
     with helper_world(timers=timers) as world, ExitStack() as stack:
         flows = opened(world, stack, [OneWayUdp, TwoWayUdp])
@@ -82,12 +84,14 @@ def test_without_refresh_its_replicas_expire():
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_steady_udp_for_ten_minutes_survives_its_owner():
-    """The kernel's own timeouts (30 and 120 s), and the least hold that may be configured."""
+    """The test uses the kernel's default timeouts (30 and 120 s) and the shortest allowed hold."""
     assert survives(Timers(udp_s=30, hold_s=60, refresh_s=30), 600, 5.0) == 0
 
 
 def test_silent_flows_of_a_dead_owner_end_as_the_kernel_ends_them():
-    """Adopted by the next holder, they have the kernel's timeout and not the hold any more."""
+    """Once the next holder has adopted the flows, they have the kernel's timeout instead of the
+    hold.
+    """
     timers = Timers(udp_s=3, hold_s=900, refresh_s=300)
     with helper_world(timers=timers) as world, ExitStack() as stack:
         flows = opened(world, stack, [OneWayUdp, TwoWayUdp])
@@ -116,7 +120,7 @@ def left(entry):
 
 
 def test_no_replica_has_less_time_than_its_owners_flow():
-    """Whatever the timeout is, and also after packets have raised it in silence."""
+    """This holds for every timeout, even after packets have raised it without an event."""
     timers = Timers(udp_s=30, hold_s=200, refresh_s=2)
     with helper_world(timers=timers) as world:
         first, second = world.cluster.gateways

@@ -31,7 +31,7 @@ EXPECTED_PER_CALL = 4
 
 
 def answered_and_frozen(sipp):
-    """Four calls: through SNAT and DNAT, IPv4 and IPv6."""
+    """Set up four answered calls without RTP yet: through SNAT and DNAT, in IPv4 and IPv6."""
     first = sipp.world.cluster[1].kernel
     for number, call in enumerate(product(("snat", "dnat"), (4, 6)), 1):
         sipp.call(*call)
@@ -49,7 +49,9 @@ def adjustments(world, number):
 
 
 def test_sip_over_tcp_is_followed_also_where_it_expects_nothing(tmp_path):
-    """Each message changes the length, the late ACK too; BYE goes by what was changed before."""
+    """Every rewritten message changes length, even the late ACK. BYE relies on the earlier
+    changes.
+    """
     with helper_world() as world, Sipp(world, tmp_path / "sipp") as sipp:
         first = world.cluster[1].kernel
         for number, version in enumerate((4, 6), 1):
@@ -112,8 +114,11 @@ def test_without_expectations_they_are_silent(tmp_path):
 
 
 def called_after_the_cut(folder, forgets):
-    """A telephone of each family registers outside, the node dies, then it is called from another
-    port than the registrar's: only by the expectation that REGISTER made does the call come in."""
+    """Register a telephone of each family outside, cut the power, and then call the telephones.
+
+    The calls come from a different port than the registrar's, so only the expectation created by
+    REGISTER admits them. Return the calls' exit codes and the RTP counts.
+    """
     with helper_world(forgets=forgets) as world, Sipp(world, folder) as sipp:
         for version in (4, 6):
             target = f"[{OUTSIDE[6]}]" if version == 6 else OUTSIDE[4]

@@ -27,7 +27,7 @@ NEIGHBOURS = {4: "192.0.2.128/25", 6: "2001:db8:1::5:0/112"}
 
 
 def syns(version, count):
-    """Whole packets, source address and port ever others."""
+    """Yield `count` complete SYN packets with varying source addresses and ports."""
     first = ip_address(NEIGHBOURS[version].split("/")[0])
     target = ip_address(OUTSIDE[version]).packed
     for number in range(count):
@@ -55,7 +55,7 @@ def flood(space, version):
 
 
 def prepare(world, stack):
-    """All of the inside is translated, and has a way back; the server listens."""
+    """Translate and route all inside addresses, and start the server's listeners."""
     for version in (4, 6):
         door = listener(world.outside, version, OUTSIDE[version], 8080, socket.SOCK_STREAM)
         stack.enter_context(door)
@@ -73,7 +73,7 @@ def prepare(world, stack):
 
 
 def tracked(world):
-    """By the holder, which has too many to list them."""
+    """Return the holder's number of conntrack entries, which are too many to list."""
     return int(inside(world.cluster[1].space, "conntrack", "-C"))
 
 
@@ -127,7 +127,10 @@ def test_a_syn_flood_replicates_nothing_and_harms_nothing():
 
 
 def deltas(gateway):
-    """About flows, said by it. (Digests are said every second, flood or not.)"""
+    """Return how many flow deltas the gateway has sent.
+
+    Digests are not counted, because they are sent every second regardless of the flood.
+    """
     status = gateway.status()
     assert status is not None
     counters = status.counters

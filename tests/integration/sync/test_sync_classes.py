@@ -52,7 +52,7 @@ def site(tmp_path_factory):
 
 
 class Gateway:
-    """What syncd would hear and see, of one server port."""
+    """The events and entries that hafw-syncd would see for one server port."""
 
     def __init__(self, site, port):
         with entered(site.gateway):
@@ -64,7 +64,7 @@ class Gateway:
         self.requests.close()
 
     def heard(self):
-        """(kind, mark) of each message since the last call."""
+        """Return (kind, mark) of each event since the last call."""
         return [
             (event.kind, event.entry.mark)
             for event in self.events.drain(1000)
@@ -78,14 +78,14 @@ class Gateway:
         return one
 
     def of_the_group(self):
-        """As passes and snapshots look for flows."""
+        """Return the entries that a dump of the group finds, as in passes and snapshots."""
         with entered(self._site.gateway):
             chunks = list(self.requests.dump(mark=1 << 28, mask=GROUP_MASK))
         return [e for chunk in chunks for e in chunk if e.key.orig.dport == self._port]
 
 
 class Talk:
-    """A client's flow through the gateway, and its other end."""
+    """Both ends of a client's flow through the gateway."""
 
     def __init__(self, site, family, kind, port):
         if kind == TCP:
@@ -185,7 +185,7 @@ def _more(heard, gateway):
 
 @both
 def test_a_delayed_ping_is_published_at_once(site, family):
-    """Only flows with ports can wait."""
+    """Only flows with ports can be delayed."""
     with entered(site.gateway):
         events = EventSocket()
     with events:
@@ -195,7 +195,7 @@ def test_a_delayed_ping_is_published_at_once(site, family):
 
 @both
 def test_a_one_way_flow_keeps_its_class(site, family):
-    """Each of its packets is `new`, and meets the rules again."""
+    """Every packet of a one-way flow is `new`, and so passes through the rules again."""
     for port, mark in ((NEVER, NEVER_MARK), (DELAYED, delayed_mark(1))):
         gateway = Gateway(site, port)
         client = site.socket(site.client, family, UDP)

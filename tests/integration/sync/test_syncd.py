@@ -173,7 +173,7 @@ def flows_by_key(flows):
     ("count", "left"), [(8, 3), (BY_GET_MAX + 100, BY_GET_MAX + 90), (BY_GET_MAX + 100, 3)]
 )
 def test_learnt_windows_make_a_flow_strict_again_and_that_is_not_published(pair, count, left):
-    """By look-ups, by dumps, and by a dump that leaves few enough for look-ups."""
+    """The cases use lookups, dumps, and a dump that leaves few enough flows for lookups."""
     gw1, gw2 = pair[1], pair[2]
     flows = [flow(number, v6=bool(number & 1)) for number in range(count)]
     gw1.put(flows)
@@ -235,7 +235,7 @@ def test_a_stale_node_is_unsynced_until_its_snapshot_is_through(pair):
 
 
 def test_a_stale_holder_replaces_its_own_tcp_entries(pair):
-    """gw1 held, gw2 held unseen, gw1 wins again: nobody has a snapshot for it."""
+    """gw1 holds, misses an epoch of gw2, and wins again, so no node has a snapshot for it."""
     gw1 = pair[1]
     gw1.put(mixed(60))
     pair.wait_equal(1, 2)

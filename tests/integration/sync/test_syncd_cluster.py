@@ -56,7 +56,9 @@ def test_three_nodes_hand_the_group_round(trio):
 
 
 def test_after_a_cut_a_node_is_unsynced_until_it_has_heard_the_holder(trio):
-    """Its own leased is behind and the holder is silent; a third node's beacon names the epoch."""
+    """The node's hafw-leased is behind and the holder is silent. A third node's beacon gives the
+    epoch.
+    """
     gw1, gw2, gw3 = trio.gateways
     gw1.put(mixed(10))
     trio.wait_equal(1, 2)
@@ -78,7 +80,7 @@ def test_after_a_cut_a_node_is_unsynced_until_it_has_heard_the_holder(trio):
 
 
 def test_a_restarted_holder_keeps_its_live_entries(trio):
-    """Its predecessor noted that they are clean: nothing is deleted under live flows."""
+    """The previous process recorded the entries as clean, so no live flow is deleted."""
     gw1 = trio[1]
     flows = mixed(20)
     gw1.put(flows)
@@ -146,7 +148,9 @@ def test_a_snapshot_is_for_members_only(trio):
 
 
 def put_at_once(gateway, count):
-    """All its events wait when syncd looks."""
+    """Create `count` flows while hafw-syncd is stopped, so that it finds all their events at
+    once.
+    """
     messages = [
         build_create(flow(number, v6=bool(number & 1), proto=IPPROTO_UDP), pristine=False)
         for number in range(count)
@@ -158,7 +162,9 @@ def put_at_once(gateway, count):
 
 
 def test_the_beacon_is_looked_at_between_bounded_slices_of_a_large_table(tmp_path):
-    """Flows come all at once, are fetched, and move: each turn does little of it."""
+    """Many flows arrive at once, are fetched, and move, but each loop iteration does bounded
+    work.
+    """
     with syncd_world(tmp_path, 3) as world:
         gw1, gw2, gw3 = world.gateways
         for gateway in world.gateways:

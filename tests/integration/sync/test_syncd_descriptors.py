@@ -85,7 +85,7 @@ def test_a_holder_repeats_a_pass_that_could_not_dump(pair):
 
 @pytest.mark.parametrize("free", [0, 1, 2])
 def test_a_dump_always_ends(free):
-    """Without a descriptor for its sockets, for the namespace of one, for our own namespace."""
+    """The dump may lack a descriptor for its sockets, for a socket's namespace, or for our own."""
     waker = Waker()
     with RequestSocket() as probe, ExitStack() as filled:
         assert list(probe.dump(1, 1)) is not None

@@ -18,7 +18,7 @@ SMALL_BUFFER = {"HAFW_TEST_RCVBUF": "4096"}
 
 
 def lead(world, count=60):
-    """gw1 holds the group with so many flows, gw2 has them and has seen that they are equal."""
+    """Make gw1 hold the group with `count` flows, and wait until gw2 has a matching digest."""
     world.start()
     world.lead(1, 1)
     world[2].wait_synced()
@@ -33,7 +33,7 @@ def watch(gateway):
 
 
 def wait_clean(gateway):
-    """A digest said from now on is equal."""
+    """Wait until the gateway has matched a digest after the start of this call."""
     since = time.monotonic()
 
     def clean():
@@ -46,7 +46,9 @@ def wait_clean(gateway):
 
 @contextmanager
 def paused(gateway):
-    """It hears of all that is done at once, and mends nothing in between."""
+    """Stop hafw-syncd during the block, so that it sees all changes at once and repairs none
+    early.
+    """
     gateway.signal(signal.SIGSTOP)
     yield
     gateway.signal(signal.SIGCONT)

@@ -100,8 +100,10 @@ def test_replicas_that_the_kernel_drops_by_itself_come_back(pair):
 
 
 def test_what_the_holder_had_sent_is_applied_before_its_successor_speaks(pair):
-    """The deltas and the new role wait together; once the new epoch counts, the old one's
-    deltas do not."""
+    """The deltas and the new role are queued together.
+
+    The deltas must be applied first, because the new epoch invalidates those of the old one.
+    """
     gw1, gw2 = pair[1], pair[2]
     gw1.put(mixed(20))
     pair.wait_equal(1, 2)

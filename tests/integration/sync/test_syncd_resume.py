@@ -18,7 +18,7 @@ FLOWS = 18_000
 
 @contextmanager
 def fetching(tmp_path, *, misses=""):
-    """gw1 holds the group with many flows; gw2 will fetch them slowly."""
+    """Yield a cluster in which gw1 holds many flows, and gw2 is fetching them slowly."""
     with syncd_world(tmp_path) as world:
         gw1, gw2 = world.gateways
         gw2.program = "tests.support.deaf_syncd"

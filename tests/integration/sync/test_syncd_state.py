@@ -46,7 +46,7 @@ def codecs():
 
 @pytest.fixture
 def pair(tmp_path, codecs):
-    """gw1 holds the group, gw2 is synced."""
+    """Yield a cluster in which gw1 holds the group and gw2 is synced."""
     with syncd_world(tmp_path) as world:
         for gateway, codec in zip(world.gateways, codecs, strict=True):
             gateway.environment["HAFW_CODEC"] = codec
@@ -58,7 +58,7 @@ def pair(tmp_path, codecs):
 
 
 def of_proto(proto, number, *, v6=False, zone=0):
-    """A flow of any protocol, its source translated to the VIP."""
+    """Return a flow of the given protocol whose source is translated to the VIP."""
     family, vip, server = (AF_INET6, VIP6, SERVER6) if v6 else (AF_INET, VIP4, SERVER4)
     host = bytes(15) + bytes([number]) if v6 else bytes([192, 0, 2, number])
     sport, dport = 0, 0

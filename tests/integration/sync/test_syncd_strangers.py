@@ -47,7 +47,7 @@ def resident_mb(gateway):
 
 
 def connected(pair):
-    """From gw2 to the snapshot server of gw1."""
+    """Return a TCP connection from gw2 to the snapshot server of gw1."""
     with entered(pair[2].space):
         sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     sock.settimeout(60)
@@ -89,7 +89,9 @@ def flipped(datagram, at):
 
 @dataclass(frozen=True)
 class Forge:
-    """Makes datagrams that gw2 never sent. `sealed` has the key, and so is a member gone mad."""
+    """A builder of datagrams that gw2 never sent. `sealed` uses the real key, like a faulty
+    member.
+    """
 
     master: bytes
     cluster_id: int
@@ -190,8 +192,11 @@ DATAGRAMS: list[tuple[str, str, Callable[[Forge], list[bytes]]]] = [
 
 @contextmanager
 def unharmed(pair):
-    """The processes live, the sessions are the same, nothing was fetched again, and what changes
-    afterwards is replicated."""
+    """Require that the block does no harm to the daemons.
+
+    The processes and sessions must stay the same, nothing may be fetched again, and later changes
+    must be replicated.
+    """
 
     def state():
         found: list[object] = []
@@ -243,7 +248,7 @@ def cluster_id(pair):
 
 
 def recorded(pair, seconds):
-    """What gw2 says on the first link, as gw1's kernel hears it."""
+    """Capture the datagrams that gw1 receives from gw2 on the first link."""
     with entered(pair[1].space):
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
         sock.bind(("sync0", 0x0800))
@@ -304,14 +309,16 @@ def test_a_recording_is_refused_counted_and_harmless(pair):
 
 @dataclass(frozen=True)
 class Caller:
-    """Somebody who connects to the snapshot server: with which key of it, and own keys."""
+    """A client of the snapshot server: the server key that it assumes, and its own keys."""
 
     server: bytes | None
     own: CurveKeys | None
 
 
 def asked(pair, caller, frames):
-    """The answers within half a second."""
+    """Send frames to the snapshot server, and return the answers until half a second of
+    silence.
+    """
     answers: list[bytes] = []
     with entered(pair[2].space), zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.linger = 0

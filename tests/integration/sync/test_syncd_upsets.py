@@ -20,7 +20,7 @@ def groups(pair, number):
 
 
 def clear_marks(gateway, flows):
-    """By a socket that is not syncd's."""
+    """Clear the marks of the flows through a socket that does not belong to hafw-syncd."""
     updates = [build_update(entry.key, mark=(0, MARK_MASK)) for entry in mixed(flows)]
     assert not any(gateway.kernel.execute(updates))
 
@@ -97,7 +97,10 @@ def test_many_replicas_that_go_at_once_are_not_looked_up_one_by_one(pair):
     gw2.flush()
 
     def judged():
-        """A replica that is looked up may have been repaired already: then it is not forgotten."""
+        """Return True once hafw-syncd has accounted for all deleted replicas.
+
+        A replica that was looked up may already be repaired, and then does not count as deleted.
+        """
         counters = gw2.status().counters
         looked_up = counters.get("replicas_looked_up", 0)
         assert looked_up < 1000

@@ -41,7 +41,9 @@ class Download:
     done: int = 0
 
     def advance(self, count, timeout_s=15.0):
-        """So many bytes more, and the right ones; AssertionError if they do not come."""
+        """Read and verify `count` more bytes. Raise AssertionError if they do not arrive in
+        time.
+        """
         assert self.process.stdout is not None
         pipe, until = self.process.stdout.fileno(), time.monotonic() + timeout_s
         target = min(self.done + count, len(self.content))
@@ -61,7 +63,9 @@ class Download:
 
 
 def stuck(downloads, count, timeout_s=15.0):
-    """Those that do not go on by so many bytes, or to their end, and why."""
+    """Advance each download by `count` bytes, or to its end if None, and return the errors by
+    name.
+    """
 
     def tried(one):
         try:
@@ -84,7 +88,10 @@ def _end(process):
 
 @contextmanager
 def served(world, folder, size):
-    """HTTP on 8080 and TFTP on 69, at both ends, in both families."""
+    """Serve a random file at both ends and in both families, and yield its content.
+
+    HTTP listens on port 8080 and TFTP on port 69.
+    """
     content = random.Random(1).randbytes(size)
     (folder / "file").write_bytes(content)
     with ExitStack() as stack, (folder / "log").open("wb") as log:
@@ -126,7 +133,9 @@ def refuse_new(world):
 
 
 def waiting_bytes(world):
-    """What curl's four sockets have received and curl has not read: no more than was offered."""
+    """Return the unread bytes in each of curl's four sockets, which cannot exceed the offered
+    window.
+    """
     found = []
     for space in (world.inside, world.outside):
         text = inside(space, "ss", "-Htn", "dport", "=", "8080")

@@ -47,7 +47,9 @@ def test_flows_are_at_risk_until_the_peer_confirms_them(pair):
 
 
 def test_a_peer_with_a_hole_confirms_nothing(pair):
-    """gw2's syncd is new: what came before is a snapshot's business, and that has not come."""
+    """gw2's hafw-syncd has restarted, so it needs a snapshot for earlier flows and has none
+    yet.
+    """
     gw1, gw2 = pair.gateways
     gw1.put(mixed(20))
     pair.wait_equal(1, 2)

@@ -46,7 +46,7 @@ def net(tmp_path_factory):
 
 @pytest.fixture
 def gate(net):
-    """gw1 prepared, shut."""
+    """Yield the network with gw1 prepared and its gate closed."""
     with net.prepared("gw1"):
         yield net
 
@@ -59,7 +59,7 @@ def raw_socket(net):
 
 
 def send_to_virtual_mac(net, count):
-    """UDP datagrams to the VIP's port 9, straight to the virtual MAC."""
+    """Send UDP datagrams to port 9 of the VIP, addressed directly to the virtual MAC."""
     net.ip("client", f"neigh replace {VIP4} lladdr {MAC} dev eth0 nud permanent")
     try:
         with net.inside("client"), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
@@ -133,7 +133,10 @@ def test_a_store_opens_and_a_store_shuts(gate):
 
 
 def _send_until_refused(raw, frame, deadline):
-    """How many were taken. None may go out after the deadline, none be refused before it."""
+    """Send the frame until the gate refuses it, and return how many were sent.
+
+    Fail if a frame goes out after the deadline or is refused before it.
+    """
     taken = 0
     while True:
         before = now_ns()
@@ -147,7 +150,7 @@ def _send_until_refused(raw, frame, deadline):
 
 
 def test_the_deadline_is_exact(gate):
-    """A frame taken was sent before the deadline, one refused after it: to the nanosecond."""
+    """Frames pass before the deadline and are refused after it, to the nanosecond."""
     writer = GateWriter.open(gate.paths("gw1"))
     frame = RAW_MAC + RAW_MAC + b"\x88\xb5" + bytes(46)
     with raw_socket(gate) as raw:

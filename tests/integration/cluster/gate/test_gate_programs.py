@@ -56,7 +56,7 @@ VIPS = {ip_address("192.0.2.254"): 3, ip_address("2001:db8::fe"): 15}
 
 @pytest.fixture
 def own():
-    """Return a function that has a descriptor closed after the test."""
+    """Yield a function that registers a descriptor to be closed after the test."""
     with ExitStack() as stack:
         yield lambda fd: stack.enter_context(bpf.closing(fd))
 
@@ -283,7 +283,7 @@ def test_only_a_blocked_interface_is_not_forwarded_through(own, indexes, verdict
 
 @pytest.fixture
 def loader(monkeypatch):
-    """Return `monkeypatch`, with a loader that remembers neither the library nor the objects."""
+    """Return `monkeypatch`, after disabling the loader's caches of the library and the objects."""
     monkeypatch.setattr(bpf_loader, "_libbpf", bpf_loader._libbpf.__wrapped__)
     monkeypatch.setattr(bpf_loader, "_read_object", bpf_loader._read_object.__wrapped__)
     return monkeypatch

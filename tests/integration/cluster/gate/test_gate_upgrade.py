@@ -68,7 +68,7 @@ def earlier_setup(request, built, tmp_path_factory):
 
 
 def set_gate(net, *, is_open):
-    """Open the gate without a deadline, so that a busy machine cannot close it."""
+    """Close the gate, or open it with a deadline so distant that a busy machine cannot miss it."""
     with (
         bpf.closing(bpf.open_pin(net.paths("gw1").bpf / "gate")) as fd,
         mmap.mmap(fd, MAP_BYTES) as page,

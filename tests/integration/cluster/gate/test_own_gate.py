@@ -23,7 +23,7 @@ def net(tmp_path_factory):
 
 
 def says(net, source, far):
-    """Whether a datagram from `source` on gw1 comes to `far`, which is on the client or gw1."""
+    """Return True if a datagram from `source` on gw1 reaches `far`, on the client or on gw1."""
     family = socket.AF_INET6 if ":" in source else socket.AF_INET
     host = "gw1" if far == source else "client"
     with net.inside(host):

@@ -29,7 +29,9 @@ def net(tmp_path_factory):
 
 
 def snoop(net, *, querier, flood=True):
-    """`flood`: unregistered multicast goes to every port."""
+    """Enable snooping on the LAN bridge. With `flood`, unregistered multicast goes to every
+    port.
+    """
     words = f"mcast_snooping 1 mcast_querier {int(querier)} mcast_query_response_interval 10"
     net.ip("sw", f"link set lan type bridge {words} mcast_startup_query_interval 20")
     for port in ("gw1", "gw2", "client"):
@@ -38,7 +40,7 @@ def snoop(net, *, querier, flood=True):
 
 
 class Node:
-    """The lease's sockets of one gateway, on the segment alone."""
+    """The heartbeat sockets of one gateway, on the segment only."""
 
     def __init__(self, net, name, multicast):
         number = int(name[-1])
@@ -52,7 +54,7 @@ class Node:
             self.sockets.check(1)
 
     def copies(self, datagram, seconds=0.5):
-        """How many of it come within that time."""
+        """Return how many copies of the datagram arrive within `seconds`."""
         end, found = time.monotonic() + seconds, 0
         while time.monotonic() < end:
             found += sum(
@@ -90,13 +92,16 @@ def test_a_switch_that_drops_unregistered_multicast_leaves_the_unicast(net, pair
 
 @pytest.fixture
 def both(net):
-    """Both gateways prepared, shut."""
+    """Yield the network with both gateways prepared and their gates closed."""
     with net.prepared("gw1", "gw2"):
         yield net
 
 
 def drops_unregistered(net):
-    """Its querier is at work: a solicitation for nobody's address does not reach gw1."""
+    """Return True if the switch keeps a solicitation for an unused address away from gw1.
+
+    This shows that the switch's querier is running.
+    """
     sniffer = Sniffer(net, "gw1", "lan0")
     try:
         net.ping(NOBODY6, wait_s=0.05)
@@ -108,7 +113,7 @@ def drops_unregistered(net):
 
 @pytest.mark.parametrize("querier", [False, True])
 def test_a_takeover_is_believed_behind_a_snooping_switch(both, querier):
-    """Hosts that know nothing yet find both VIPs, and the switch finds the virtual MAC."""
+    """Hosts with empty caches resolve both VIPs, and the switch learns the virtual MAC's port."""
     snoop(both, querier=querier)
     wait_for("snooping", lambda: drops_unregistered(both) is querier)
     for node in ("gw1", "gw2"):
@@ -121,7 +126,7 @@ def test_a_takeover_is_believed_behind_a_snooping_switch(both, querier):
 
 
 def members(net, group):
-    """Ports to which the switch sends a group."""
+    """Return the ports to which the switch forwards a multicast group."""
     lines = net.run("sw", "bridge", "mdb", "show", "dev", "lan").stdout.splitlines()
     found = [line.split() for line in lines]
     return {words[3] for words in found if words[5] == str(group)}

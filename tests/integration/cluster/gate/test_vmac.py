@@ -30,7 +30,7 @@ def net(tmp_path_factory):
 
 @pytest.fixture
 def both(net):
-    """Both gateways prepared, shut."""
+    """Yield the network with both gateways prepared and their gates closed."""
     with net.prepared("gw1", "gw2"):
         yield net
 
@@ -46,7 +46,7 @@ def test_only_the_open_gateway_answers_and_only_with_the_virtual_mac(both):
 
 
 def test_nobody_answers_while_both_are_shut(both):
-    """Without arp_ignore=1 a BACKUP answers for the VIP from its physical device."""
+    """Without arp_ignore=1, a BACKUP would answer for the VIP from its physical interface."""
     sniffer = Sniffer(both, "client", "eth0")
     assert not both.ping(VIP4)
     assert not both.ping(VIP6)
@@ -102,7 +102,7 @@ def test_an_announcer_outlives_its_device(both):
 
 
 def test_the_virtual_mac_devices_catch_no_traffic_of_the_node(both):
-    """Own packets leave by the physical device, from the node's own address and MAC."""
+    """The node's own packets leave by the physical interface, with its own address and MAC."""
     for target in ("192.0.2.10", "2001:db8:1::10"):
         route = both.ip("gw1", f"route get {target}")
         assert " dev lan0 " in route

@@ -40,7 +40,7 @@ def sysctl(words):
 
 @pytest.fixture
 def space():
-    """A gateway with all that it needs."""
+    """Create a namespace that has everything a gateway needs to forward."""
     subprocess.run(["ip", "netns", "add", SPACE], check=True)
     try:
         ip("link add lan0 index 70 type veth peer name far index 71")
@@ -86,7 +86,7 @@ def watch(space):
 
 
 def await_faults(watch, wanted, what):
-    """Woken by the kernel alone."""
+    """Wait until the watch's faults satisfy `wanted`, relying only on kernel notifications."""
     patience = IdleTimeout(TOLD_S)
     while not wanted(watch.faults):
         assert not patience.is_over, f"{what}: {watch.faults}"
@@ -142,7 +142,10 @@ def test_a_device_that_is_renamed_or_removed_is_missing(watch):
 
 
 def test_rules_that_lead_to_no_route_are_told(watch):
-    """IPv6 asks the main table whatever its rules are, until one is added. On 7.3 IPv4 too."""
+    """IPv6 uses the main table regardless of its rules until a rule is added.
+
+    On Linux 7.3, IPv4 does the same.
+    """
     ip("rule add table 9")
     ip("rule flush")
     await_faults(watch, lambda faults: faults.routeless == {4}, "flushed")

@@ -45,7 +45,7 @@ def segment():
 
 
 def mute(on):
-    """The far side is there and does not answer."""
+    """Make the far side ignore echo requests, or answer them again."""
     for family, name in (("ipv4", "icmp_echo_ignore_all"), ("ipv6", "icmp/echo_ignore_all")):
         command = f"echo {int(on)} > /proc/sys/net/{family}/{name}"
         subprocess.run(["ip", "netns", "exec", FAR, "sh", "-c", command], check=True)

@@ -28,7 +28,7 @@ BACK_S = 10.0
 
 @contextmanager
 def falling_back(folder, damping):
-    """A lab whose group goes back to gw1 once that has been fit for a second."""
+    """Yield a cluster whose group fails back to gw1 once gw1 has been healthy for a second."""
     with own_lab(folder, f"damping: {damping}") as lab:
         cluster = Running(lab)
         raft = RaftClient(lab.paths("gw1"))
@@ -42,7 +42,7 @@ def agreed(answer):
 
 
 def flap(cluster, faults):
-    """One loss of gw1's segment; whether the group goes back afterwards."""
+    """Unplug and replug gw1's segment once, and return True if the group fails back."""
     faults.unplug("gw1", "lan0")
     wait_for("gw2 has it", lambda: cluster.holders() == ["gw2"], 15)
     faults.plug_in("gw1", "lan0")

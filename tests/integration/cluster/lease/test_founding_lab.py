@@ -19,7 +19,7 @@ GATEWAYS = ("gw1", "gw2")
 
 
 def restart(lab, text, *nodes):
-    """With this cluster.yaml."""
+    """Power off the nodes and start them again with this cluster.yaml."""
     for node in nodes:
         lab.power_off(node)
     lab.config_file.write_text(text)

@@ -54,8 +54,10 @@ def healthy(cluster):
 
 
 def forwarded(node, count=200):
-    """How many of `count` frames to the virtual MAC, put straight into the gateway's LAN port,
-    come out of its WAN port."""
+    """Inject `count` frames for the virtual MAC into the gateway's LAN port.
+
+    Return how many come out of its WAN port.
+    """
 
     def open_sockets():
         into = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
@@ -90,7 +92,7 @@ def forwarded(node, count=200):
 
 
 def watch_never_dual(cluster, until, timeout_s):
-    """Poll both gates until the claim holds; two open announce deadlines fail the test."""
+    """Poll both gates until `until()` is true, and fail if both announce deadlines are open."""
     readers = [GateReader.open(cluster.lab.paths(node)) for node in cluster.gateways]
     try:
         patience = IdleTimeout(timeout_s)
@@ -245,8 +247,10 @@ def test_death_of_the_active_node_during_the_others_snapshot(cluster):
 
 
 def test_cold_start_gives_an_active_node_within_the_restart_wait_plus_three_seconds(cluster):
-    """From when all leaseds run, by their own words: how long they take to start is the
-    machine's."""
+    """The time counts from when every hafw-leased has logged its start.
+
+    How long the daemons take to start depends on the machine.
+    """
     lab = cluster.lab
     for node in lab.config.nodes:
         lab.power_off(node)
@@ -259,12 +263,15 @@ def test_cold_start_gives_an_active_node_within_the_restart_wait_plus_three_seco
 
 
 def won_after(cut, lab):
-    """Seconds until a node had the lease, by its own word: this process may be late to look."""
+    """Return the seconds from `cut` until a node won the lease.
+
+    The time comes from the logs, because this process may notice it late.
+    """
     return min(time - cut for time in times("lease_won", lab) if time > cut).total_seconds()
 
 
 def times(event, lab):
-    """When the leaseds said it, since their nodes were switched on."""
+    """Return the times at which any hafw-leased logged `event` since its node was powered on."""
     lines = [
         json.loads(line)
         for node in lab.config.nodes

@@ -21,7 +21,7 @@ BOUND_S = 20
 
 
 class Cluster:
-    """A lab of a given size, and who holds what by the kernel's word."""
+    """A lab of a given size, with the holder of each group read from the kernel."""
 
     def __init__(self, lab):
         self.lab = lab
@@ -48,7 +48,7 @@ class Cluster:
         return all(holders[name] == [node] for name, node in wanted.items())
 
     def spread(self):
-        """Each group where its order begins."""
+        """Move each group to the first node of its order."""
         for name, group in self.lab.config.groups.items():
             if not self.held(**{name: group.order[0]}):
                 well("group", "move", name, group.order[0], "--wait", "10", "--yes")
@@ -72,7 +72,9 @@ def cluster(request, lab_alone, tmp_path):
 
 
 def places(lab):
-    """A flow's ends for each group: the server's address to which the client goes by it."""
+    """Return the addresses of one flow per group, each to a server address routed by that
+    group.
+    """
     return tuple(
         Addresses(
             4, "192.0.2.10", f"198.51.100.{10 * number}", "192.0.2.20",
@@ -83,7 +85,7 @@ def places(lab):
 
 
 def lives_on(probes):
-    """Every flow exchanges something new, and nothing was wrong until now."""
+    """Require that every flow exchanges new data and has had no error so far."""
     before = probes.snapshot().flows
     probes.exchange()
 
@@ -97,7 +99,7 @@ def lives_on(probes):
 
 
 def drained(cluster, node):
-    """Drain a node; in that time both may accept, for one lease."""
+    """Drain a node, and return the window in which two nodes may both accept for one lease."""
     lease_ns = cluster.lab.config.lease.lease_ms * 1_000_000
     start_ns = boottime_ns()
     well("node", "drain", node, "--yes")
@@ -151,7 +153,7 @@ def test_a_dead_nodes_group_goes_to_its_next_and_the_other_stays(cluster):
 
 
 def _replicated(lab, active):
-    """Every other gateway has as many replicas of a group as its holder has flows."""
+    """Return True if every other gateway has a replica of each flow of each group's holder."""
     indexes = {name: group.index for name, group in lab.config.groups.items()}
     synced = {node: {g.group: g for g in _syncd(node).groups} for node in lab.gateways}
     for group, holder in active.items():

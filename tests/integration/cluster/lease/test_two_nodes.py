@@ -40,7 +40,7 @@ def net(tmp_path_factory):
 
 
 class Pair:
-    """The two daemons; `lan` is the only path that leads anywhere."""
+    """Two hafw-leased daemons whose only working path is the segment `lan`."""
 
     def __init__(self, net):
         self.net = net
@@ -64,7 +64,7 @@ class Pair:
         self.daemons[node] = subprocess.Popen(self.net.command(node, *argv))
 
     def cut(self, node, *, heal=False):
-        """The switch forwards nothing from or to the node; the carrier stays."""
+        """Disconnect the node at the switch without dropping its carrier, or reconnect it."""
         self.net.ip("sw", f"link set {node} {'master lan' if heal else 'nomaster'}")
 
     def kill(self, node):

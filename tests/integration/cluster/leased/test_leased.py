@@ -63,7 +63,7 @@ def run(*argv):
 
 @dataclass
 class Bed:
-    """Two namespaces joined by one link, and the folders of the node."""
+    """A test bed of two namespaces joined by one link, with the node's directories."""
 
     root: Path
     node_space: str
@@ -92,7 +92,7 @@ class Bed:
         ]
 
     def refusal(self, node="wit", **environment):
-        """Start it where it must refuse; the line it says."""
+        """Start the daemon, require that it refuses to run, and return its error line."""
         done = subprocess.run(
             self.argv(node),
             env=self.environment | environment,
@@ -132,7 +132,7 @@ def bed(tmp_path):
 
 
 class Daemon:
-    """A running hafw-leased, and gateway 1 as the test plays it."""
+    """A running hafw-leased, together with its peer gateway 1, which the test simulates."""
 
     def __init__(self, bed, **environment):
         self.bed = bed
@@ -194,12 +194,12 @@ class Daemon:
         )
 
     def refusals(self):
-        """What the log says was refused, by reason."""
+        """Return the number of refused datagrams in the log, by reason."""
         lines = [json.loads(line) for line in self.log_file.read_text().splitlines()]
         return Counter(line["reason"] for line in lines if line["event"] == "datagram_refused")
 
     def prove(self):
-        """Be heard, hear it, say so. Returns the daemon's session."""
+        """Complete the session handshake with the daemon, and return the daemon's session."""
         self.send(self.envelope(heard=[]))
         patience = IdleTimeout(3)
         while not patience.is_over:
@@ -223,7 +223,7 @@ class Daemon:
         return answer
 
     def counter(self, name, least=1):
-        """Wait until a counter reaches `least`; its value."""
+        """Wait until a counter reaches `least`, and return its value."""
         patience = IdleTimeout(3)
         while not patience.is_over:
             count = self.status().counters.get(name, 0)
@@ -496,7 +496,7 @@ def test_a_flood_of_status_questions_costs_one_status_a_turn(daemon):
 
 @pytest.mark.parametrize(("era", "lost"), [("4\n", False), ("4 voters\n", True)])
 def test_voters_file_that_is_missing_is_lost_only_if_there_has_been_one(bed, era, lost):
-    """A version of hafw before it kept none: its nodes are new, and found a set together."""
+    """Older versions kept no voters file, so their nodes count as new and found a set together."""
     folder = bed.root / "lib/wit"
     (folder / "voters").unlink()
     (folder / "era").write_text(era)

@@ -44,7 +44,7 @@ def net(tmp_path_factory):
 
 @pytest.fixture
 def leased(net):
-    """That of gw1, which answers."""
+    """Start the hafw-leased of gw1 and wait until it answers."""
     with net.inside("gw1"):
         prepare_node(net.config, "gw1")
         argv = (
@@ -74,7 +74,7 @@ LINKWATCH_S = 1.1
 
 
 def take_down(net):
-    """What nobody should do under a running leased."""
+    """Remove gw1's virtual MAC interfaces and gate pins while hafw-leased is running."""
     for device in ("hv7-lan", "hv7-wan"):
         net.ip("gw1", f"link del {device}")
     gate.forget_all(net.paths("gw1"))
@@ -132,7 +132,7 @@ def test_a_device_that_is_gone_or_bare_is_why_it_cannot_forward(net, leased, dam
 
 @pytest.mark.parametrize("awaited", [False, True])
 def test_beacon_wakes_a_gateway_only_while_a_gate_waits_for_it(net, monkeypatch, *, awaited):
-    """The turns are made by hand, and a turn that was not woken ends at its deadline."""
+    """The test drives the loop itself. An iteration that is not woken ends at its deadline."""
     monkeypatch.setattr(cluster.leased.daemon, "awaits_syncd", lambda _groups: awaited)
     paths, slow = net.paths("gw1"), net.config.lease.model_copy(update={"heartbeat_ms": 1000})
     config = net.config.model_copy(

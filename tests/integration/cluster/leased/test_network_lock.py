@@ -21,7 +21,7 @@ HELD_S = 1.3
 
 
 def hold_the_lock(bridges):
-    """For how many seconds."""
+    """Hold the RTNL lock by deleting this many bridges, and return the duration in seconds."""
     made = "".join(f"link add b{n} group 7 type bridge\n" for n in range(bridges))
     with empty_namespace() as space, entered(space):
         subprocess.run(["ip", "-batch", "-"], input=made, text=True, check=True)

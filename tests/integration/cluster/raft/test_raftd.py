@@ -48,7 +48,7 @@ def shared(tmp_path_factory):
 
 @pytest.fixture
 def world(shared):
-    """Three members that run and agree, whatever the test before did."""
+    """Yield three running members that agree, whatever state the previous test left."""
     for member in shared.members.values():
         if member.process is None:
             member.start()
@@ -69,7 +69,7 @@ def move(number):
 
 
 def record(world, through):
-    """A move that all that run agree on, whoever leads meanwhile."""
+    """Propose a move until it is recorded, even across leader changes, and return the command."""
     command = move(epoch(world))
 
     def recorded():
@@ -118,7 +118,7 @@ def test_the_leader_is_killed_and_comes_back(world):
 
 
 def test_a_change_is_agreed_on_though_the_leader_goes_under_it(world):
-    """Said to a member that still forwards it to the leader that was, which answers nobody."""
+    """The change goes to a member that still forwards it to the frozen former leader."""
     old = world.wait_agreed()
     asked = next(m for n, m in world.members.items() if n != old)
     frozen = world[old].process
@@ -253,7 +253,7 @@ def test_a_wrong_key_is_a_stranger(world):
 
 @pytest.fixture
 def peer(world):
-    """In the place of the witness, which is stopped."""
+    """Stop the witness, and yield a `Peer` that takes its place."""
     world["wit"].stop()
     gw1 = world["gw1"]
     wait_for("gw1 misses the witness", lambda: not all(p.connected for p in gw1.must().peers))
@@ -263,7 +263,7 @@ def peer(world):
 
 
 class Peer:
-    """A member of our own making at the witness' place: it has the key."""
+    """A simulated member that has the key and takes the place of the witness."""
 
     def __init__(self, world):
         config = load_cluster(world.config)
@@ -282,7 +282,7 @@ class Peer:
         self.socket.sendto(self.said, ("203.0.113.1", 7413))
 
     def meet(self, gw1):
-        """Until gw1 has echoed our session and takes what we say."""
+        """Send hellos until gw1 echoes our session and accepts our messages."""
 
         def met():
             self.say(b"", hello=True)
@@ -352,7 +352,10 @@ def test_a_recording_is_worth_nothing_after_a_start_and_forgeries_are_logged_onc
 
 
 def test_two_machines_with_one_id(world, tmp_path):
-    """Answers go to the addresses of the file, so the other is never proven: refused, named."""
+    """The second machine is refused and reported.
+
+    Answers go to the addresses in cluster.yaml, so its session is never proven.
+    """
     text = world.config.read_text()
     world_of_twin = World.__new__(World)
     world_of_twin.prefix, world_of_twin.folder = world.prefix, tmp_path

@@ -125,7 +125,7 @@ def lines(folder, kind="flow"):
 
 
 def exchange(site, family, port, *, inbound=False):
-    """Twice 100 bytes, and an answer of 300."""
+    """Send two UDP datagrams of 100 bytes, and receive an answer of 300 bytes."""
     near, far = (site.server, site.client) if inbound else (site.client, site.server)
     with (
         site.socket(near, family, socket.SOCK_DGRAM) as asking,
@@ -272,7 +272,7 @@ def test_a_part_begins_where_the_one_before_ended_also_after_a_restart(site, tmp
 
 
 def first_record(collector):
-    """By the templates that came before it: values by element."""
+    """Return the first record's values by element, decoded with the templates that precede it."""
     templates = {}
     while (datagram := collector.recv(2000))[16:18] == b"\0\2":
         words = struct.iter_unpack("!HH", datagram[20:])

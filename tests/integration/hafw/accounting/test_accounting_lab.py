@@ -63,7 +63,7 @@ def caught_up(lab, nodes):
 
 
 def expire(lab, flows, *nodes):
-    """On the first node, as by their timeouts."""
+    """Make the flows time out on the first node, and wait until they are gone from all nodes."""
 
     def gone():
         with call_in(f"hafw-{nodes[0]}", RequestSocket) as kernel:

@@ -131,7 +131,7 @@ class Gateway:
         return self.site.socket(self.site.server, family, socket.SOCK_DGRAM, SERVER[family], port)
 
     def send(self, server, *texts):
-        """As one new flow."""
+        """Send the texts to the server as one new UDP flow, and return the client's socket."""
         family = 4 if server.family == socket.AF_INET else 6
         client = self.site.socket(self.site.client, family, socket.SOCK_DGRAM, port=next(PORTS))
         client.connect(server.getsockname())
@@ -228,7 +228,7 @@ def test_a_syn_is_judged(gateway, site, family):
 
 @both
 def test_two_packets_of_a_flow_that_wait_together_are_both_answered(gateway, family):
-    """As a resolver sends them, for A and AAAA."""
+    """A resolver sends such a pair of packets when it asks for A and AAAA."""
     server = gateway.server(family, CLOSED)
     client = gateway.send(server, b"slow", b"yes")
     for came in [server.recvfrom(9), server.recvfrom(9)]:
@@ -312,7 +312,9 @@ def test_without_classd_the_kernel_follows_the_fail_mode(gateway):
 
 
 def test_under_a_flood_other_rules_lose_nothing(gateway, site):
-    """New flows of a plain rule and of another classifier, and old ones of the flooded rule."""
+    """Existing flows of the flooded rule pass, as do new flows of a plain rule or another
+    classifier.
+    """
     old = [(s, gateway.send(s, b"yes")) for s in (gateway.server(f, CLOSED) for f in FAMILIES)]
     assert [server.recv(9) for server, _ in old] == [b"yes"] * 2
     others = [gateway.server(f, port) for f in FAMILIES for port in (PLAIN, OPEN)]

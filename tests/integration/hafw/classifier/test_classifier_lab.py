@@ -52,7 +52,7 @@ def counted(lab, counter, value):
 
 
 def judges(lab, text, bits):
-    """In both families, and both gateways have the mark."""
+    """Require that a flow in each family is classified, and that both gateways have its mark."""
     for family in (4, 6):
         with entered("hafw-server"):
             server = socket.socket(FAMILY[family], socket.SOCK_DGRAM)

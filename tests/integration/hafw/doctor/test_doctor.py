@@ -86,7 +86,7 @@ def test_a_damaged_key_is_copied_anew(tmp_path):
 
 
 def test_the_kernel_takes_the_commands_for_queues_and_steering():
-    """With one CPU there is nothing to spread."""
+    """With a single CPU, there is no load to spread over queues."""
     several = len(usable_cpus()) > 1
     shell(f"ethtool -K lan0 gro on; echo 256 >{QUEUES}/rx-0/rps_flow_cnt", "gw2")
     if several:

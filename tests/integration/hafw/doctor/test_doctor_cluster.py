@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def lab(lab_alone):
-    """With leases that a busy machine keeps."""
+    """Yield a lab whose leases are long enough for a busy machine."""
     lab = Lab()
     lab.up(heartbeat_ms=100, lease_ms=1000)
     lab.wait_ready(60)
@@ -28,7 +28,9 @@ def lab(lab_alone):
 
 
 def when(claim, *only):
-    """The document, once that is true of the checks that find something."""
+    """Run the doctor until `claim` is true of the checks with findings, and return its
+    document.
+    """
     last = {}
 
     def look():

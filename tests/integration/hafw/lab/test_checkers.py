@@ -87,7 +87,9 @@ def test_shut_gates_and_one_holder_after_the_other_are_clean(nodes, judge):
 
 
 def test_a_busy_cpu_does_not_blind_the_judge_of_the_gates(nodes, judge):
-    """As the kernel holds it: whoever wakes there waits, and nobody is interrupted."""
+    """The CPU is held as the kernel would hold it: tasks that wake there wait, and none is
+    preempted.
+    """
     cpu = lease_cpu(nodes.config.cpus, usable_cpus())
     argv = [sys.executable, "-c", HOLD_CPU, str(cpu)]
     held = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
@@ -167,7 +169,7 @@ def test_a_device_that_lost_a_program_is_open_until_it_is_down(nodes, judge):
 
 
 def test_processes_that_do_not_look_do_not_acquit(nodes, judge):
-    """Stopped for longer than their bounds, and nothing wrong was to be seen."""
+    """The checkers are stopped for longer than their allowed gaps, while nothing is wrong."""
     for pid in judge.pids:
         os.kill(pid, signal.SIGSTOP)
     time.sleep(DEVICE_CHECK_GAP_NS_MAX / 1e9 + 0.1)
@@ -239,7 +241,7 @@ def forward(node, on):
 
 @pytest.fixture(scope="module")
 def switch():
-    """Two plain routers that both have the virtual MAC, on two bridges."""
+    """Create two plain routers that both have the virtual MAC, connected to two bridges."""
     names = ("sw", "gw1", "gw2")
     try:
         for name in names:

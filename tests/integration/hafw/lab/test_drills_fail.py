@@ -23,7 +23,7 @@ NAMESPACES = ("hafw-sw", "hafw-gw1", "hafw-gw2", "hafw-wit", "hafw-client", "haf
 
 
 def failed(tmp_path, *words):
-    """The result of one drill that exits 1; its lab is gone."""
+    """Run a drill that must exit with 1 and remove its lab, and return its result and output."""
     file = tmp_path / "drill.json"
     done = subprocess.run(
         [HAFWCTL, "drill", "run", *words, "--json", str(file)],

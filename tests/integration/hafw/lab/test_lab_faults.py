@@ -42,7 +42,7 @@ def packed(mac):
 
 
 def crosses(source, target, device, ethertype, mac, wait_s):
-    """A frame sent by one host's device arrives at another's."""
+    """Return True if a frame sent from one host's interface arrives at the other host's."""
 
     def opened(host):
         def make():
@@ -69,7 +69,7 @@ def crosses(source, target, device, ethertype, mac, wait_s):
 
 
 def fdb_ports(bridge, mac):
-    """Where the switch has learnt a MAC."""
+    """Return the ports on which the switch has learned a MAC."""
     told = subprocess.run(
         ["nsenter", "--net=/run/netns/hafw-sw", "bridge", "fdb", "show", "br", bridge],
         capture_output=True, text=True, check=True, timeout=90,
@@ -173,7 +173,7 @@ def test_a_second_process_sees_and_heals(lab):
 
 
 def spawned(lab, node, count):
-    """Sleepers that have arrived in the node's namespace."""
+    """Start `count` sleeping processes, and wait until they are in the node's namespace."""
     processes = [lab.spawn(node, ["sleep", "600"]) for _ in range(count)]
     patience = IdleTimeout(5)
     while len(lab.all_pids(node)) < count:

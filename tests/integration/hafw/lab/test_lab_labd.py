@@ -33,7 +33,7 @@ def alive(pid):
 
 
 class StandIn:
-    """A labd whose hafwd is a shell script that notes each of its starts."""
+    """A labd whose hafwd is a shell script that records each of its starts."""
 
     def __init__(self, lab, folder, script):
         self.lab = lab

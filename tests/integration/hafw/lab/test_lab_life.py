@@ -29,8 +29,10 @@ def listing(root):
 
 
 def footprint():
-    """Everything of the machine that a lab may touch. /sys/fs/bpf and /run/netns are mounted
-    once and stay, as systemd and iproute2 leave them."""
+    """Return the state of everything on this machine that a lab may change.
+
+    /sys/fs/bpf and /run/netns stay mounted once they are, as with systemd and iproute2.
+    """
     mounts = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     links = subprocess.run(
         ["ip", "-br", "link"], capture_output=True, text=True, check=True, timeout=90
@@ -56,7 +58,10 @@ def footprint():
 
 
 def processes():
-    """Of this machine: what runs in a container, or in `tests/world`, is not."""
+    """Return the command lines of the processes in our PID namespace.
+
+    This excludes processes in a container or in `tests/world`.
+    """
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdigit():

@@ -50,7 +50,9 @@ def ip(namespace, *words):
 
 
 def everything():
-    """All that a second `up` could change: indexes, MACs, addresses, namespaces."""
+    """Return everything that a second `up` could change: indexes, MACs, addresses and
+    namespaces.
+    """
     return {
         name: (namespace_inode(name), [
             (link["ifindex"], link["ifname"], link["address"],

@@ -55,7 +55,7 @@ def lab(lab_alone, tmp_path_factory):
 
 
 def get(host="192.0.2.1", path="/metrics", port=7414):
-    """From the LAN; empty if nobody listens."""
+    """Fetch a path over HTTP from the LAN client. Return "" if the connection fails."""
     with (
         suppress(ConnectionError),
         entered("hafw-client"),

@@ -45,7 +45,7 @@ BESIDE = """table inet beside {
 
 
 def rows(title):
-    """By name: the example, the nft words, whether it is imported."""
+    """Return a table of the page as {name: (example, nft syntax, whether it is imported)}."""
     lines = PAGE.partition(f"## {title}\n")[2].partition("\n## ")[0].splitlines()
     cells = [[c.strip() for c in line.split("|")[1:-1]] for line in lines if line.startswith("|")]
     assert {len(row) for row in cells} == {5}
@@ -67,7 +67,7 @@ def of_family(text, family):
 
 
 def probe(router, family, source="192.0.2.10", to="198.51.100.10", protocol=17, port=80, **odd):
-    """What comes of a packet from the LAN."""
+    """Send a packet from the LAN, and return the packets that result from it."""
     ends = of_family(source, family), of_family(to, family)
     packet = Packet("lan", *ends, protocol, port, next(SOURCE_PORTS))
     if "user" in odd:
@@ -265,7 +265,7 @@ def by_door(name, rule, folder):
 
 
 def by_import(name, rule, folder):
-    """Whether all of it is translated."""
+    """Import the iptables rule, and return True if all of it is translated."""
     table, hook, _ = CHAINS.get(name, ("mangle", "prerouting", -150))
     texts = {"sets": "create hosts4 hash:ip\nadd hosts4 192.0.2.11\n"}
     texts["sets"] += "create hosts6 hash:ip family inet6\nadd hosts6 2001:db8:1::11\n"
@@ -348,7 +348,7 @@ def test_a_target_acts_on_its_packets_alone(router, name, column, tmp_path):
 
 @contextmanager
 def watching(router, condition):
-    """Packets that leave are logged if they meet it."""
+    """Log outgoing packets that match the condition, for the duration of the block."""
     ported = "meta l4proto { tcp, udp }"
     router.nft.text_cmd(f"add rule inet beside after {ported} {condition} log group 2", "")
     try:
@@ -359,7 +359,7 @@ def watching(router, condition):
 
 
 def met(router, *packets):
-    """In each family, whether each is logged."""
+    """Send each packet in both families, and return whether each one was logged."""
     return [[(probe(router, f, **odd), router.logged())[1] for odd in packets] for f in (4, 6)]
 
 
@@ -400,7 +400,7 @@ def test_a_hash_takes_some_sources_and_always_the_same(router, name, column, tmp
 
 @both_ways(["comment", "nfacct", "AUDIT", "LOG"])
 def test_packets_pass_the_words_and_go_on(router, name, column, tmp_path):
-    """A counter behind the words has seen just those packets."""
+    """A counter after the row's nft expression must have counted exactly the test's packets."""
     target = LOG[0] * (name == "comment" and not column)
     (by_import, by_door)[column](name, PORT_81[column] + ROWS[name][column] + target, tmp_path)
     (file,), words = tmp_path.glob("*.nft"), ROWS[name][1].removeprefix("counter ")
@@ -441,7 +441,10 @@ def test_an_imported_helper_keeps_its_way_through_chains(router, tmp_path):
 
 
 def copy_rule(router, chain, of, key, meta_key):
-    """`meta KEY set OF KEY` by numbers: nft writes a label only by name, and compares none."""
+    """Add the rule `meta KEY set OF KEY` over raw netlink.
+
+    nft itself can write a label only by name, and cannot compare labels.
+    """
 
     def expression(name, *fields):
         said = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in fields)

@@ -37,7 +37,7 @@ def space():
 
 
 def environment(program):
-    """With the libraries that were unpacked beside it."""
+    """Return an environment in which the program finds the libraries unpacked with it."""
     root = program.parents[2]
     folders = root.glob("**/*-linux-gnu") if root != Path("/") else []
     return {**os.environ, "LD_LIBRARY_PATH": ":".join(map(str, folders))}

@@ -229,7 +229,7 @@ def test_what_the_router_refused_does_not_reach_a_standby(only_nft, tmp_path):
 
 @pytest.mark.parametrize("only_nft", [False, True])
 def test_a_node_s_own_flows_keep_their_source(only_nft, tmp_path):
-    """A standby would get no answer to the VIP."""
+    """A standby would get no answer if its source were translated to the VIP."""
     imported([RULESETS / "dmz.v4"], tmp_path, only_nft=only_nft)
     with gateway(CLUSTER, TUNNELS) as new:
         load(new, CLUSTER, tmp_path / "policy.yaml")
@@ -248,7 +248,9 @@ def test_a_node_s_own_flows_keep_their_source(only_nft, tmp_path):
     ],
 )
 def test_a_device_in_no_zone_of_shorewall(policy, fates, tmp_path):
-    """To the router, through it, from it: by the last rules that shorewall 5.2.8 makes."""
+    """Packets to, through and from the router follow the final rules that Shorewall 5.2.8
+    generates.
+    """
     folder = shutil.copytree(RULESETS / "shorewall", tmp_path / "shorewall")
     (folder / "policy").write_text(policy)
     imported([folder], tmp_path)

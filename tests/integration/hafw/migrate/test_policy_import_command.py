@@ -34,7 +34,7 @@ def whole(rules):
 
 
 def run(text, flags=DEVICES):
-    """What it prints, and why it fails."""
+    """Run `policy import` on the text, and return its output and its error message."""
     if text is not None:
         Path("old").write_bytes(text.encode() if isinstance(text, str) else text)
     done = CliRunner().invoke(policy, ["import", "old", *flags.split()])

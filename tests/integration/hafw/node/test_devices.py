@@ -66,7 +66,7 @@ def ip(namespace, *lines):
 
 @dataclass
 class Stream:
-    """A TCP connection between two hosts; both ends are the test's."""
+    """A TCP connection between two hosts, with both ends held by the test."""
 
     name: str
     near: socket.socket
@@ -77,7 +77,7 @@ class Stream:
         self.seen_from = self.far.getpeername()[0]
 
     def speaks(self, timeout_s=10.0):
-        """Both ends hear what the other says."""
+        """Return True if data passes in both directions."""
         try:
             for one, other in ((self.near, self.far), (self.far, self.near)):
                 other.settimeout(timeout_s)
@@ -91,8 +91,10 @@ class Stream:
 
 @contextmanager
 def stream(name, family, begin, end, to, port=80):
-    """`begin` and `end` are (namespace, address); `to` is what is dialled, `port` where that is
-    heard."""
+    """Yield a TCP connection from `begin` to `end`, which are (namespace, address) pairs.
+
+    The client connects to `to`, and the server listens on `port`.
+    """
     of = socket.AF_INET6 if family == 6 else socket.AF_INET
 
     def listening():
@@ -122,7 +124,7 @@ def stream(name, family, begin, end, to, port=80):
 
 
 def flows(stack):
-    """One of each kind."""
+    """Open one connection of each kind, and return them."""
     lan, wan, far = (
         {family: (space, hosts[family]) for family in (4, 6)}
         for space, hosts in ((CLIENT, LAN_HOST), (SERVER, WAN_HOST), (FAR, FAR_HOST))
@@ -150,7 +152,7 @@ def lab(lab_alone, tmp_path_factory):
 
 
 def tunnel(lab):
-    """The far site is a host on the WAN, behind the tunnel's other end."""
+    """Create the remote site as a host on the WAN, behind the other end of the tunnel."""
     remove_namespaces((FAR,))  # Of a run that was interrupted.
     create_namespace(FAR)
     ip(
@@ -198,7 +200,9 @@ PASSIVE = {
 
 
 def ask_for_data(stack, family):
-    """An FTP control connection from the far site, on which the server has named a port."""
+    """Open an FTP control connection from the remote site, on which the server announces a data
+    port.
+    """
     begin, end = (FAR, FAR_HOST[family]), (CLIENT, LAN_HOST[family])
     made = stack.enter_context(stream("FTP", family, begin, end, (end[1], 21), 21))
     for one, other, line in (
@@ -240,7 +244,9 @@ def test_flows_by_a_tunnel_go_on_after_a_move_and_a_power_cut(lab):
 
 
 def test_a_router_may_have_the_active_nodes_own_address_as_its_next_hop(lab):
-    """And not the BACKUP's, where nothing of the group is forwarded."""
+    """The BACKUP's address does not work as a next hop, because it forwards nothing for the
+    group.
+    """
     running = Running(lab)
     lab.wait_ready(30)
     inner = {4: "192.0.2.20", 6: "2001:db8:1::20"}
@@ -291,8 +297,10 @@ def answers(space, device):
 
 @pytest.fixture(params=[4, 6])
 def tunnelled(lab, request):
-    """The gateways know the roaming peer's key and no address of it; it dials the VIP of one
-    family."""
+    """Set up WireGuard with a roaming peer that connects to the VIP of one family.
+
+    The gateways know the peer's key but not its address.
+    """
     dialled = {4: VIP[4], 6: f"[{VIP[6]}]"}[request.param]
     inodes = {host: f"--net=/run/netns/hafw-{host}" for host in WIREGUARD}
     environment = {k: v for k, v in os.environ.items() if not k.startswith("WG_")}
@@ -335,7 +343,7 @@ def tunnelled(lab, request):
 
 
 def test_a_roaming_wireguard_peer_goes_on_after_a_power_cut(lab, tunnelled):
-    """It cannot know that anything happened: the gateway that takes over calls it."""
+    """The peer cannot notice the failover, so the gateway that takes over contacts it."""
     running = Running(lab)
     lab.wait_ready(30)
     known = {node: peers_known(node) for node in running.gateways}

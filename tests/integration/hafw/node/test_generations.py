@@ -100,7 +100,7 @@ class Cluster(Running):
 
     @contextmanager
     def refusing(self, node):
-        """This kernel refuses policies: a process owns a table that each load removes."""
+        """Make the node's kernel refuse policies, by owning a table that each load removes."""
         with self.lab.spawn(node, ["nft", "-i"], stdin=-1, stdout=subprocess.DEVNULL) as owner:
             owner.stdin.write(b"add table inet hafw_cluster { flags owner; }\n")
             owner.stdin.flush()
@@ -111,7 +111,7 @@ class Cluster(Running):
 
     @contextmanager
     def session(self, source, address, port, node="gw1"):
-        """From the client to what listens as sshd does."""
+        """Hold a connection from the client to a listener on the node's SSH port."""
         with netns.entered(netns.path_of(f"hafw-{node}")):
             sshd = socket.create_server(("", 22), family=socket.AF_INET6, dualstack_ipv6=True)
         with sshd:
@@ -121,7 +121,10 @@ class Cluster(Running):
                 yield
 
     def undisturbed(self, act):
-        """With flows through SNAT and DNAT, and 1 kHz of UDP of which nothing may be lost."""
+        """Run `act`, and require that it moves no group and loses no traffic.
+
+        The traffic is flows through SNAT and DNAT, and UDP at 1 kHz.
+        """
 
         def step(_active):
             before_ns = now_ns()
@@ -440,7 +443,7 @@ class TestWithAWitness:
 
 @long
 class TestKills:
-    """Typed on gw1."""
+    """Tests that kill a process at each step of a policy change that was started on gw1."""
 
     @pytest.mark.parametrize(
         ("victim", "step"),
@@ -524,7 +527,9 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
 
 @long
 def test_beside_the_first_release(lab_alone, tmp_path):
-    """A gateway of it is loaded by hand, as ever; a witness of it agrees like any other."""
+    """A gateway of the first release still needs a manual load. Its witness votes like any
+    other.
+    """
     with first_release_lab(tmp_path / "first") as lab:
         cluster, said = Cluster(lab, tmp_path), []
         for node in lab.gateways:

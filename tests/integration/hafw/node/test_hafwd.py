@@ -130,7 +130,9 @@ def test_the_service_manager_is_told(world, node, monkeypatch):
         hafwd = world.start()
 
         def told(*words):
-            """Skips what comes before `words`."""
+            """Wait until the service manager has received each of `words`, skipping other
+            messages.
+            """
             for word in words:
                 while word not in manager.recv(4096).decode().splitlines():
                     pass
@@ -174,7 +176,7 @@ def test_without_sync_there_is_no_syncd_and_status_says_so(world):
 
 
 def alive(pid):
-    """A zombie is not."""
+    """Return True if the process exists and is not a zombie."""
     found = process_state(pid)
     return found is not None and found[0] != "Z"
 
@@ -222,7 +224,7 @@ def test_a_removed_socket_of_hafwd_comes_back(world):
 
 
 def refusal(process):
-    """The error of a hafwd that must not start."""
+    """Return the error message of a hafwd that must refuse to start."""
     _, stderr = process.communicate(timeout=90)
     assert process.returncode == 1, stderr
     assert "Traceback" not in stderr
@@ -248,7 +250,9 @@ def test_an_unknown_node_is_refused(world):
 
 
 def test_anybody_but_root_is_refused(world):
-    """As nobody, after the imports: the tree may lie where only root can read."""
+    """The process becomes `nobody` after its imports, because the tree may be readable only by
+    root.
+    """
     program = (
         "import os, sys\n"
         "from hafw.config import load\n"
@@ -272,7 +276,7 @@ def test_anybody_but_root_is_refused(world):
 
 @pytest.mark.parametrize("keys", [["lease.key", "sync.key"], []], ids=["keys", "no key yet"])
 def test_a_gateway_that_is_refused_forwards_nothing(world, keys):
-    """Its sysctl.d had switched forwarding on: it would be an open router for good."""
+    """sysctl.d has enabled forwarding, so the gateway would otherwise stay an open router."""
     give_keys(world, keys)
     (world.stubs / "forwarding").write_text("1")
     world.config.write_text("nodes: [")

@@ -49,8 +49,10 @@ def rows(document, table, **wanted):
 
 
 def problems(document):
-    """Without what another test has left to look at: what hafwd has mended by itself within the
-    last minute, and links that were cut within the last five."""
+    """Return the problems in a status document, without warnings that earlier tests may have left.
+
+    Those are repairs by hafwd in the last minute, and links that were cut in the last five.
+    """
     return [
         f"{row['scope']}: {row['problem']}"
         for row in document["problems"]
@@ -204,7 +206,7 @@ def test_a_deleted_device_on_the_backup_comes_back_gated_and_silent(cluster):
 
 
 def test_two_nodes_with_the_same_mac_address_are_told_of(cluster):
-    """As clones of one machine have."""
+    """Clones of one machine have the same MAC address."""
     active, backup = cluster.active(), cluster.backup()
 
     def mac(node):

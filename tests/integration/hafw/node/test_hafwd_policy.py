@@ -89,7 +89,7 @@ def test_tables_that_somebody_removed_are_loaded_again(world):
 
 
 def test_nothing_is_forwarded_while_the_tables_are_gone(world):
-    """And the lease stays: leased is not touched."""
+    """The node keeps its lease, because hafw-leased is not restarted."""
     world.start()
     pids = world.pids()
     forwarding = world.stubs / "forwarding"
@@ -107,7 +107,9 @@ def test_nothing_is_forwarded_while_the_tables_are_gone(world):
 
 
 def test_forwarding_that_somebody_switched_off_is_on_again(world):
-    """By sysctl.d, networkd or a hand: the node would be a dead gateway that looks healthy."""
+    """sysctl.d, networkd or an operator can disable it, leaving a dead gateway that looks
+    healthy.
+    """
     world.start()
     world.pids()
     forwarding = world.stubs / "forwarding"

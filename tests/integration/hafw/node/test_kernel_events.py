@@ -21,7 +21,7 @@ def space():
 
 
 def heard_after(space, change):
-    """What is called back until the first of it was, and what came with it."""
+    """Make a change, wait for the first callback, and return all callbacks that came with it."""
 
     async def listen():
         heard: list[str] = []

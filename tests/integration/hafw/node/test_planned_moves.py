@@ -79,7 +79,9 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
 
 
 def test_online_waits_for_a_node_that_was_only_just_started(cluster):
-    """The end of a restart by hand: drained, restarted, `online` said on the node itself."""
+    """This is a manual restart: the node is drained, restarted, and set `online` from the node
+    itself.
+    """
     node, lab = cluster.backup(), cluster.lab
     well("node", "drain", node, "--yes")
     lab.hold(node)
@@ -182,7 +184,7 @@ def test_with_preempt_and_an_order_the_group_goes_where_it_should(cluster):
 
 
 def lossless(lab, drill, times):
-    """Every run without one lost packet."""
+    """Run the drill `times` times, and require that no packet is lost."""
     for _ in range(times):
         for result in run_with_retry(lab, drill, "", lambda _text: None):
             assert [probe.missing for probe in result.probes] == [0] * 16, result.reasons

@@ -35,13 +35,13 @@ def net(tmp_path_factory):
 
 @pytest.fixture
 def node(net):
-    """gw1 prepared; the test runs inside its namespace."""
+    """Prepare gw1, and run the test inside its namespace."""
     with net.prepared("gw1"), net.inside("gw1"):
         yield net
 
 
 def changed(edit, folder):
-    """The test's configuration with some of `groups.main.vips` or the groups replaced."""
+    """Return the test's configuration with some of its groups replaced, added or removed."""
     document = YAML(typ="safe").load(CONFIG_TEXT)
     document["groups"] = {**document["groups"], **edit}
     document["groups"] = {name: group for name, group in document["groups"].items() if group}
@@ -52,7 +52,9 @@ def changed(edit, folder):
 
 
 def identities(net):
-    """What must not change on a node that is right: devices, programs, links."""
+    """Return the IDs of interfaces, programs, links and maps, which a repeated setup must not
+    change.
+    """
     found: list[object] = [socket.if_nametoindex(name) for name in (DEVICE, "hv7-wan")]
     for pin in sorted(net.paths("gw1").bpf.iterdir()):
         with bpf.closing(bpf.open_pin(pin)) as fd:
@@ -93,7 +95,7 @@ def test_what_no_event_tells_of_leaves_a_sign(node):
 
 
 def forwards():
-    """In this network namespace, both families alike."""
+    """Return True if this namespace forwards. IPv4 and IPv6 must agree."""
     (value,) = {sysctl.read(k) for k in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")}
     return value == "1"
 
@@ -155,7 +157,7 @@ def test_forwarding_is_a_step_of_its_own(net):
 
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])
 def test_forwarding_is_put_right_for_a_single_device_too(net, family):
-    """The device's switch follows the machine's only when that one changes."""
+    """An interface's setting follows the global one only when the global one changes."""
     key, typed = f"net/{family}/conf/lan0/forwarding", f"net.{family}.conf.lan0.forwarding"
     with net.inside("gw2"):
         sysctl.enable_forwarding(["lan0"])
@@ -171,7 +173,7 @@ def test_forwarding_is_put_right_for_a_single_device_too(net, family):
 
 
 def test_without_ipv6_in_the_kernel_forwarding_is_that_of_ipv4(tmp_path, monkeypatch):
-    """Started with ipv6.disable=1 it has no net/ipv6."""
+    """A kernel booted with ipv6.disable=1 has no net/ipv6 sysctls."""
     for key in ("net/ipv4/ip_forward", "net/ipv4/conf/all/accept_redirects"):
         (tmp_path / key).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / key).write_text("0")
@@ -181,7 +183,7 @@ def test_without_ipv6_in_the_kernel_forwarding_is_that_of_ipv4(tmp_path, monkeyp
 
 
 def test_ipv6_that_somebody_switched_off_on_a_virtual_device_comes_back(node):
-    """Its VIPs go with it, and could not be added before it is on again."""
+    """Disabling IPv6 removes the VIPs, and they cannot be added until it is enabled again."""
     sysctl.write(f"net/ipv6/conf/{DEVICE}/disable_ipv6", "1")
     assert any(VIP6 in problem for problem in check_node(node.config, "gw1"))
     prepare_node(node.config, "gw1")
@@ -189,7 +191,7 @@ def test_ipv6_that_somebody_switched_off_on_a_virtual_device_comes_back(node):
 
 
 def test_ipv6_that_somebody_switched_off_on_a_segment_is_on_again(node):
-    """Else the node's own address could not be added before somebody finds that out."""
+    """Otherwise the node's own address could not be added until somebody found the cause."""
     sysctl.write("net/ipv6/conf/lan0/disable_ipv6", "1")
     assert "set net/ipv6/conf/lan0/disable_ipv6 = 0" in prepare_node(node.config, "gw1")
     node.ip("gw1", "addr add 2001:db8:1::1/64 dev lan0 nodad")
@@ -197,8 +199,10 @@ def test_ipv6_that_somebody_switched_off_on_a_segment_is_on_again(node):
 
 
 def test_hosts_find_the_vip_whatever_keepalived_wanted_of_arp(node):
-    """Guides for virtual MACs say arp_filter=1: then the kernel answers only where it would send
-    to who asks, and that is the physical device."""
+    """Guides for virtual MACs recommend arp_filter=1, which breaks ARP for the VIP.
+
+    The kernel then answers only on the interface that routes to the requester, the physical one.
+    """
     with Renewal(node.paths("gw1")):
         for scope in ("all", DEVICE):
             sysctl.write(f"net/ipv4/conf/{scope}/arp_filter", "1")
@@ -215,7 +219,9 @@ def test_hosts_find_the_vip_whatever_keepalived_wanted_of_arp(node):
 
 
 def test_the_page_of_a_group_that_is_no_more_is_left_to_a_running_leased(node, tmp_path):
-    """It holds leases by the configuration it was started with; only it writes the page."""
+    """hafw-leased holds leases under the configuration that it started with, and alone writes the
+    page.
+    """
     paths = node.paths("gw1")
     other = {"index": 5, "vrid": 9, "order": ["gw1"], "vips": {"lan": [VIP4]}}
     without = changed({"main": None, "other": other}, tmp_path)

@@ -62,7 +62,7 @@ def _pings():
 
 
 def _is_heard():
-    """Whether somebody hears what the kernel asks: netlink's group 3, and it is told to ask."""
+    """Return True if app_solicit is set and a socket listens on netlink group 3 (neighbours)."""
     with entered(GATEWAY):
         rows = Path("/proc/thread-self/net/netlink").read_text().splitlines()[1:]
         asks = Path("/proc/sys/net/ipv4/neigh/wan0/app_solicit").read_text().strip() == "1"

@@ -37,7 +37,9 @@ def sets(node):
 
 @contextmanager
 def held_throughout(cluster):
-    """One node has the group all the time, under one epoch: its gate never shuts."""
+    """Require that one node holds the group throughout the block, in one epoch and with no lost
+    lease.
+    """
     active = cluster.active()
     epoch = cluster.epoch(active)
     lost = cluster.leased(active).counters.get("leases_lost", 0)

@@ -23,7 +23,10 @@ HELPER = "rules: [{from: lan, to: wan, services: http, action: accept, helper: f
 
 
 def connections(site):
-    """Open several in each family: a random timestamp offset spares every second one."""
+    """Open several connections in each family, and return their socket pairs.
+
+    One is not enough, because a random timestamp offset leaves every second connection unaffected.
+    """
     pairs = []
     for family in (4, 6):
         listener = site.listen(site.server, family, 80, SERVER[family])

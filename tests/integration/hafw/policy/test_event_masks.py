@@ -63,7 +63,7 @@ def _load(site):
 
 
 class Ear:
-    """All events of the gateway since it was asked last."""
+    """A listener that collects the gateway's conntrack events since they were last taken."""
 
     def __init__(self, site):
         with entered(site.gateway):
@@ -81,7 +81,7 @@ class Ear:
         return self._heard
 
     def words(self):
-        """Each message in a word: kind, or TCP state where there is one."""
+        """Return one word per event: its TCP state if it has one, otherwise its kind."""
         return [_word(event) for event in self.collect()]
 
     def until(self, last):
@@ -133,7 +133,10 @@ def _stream(site, family, port):
 
 
 def _whole_life(site, ear, family, port):
-    """One connection, closed by the client, then by the server; its entry deleted at the end."""
+    """Open a connection, close it at the client and then the server, and delete its entry.
+
+    Return the events that this causes.
+    """
     client, server = _stream(site, family, port)
     said = ear.until("ESTABLISHED")
     client.close()
@@ -177,7 +180,7 @@ def test_a_reset_is_said(site, ear):
 
 @both
 def test_a_port_that_is_used_again_after_the_servers_reset_says_its_new_life(site, ear, family):
-    """The kernel takes the old entry for it: nothing ends, nothing begins."""
+    """The kernel reuses the old entry, so there is no DESTROY and no NEW event."""
     waiting = site.listen(site.server, family, 5001)
     for said in (["ESTABLISHED"], ["SYN_RECV", "ESTABLISHED"]):
         client = site.socket(site.client, family, socket.SOCK_STREAM, port=40_001)
@@ -222,7 +225,7 @@ def test_datagrams_and_pings_say_their_begin_the_answer_and_the_end(site, ear, f
 
 @both
 def test_flows_of_the_node_itself_are_silent(site, ear, family):
-    """Whoever begins them, and by whatever device they come."""
+    """This holds whichever side starts the flow, and whichever interface it uses."""
     vip = {4: "192.0.2.254", 6: "2001:db8:1::fe"}[family]
     assert site.ping(site.client, family, vip, WAIT_S)
     inside(site.gateway, "sysctl", "-qw", "net.ipv4.ping_group_range=0 0")
@@ -250,7 +253,7 @@ table inet proxy {
 
 @both
 def test_a_connection_by_synproxy_is_its_groups_and_is_translated(site, ear, family):
-    """Its entry is made by the gateway's own SYN to the server."""
+    """The entry is created by the gateway's own SYN to the server."""
     inside(site.gateway, "nft", "-f", "-", stdin=SYNPROXY)
     try:
         waiting = site.listen(site.server, family, 5010)
@@ -273,7 +276,7 @@ def test_a_connection_by_synproxy_is_its_groups_and_is_translated(site, ear, fam
 
 @both
 def test_a_restarted_sctp_association_is_said_again(site, ear, family):
-    """The entry stays ESTABLISHED and has other tags."""
+    """The entry stays ESTABLISHED and gets new verification tags."""
     with Ends(site, family) as ends:
         ends.associate(TAG_CLIENT, TAG_SERVER)
         ear.until("UPDATE")
@@ -285,7 +288,9 @@ def test_a_restarted_sctp_association_is_said_again(site, ear, family):
 
 
 class Ends:
-    """Two hosts that speak SCTP by hand through the gateway, which translates the client."""
+    """Two hosts that exchange hand-built SCTP packets through the gateway, which translates the
+    client.
+    """
 
     def __init__(self, site, family):
         self._to = SERVER[family], VIP_WAN[family]
@@ -303,7 +308,9 @@ class Ends:
             sock.close()
 
     def associate(self, client, server):
-        """`client` is the tag that the server's packets carry from now on."""
+        """Perform the SCTP handshake. `client` is the tag that the server's packets carry
+        afterwards.
+        """
         self._pass(0, INIT, 0, struct.pack(">IIHHI", client, 65535, 1, 1, 1))
         self._pass(1, INIT_ACK, client, struct.pack(">IIHHI", server, 65535, 1, 1, 1))
         self._pass(0, COOKIE_ECHO, server, b"cookie")
@@ -328,7 +335,7 @@ def _raw(space, family, address):
 
 
 def test_a_helper_still_expects_and_its_data_connection_is_masked(site, ear):
-    """FTP in active mode by hand: the server dials what the helper made of PORT."""
+    """The test performs active FTP itself: the server connects to the rewritten PORT address."""
     control, server = _stream_to_21(site)
     assert ear.until("ESTABLISHED") == ["ESTABLISHED"]
     data = site.listen(site.client, 4, 5005, CLIENT[4])
@@ -355,7 +362,7 @@ def _stream_to_21(site):
 
 
 def test_an_entry_made_by_ctnetlink_needs_no_mask(site, ear):
-    """An adopted replica speaks of what it must, and of nothing else, without a rule for it."""
+    """An adopted replica sends exactly the required events, without a rule that sets its mask."""
     client, server = _stream(site, 4, 5001)
     ear.until("ESTABLISHED")
     (entry,) = _tracked(ear, site, 5001)

@@ -39,7 +39,7 @@ def nft(*words):
 
 
 def in_kernel(name):
-    """Until when, by address."""
+    """Return the expiry of each address in the kernel's set."""
     found = {}
     listing = json.loads(nft("-j", f"list set inet hafw_policy {name}"))
     for element in listing["nftables"][1]["set"].get("elem", []):
@@ -95,7 +95,7 @@ def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
 def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_differs(
     tmp_path, monkeypatch
 ):
-    """A long one holds a CPU for longer than any lease."""
+    """A long transaction would hold a CPU for longer than any lease."""
     for root in ("RUN", "LIB"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
     sizes, name, hosts = [], "live_x_4", [(n, n) for n in range(3, 18_000, 3)]

@@ -59,7 +59,7 @@ def loaded(site, policy):
 
 @contextmanager
 def chain(site, hook, rule):
-    """In a table beside hafw's."""
+    """Add a chain with this rule in a separate table, for the duration of the block."""
     site.nft(f"table inet beside {{ chain c {{ type filter hook {hook}; {rule}; }}; }}")
     try:
         yield
@@ -99,7 +99,7 @@ def test_a_flow_arrives_as_the_policy_says(flows, name, family):
 
 
 def answered(flows, sent):
-    """Those of these SYNs that get any answer: a host that is reached resets them."""
+    """Send these SYNs, and return those that get any answer. A host that is reached sends RST."""
     asking = {}
     for text in sent:
         for family in (4, 6):
@@ -140,7 +140,7 @@ def test_a_source_keeps_its_address_target_and_uplink_through_a_load(site, flows
 
 
 def raw(flows, family, protocol, case):
-    """What arrives of an echo request that is sent as this protocol."""
+    """Send an echo request under this protocol number, and return the last bytes that arrive."""
     host, source, destination = at(case.sent, family).split()
     far_host, seen, far_address = at(case.arrives, family).split()
     far = flows.socket(far_host, family, socket.SOCK_RAW, far_address, protocol=protocol)

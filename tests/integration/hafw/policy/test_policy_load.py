@@ -109,7 +109,7 @@ def _match(left, right):
     ],
 )
 def test_a_policy_that_nft_refuses_names_the_rule_and_leaves_the_old_one(site, words, said, check):
-    """Once by libnftables' parser, once by the kernel."""
+    """One case is refused by the parser of libnftables, and the other by the kernel."""
     before = site.digest()
     rules = "".join(f"- {{source: 10.0.{n}.0/24, action: drop}}\n" for n in range(100))
     result = site.apply(f"{SMALL}rules:\n{rules}- {{{words}, action: drop}}\n{rules}", check=check)
@@ -235,14 +235,16 @@ def test_other_peoples_chains_are_left_alone_and_told(site):
 
 
 def udata(kind, value):
-    """libnftnl/include/udata.h: type, length, value."""
+    """Encode a type-length-value attribute as in libnftnl/include/udata.h."""
     return bytes([kind, len(value)]) + value
 
 
 def set_of_a_newer_nft():
-    """``table ip f2b { set banned { type ipv4_addr; flags timeout; } }`` with the key's expression
-    (EXPR_VALUE) in NFTA_SET_USERDATA, as nft 1.1.2 and newer write it and libnftables before 1.1.4
-    cannot read it."""
+    """Return netlink messages that create a set as nft 1.1.2 and newer do.
+
+    The set is ``table ip f2b { set banned { type ipv4_addr; flags timeout; } }``. It has the key's
+    expression (EXPR_VALUE) in NFTA_SET_USERDATA, which libnftables before 1.1.4 cannot read.
+    """
     head = struct.pack("=BBH", 2, 0, 0) + attribute(1, b"f2b\0")
     typeof = udata(0, struct.pack("=I", 4)) + udata(1, b"")
     numbers = {3: 0x10, 4: 7, 5: 4, 10: 1}  # Flags, key type, key length, id.
@@ -253,7 +255,7 @@ def set_of_a_newer_nft():
 
 
 def test_sets_that_a_newer_nft_made_do_no_harm(site):
-    """A container with fail2ban on the host's network is enough."""
+    """A container that runs fail2ban on the host's network is enough to create such a set."""
     with entered(site.gateway):
         send_batch(set_of_a_newer_nft())
     try:
@@ -338,7 +340,7 @@ def test_a_refused_transaction_names_what_it_was_about(site):
 
 
 def test_a_record_hashed_in_another_way_is_no_drift_and_written_anew(site):
-    """By libnftables' listing, as 0.1.0 did: that changes with the library."""
+    """Version 0.1.0 hashed the listing of libnftables, which changes with the library."""
     file = ruleset_file(NodePaths("gw1"))
     record = json.loads(file.read_text())
     old = {k: v for k, v in record.items() if k != "hashed"} | {"kernel": "74a6352169ace434"}
@@ -370,7 +372,7 @@ def test_chains_that_cannot_be_listed_are_no_failure(site, monkeypatch, capsys):
 
 
 def test_two_loads_at_once_do_not_mix(site):
-    """One of them may be told to try again; what is loaded is one whole policy."""
+    """A load may be asked to retry, but the kernel always ends up with one complete policy."""
     results: list[Any] = []
     files = [site.run_root / f"{n}.yaml" for n in range(4)]
     for number, file in enumerate(files):
@@ -414,7 +416,10 @@ def test_a_dry_run_changes_nothing_and_a_transaction_is_all_or_nothing(site):
 
 
 def many_rules(folder, count, *, bad=None):
-    """Each makes two nft rules. As JSON, which is read much faster than YAML."""
+    """Write a policy of `count` rules, each of which compiles to two nft rules.
+
+    The file is JSON, which is parsed much faster than YAML.
+    """
     rules: list[dict[str, Any]] = [
         {
             "from": "lan",
@@ -453,7 +458,9 @@ def test_the_one_bad_rule_of_many_is_found(site):
 
 
 def test_the_worker_keeps_to_the_policy_cpu(site):
-    """Sampled while it loads: never on another CPU than the first (the lease has the last)."""
+    """Samples during a load show the worker on the first CPU only. The last CPU is for the
+    lease.
+    """
     online = sorted(os.sched_getaffinity(0))
     if len(online) < 2:
         pytest.skip("one CPU: nothing to keep apart")
@@ -501,8 +508,10 @@ while os.getppid() == int(sys.argv[2]):
 
 @pytest.mark.long
 def test_a_load_leaves_the_lease_cpu_alone(site):
-    """A real-time loop on the last CPU, ticking every 5 ms, during a load of 20,000 rules. On the
-    worker's own CPU it would be held for more than 100 ms (some 7.5 us a rule)."""
+    """A real-time loop on the last CPU ticks every 5 ms while 20,000 rules are loaded.
+
+    On the worker's CPU, it would be delayed by more than 100 ms (about 7.5 us per rule).
+    """
     online = sorted(os.sched_getaffinity(0))
     if len(online) < 2:
         pytest.skip("one CPU: nothing to keep apart")

@@ -45,7 +45,7 @@ nat:
 
 @both
 def test_a_service_of_the_node_is_published_on_its_vip_as_it_is(site, family):
-    """Nothing is translated then."""
+    """A port forward to the VIP itself translates nothing."""
     load(site, """
 nat: {dnat: [{on: wan, ports: 6110, to: [198.51.100.254, "2001:db8:2::fe"]}]}
 """)  # fmt: skip
@@ -76,7 +76,9 @@ rules:
 
 @both
 def test_a_vip_does_not_say_that_a_port_is_closed(site, family):
-    """Not even where a rule accepts the packet. The node's own address does."""
+    """This holds even if a rule accepts the packet. The node's own address does report a closed
+    port.
+    """
     load(site, "rules: [{to: self, action: accept}]")
     own = {4: "198.51.100.1", 6: "2001:db8:2::1"}[family]
     for address, answers in ((VIP_WAN[family], False), (own, True)):
@@ -136,7 +138,7 @@ nat:
 
 @both
 def test_requests_to_anywhere_go_to_one_server(site, family):
-    """To a neighbour of who asks, and to a port of the gateway."""
+    """Requests are redirected to a neighbour of the client, and to a port of the gateway."""
     load(site, REDIRECT)
     inner = site.socket(site.client, family, socket.SOCK_DGRAM, INNER[family], 5353)
     asking = site.socket(site.client, family, socket.SOCK_DGRAM)
@@ -218,7 +220,7 @@ def _filled(**fields):
 
 
 def _every_rule():
-    """Each word of a rule, and each pair of its conditions."""
+    """Return rules that use every key of a rule and every pair of conditions."""
     ways = [("lan", "wan"), (["lan", "wan"], ["any", "self"]), ("self", "wan")]
     rules = [
         _filled(**{"from": a}, to=b, source=source, destination=place, action=action, log=log)
@@ -269,7 +271,7 @@ def _every_translation():
 
 
 def test_the_kernel_takes_whatever_check_calls_fine(site):
-    """Each word of the model, in one dry run."""
+    """One dry run covers every key of the policy model."""
     policy = {
         "zones": {"lan": ["lan"], "wan": ["wan"]},
         "services": {"types": {"icmp": list(ICMP_TYPES), "icmpv6": list(ICMPV6_TYPES)},
@@ -287,7 +289,7 @@ def test_the_kernel_takes_whatever_check_calls_fine(site):
 
 
 def _has_a_family(rule):
-    """Others are refused by check."""
+    """Return True unless the rule combines IPv4 with IPv6 addresses, which `check` refuses."""
     return {str(rule.get(key)) for key in ("source", "destination")} != {
         "['0.0.0.0/0']",
         "['::/0']",
@@ -295,7 +297,7 @@ def _has_a_family(rule):
 
 
 def test_check_names_a_condition_that_nft_refuses(site):
-    """In a namespace of its own: nobody's tables are touched."""
+    """The check runs in its own namespace, so no existing table is touched."""
     before = site.nft("list ruleset")
     condition = "{match: {op: '==', left: {payload: {protocol: tcp, field: dprt}}, right: 80}}"
     file = site.run_root / "policy.yaml"

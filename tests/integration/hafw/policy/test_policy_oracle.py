@@ -73,7 +73,7 @@ NUMBER = re.compile(rb"(?s)\xa5\x5a(..)")
 
 @dataclass(frozen=True)
 class Packet:
-    """`goes`: where it is looked for if it is accepted."""
+    """A first packet, with the place where it enters the gateway (`came`)."""
 
     came: str
     source: str
@@ -83,14 +83,14 @@ class Packet:
 
 
 def where(address):
-    """A segment, or the node."""
+    """Return the segment of an address, or "self" if it belongs to the node."""
     if any(address in node.values() for node in NODE):
         return "self"
     return next(s for s, hosts in HOSTS.items() if any(address in h.values() for h in hosts))
 
 
 def decide(policy, packet):
-    """Whether it is accepted, and where it goes."""
+    """Return whether the policy accepts the packet, and where the packet goes."""
     destination, port, translated = packet.destination, packet.port, False
     for dnat in policy["nat"]["dnat"]:
         vips = {"lan": VIP_LAN, "wan": VIP_WAN}
@@ -164,7 +164,7 @@ def some_rule(rng):
 
 
 def some_policy(rng):
-    """One that check calls fine."""
+    """Return a random policy that compiles."""
     while True:
         targets = [
             [INNER[4]],
@@ -218,14 +218,16 @@ LAST = [
 
 
 def is_error(frame):
-    """Whether somebody is told that his packet was refused, with a copy of it."""
+    """Return True if the frame is an ICMP "destination unreachable", which quotes the refused
+    packet.
+    """
     if frame[12:14] == b"\x08\x00":
         return (frame[23:24], frame[34:35]) == (b"\x01", b"\x03")
     return (frame[20:21], frame[54:55]) == (b"\x3a", b"\x01")
 
 
 class Wires:
-    """Sends numbered packets, and sees which arrive."""
+    """A sender of numbered packets that records where they arrive."""
 
     def __init__(self, site):
         self._numbers = count(0, 2)  # A reset says the next one.
@@ -264,7 +266,9 @@ class Wires:
         return number
 
     def seen(self, wanted):
-        """(place, number) of all that came, once those that are wanted did or had the time."""
+        """Wait for the wanted packets or a timeout, and return (place, number) of all that
+        arrived.
+        """
         found: set[tuple[str, int]] = set()
         places = {made: place for place, made in self._hosts.items()}
         places |= dict.fromkeys(self._node, "self")
@@ -290,7 +294,7 @@ def wires(site):
 
 
 def judged_otherwise(site, wire, policy, packets, document):
-    """Packets that the kernel judges in another way than the policy reads."""
+    """Return the packets for which the kernel's verdict differs from the oracle's."""
     with entered(site.gateway), Nftables() as nft:
         nft.json_cmd(document)
     sent = {wire.send(packet): packet for packet in (*packets, *LAST)}

@@ -17,7 +17,7 @@ both = pytest.mark.parametrize("family", [4, 6])
 
 @both
 def test_hafws_own_packets_are_not_tracked_and_only_peers_are_heard(site, family):
-    """gw2's address is a peer's; the server's is not."""
+    """gw2's address belongs to a peer, and the server's address does not."""
     peer = {4: "198.51.100.2/24", 6: "2001:db8:2::2/64"}[family]
     site.ip(site.server, f"addr add {peer} dev eth0" + (" nodad" if family == 6 else ""))
     try:
@@ -53,7 +53,7 @@ def test_hafws_own_packets_are_not_tracked_and_only_peers_are_heard(site, family
 
 @contextmanager
 def _taken(site, family, side):
-    """A stranger on a segment takes gw2's address there."""
+    """Give gw2's address on a segment to another host, for the duration of the block."""
     space = site.client if side == "lan" else site.server
     net = {
         "lan": ("192.0.2.2/24", "2001:db8:1::2/64"),
@@ -118,8 +118,10 @@ def test_a_segment_carries_replication_of_gateways_alone_untracked(site, side):
 
 @both
 def test_ports_of_hafw_are_tracked_where_they_are_not_hafws(site, family):
-    """A user's own traffic through the node to such a port, from a peer's address too, is
-    forwarded as any other; by the node's own MAC it is not."""
+    """User traffic to such a port is forwarded like any other, even from a peer's address.
+
+    It is not forwarded if it is sent to the node's own MAC.
+    """
     server = site.socket(site.server, family, socket.SOCK_DGRAM, port=7411)
     heartbeats = site.socket(site.server, family, socket.SOCK_DGRAM, port=7410)
     own = {4: "192.0.2.1", 6: "2001:db8:1::1"}[family]
@@ -143,7 +145,7 @@ def test_ports_of_hafw_are_tracked_where_they_are_not_hafws(site, family):
 
 @contextmanager
 def _link(site):
-    """Link sync0 between the gateway and a namespace that plays gw2."""
+    """Create link sync0 between the gateway and a namespace that simulates gw2."""
     site.ip(site.gateway, f"link add sync0 type veth peer name sync0 netns {site.server}")
     try:
         for space, host in ((site.gateway, 1), (site.server, 2)):

@@ -122,7 +122,9 @@ def test_an_icmp_error_does_not_rewrite_the_mark_of_its_flow(site, family):
 
 @both
 def test_ftp_in_active_mode_goes_through_with_its_helper(site, family):
-    """The data connection comes from outside, to a VIP: only the helper's expectation lets it."""
+    """The data connection comes from outside to a VIP, so only the helper's expectation admits
+    it.
+    """
     code = (
         "from pyftpdlib.authorizers import DummyAuthorizer\n"
         "from pyftpdlib.handlers import FTPHandler\n"
@@ -166,8 +168,10 @@ def test_ftp_in_active_mode_goes_through_with_its_helper(site, family):
 
 @both
 def test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not(site, family):
-    """The expectation is made as a peer's syncd makes it. ctnetlink gives its children no helper:
-    the policy does."""
+    """The test creates the expectation as a peer's hafw-syncd would.
+
+    ctnetlink gives the expected flows no helper, so the policy has to assign it.
+    """
     phone = site.socket(site.client, family, socket.SOCK_DGRAM, port=5062)
     phone.sendto(b"registers", (SERVER[family], 5060))
     (master,) = site.flows("-p", "udp", "--dport", "5060")
@@ -221,7 +225,7 @@ def test_a_source_of_the_wan_that_comes_from_the_lan_is_dropped(site, family):
 
 
 def _next_numbers(stream):
-    """Sequence and acknowledgement that the peer waits for (linux/tcp.h, TCP_REPAIR)."""
+    """Return the sequence and acknowledgement numbers that the peer expects (TCP_REPAIR)."""
     repair, repair_queue, queue_seq, receive_queue, send_queue = 19, 20, 21, 1, 2
     off_without_probe = -1
     stream.setsockopt(socket.IPPROTO_TCP, repair, 1)
@@ -238,8 +242,10 @@ def _next_numbers(stream):
 @both
 @pytest.mark.parametrize("flags", [RST, FIN | ACK])
 def test_an_end_with_a_source_of_another_segment_ends_no_flow(site, family, flags):
-    """Connection tracking must not see it: it would take the flow for closed. The same packet from
-    the source's own segment closes it, so that the packet is a good one."""
+    """Connection tracking must not see the spoofed packet, or it would consider the flow closed.
+
+    The same packet from the source's own segment does close the flow, which proves it valid.
+    """
     listener = site.listen(site.server, family, 5013)
     stream = site.connect(site.client, family, SERVER[family], 5013)
     accepted, _ = site.accept(listener)
@@ -267,7 +273,7 @@ def _was_reset(stream):
 
 @both
 def test_a_source_of_another_segment_does_not_get_into_a_flow(site, family):
-    """From the WAN as the LAN's client to its server, and from the LAN as that server."""
+    """Packets from the WAN spoof the LAN's client, and packets from the LAN spoof its server."""
     server = site.socket(site.server, family, socket.SOCK_DGRAM, port=5014)
     client = site.socket(site.client, family, socket.SOCK_DGRAM)
     client.sendto(b"ask", (SERVER[family], 5014))
@@ -287,8 +293,10 @@ def test_a_source_of_another_segment_does_not_get_into_a_flow(site, family):
 
 @both
 def test_a_host_of_another_segment_reaches_a_standby_through_the_active_node(site, family):
-    """As the standby sees it: by the device of its address, from that segment's own MAC. `from` is
-    still where the host is."""
+    """The standby gets the packet on the interface of its address, from a MAC of that segment.
+
+    A rule's `from` still refers to the segment where the host is.
+    """
     own = OWN_LAN[family]
     link = run("ip", "-n", site.gateway, "-o", "link", "show", "lan0")
     mac = bytes.fromhex(link.split("link/ether ")[1].split()[0].replace(":", ""))
@@ -307,7 +315,9 @@ def test_a_host_of_another_segment_reaches_a_standby_through_the_active_node(sit
 
 @both
 def test_the_active_node_forwards_to_a_standby_what_the_rules_let_to_self(site, family):
-    """Untranslated, and packets of connections of which it has seen only one direction."""
+    """Such packets are not translated, and pass although the node sees only one direction of
+    them.
+    """
     standby = {4: "192.0.2.2", 6: "2001:db8:1::2"}[family]
     width = {4: 32, 6: 128}[family]
     site.ip(site.client, f"addr add {standby}/{width} dev eth0{AT_ONCE[family]}")
@@ -348,7 +358,9 @@ def test_a_first_packet_by_the_nodes_own_mac_is_dropped_and_counted(site, family
 
 @both
 def test_a_vip_by_the_nodes_own_mac_is_dropped_and_counted(site, family):
-    """The same for what ends on the node: a ping to the VIP, sent to the physical device."""
+    """This also applies to local delivery, such as a ping to the VIP via the physical
+    interface.
+    """
     vip = {4: "192.0.2.254", 6: "2001:db8:1::fe"}[family]
     link = run("ip", "-n", site.gateway, "-o", "link", "show", "lan0")
     address = link.split("link/ether ")[1].split()[0]
@@ -362,7 +374,7 @@ def test_a_vip_by_the_nodes_own_mac_is_dropped_and_counted(site, family):
 
 
 def _resets(site, family, flags, port, *, inside=False, within_s=WAIT_S):
-    """Whether a RST comes back from the VIP for one segment from the server, or the client."""
+    """Return True if the VIP answers one TCP segment from the server or the client with RST."""
     ends = (CLIENT, VIP_LAN) if inside else (SERVER, VIP_WAN)
     own, vip = (end[family] for end in ends)
     with entered(site.client if inside else site.server):
@@ -384,7 +396,9 @@ def _resets(site, family, flags, port, *, inside=False, within_s=WAIT_S):
 
 @both
 def test_no_rst_comes_from_a_vip_for_a_flow_that_is_unknown(site, family):
-    """With a packet in mid-stream, and with a first one. Without our tables the stack answers."""
+    """The test sends a mid-stream packet and a SYN. Without hafw's tables, the stack answers
+    both.
+    """
     assert not _resets(site, family, ACK, 6001, within_s=SILENCE_S)
     assert site.counter("vip_invalid") == 1
     assert not _resets(site, family, SYN, 6002, within_s=SILENCE_S)
@@ -406,8 +420,11 @@ nat:
 
 @both
 def test_who_had_a_connection_to_a_service_on_a_vip_gets_a_reset(site, family):
-    """As after a move: the stack does not know it. But where a translated flow may be meant, whose
-    entry is on its way or finds the packet out of its window, nothing is said."""
+    """The stack does not know the connection, as after a move.
+
+    No reset is sent if the packet may belong to a translated flow whose entry has not arrived yet,
+    or whose window does not cover the packet.
+    """
     assert site.apply(SERVICES).ok
     assert _resets(site, family, ACK, 6010, inside=True)
     assert not _resets(site, family, ACK, 6011, within_s=SILENCE_S)
@@ -468,7 +485,7 @@ def test_what_is_not_tracked_is_never_forwarded(site, family):
 
 @both
 def test_what_no_rule_accepts_is_dropped(site, family):
-    """From the WAN to the LAN, sent to the virtual MAC, to an address that is not translated."""
+    """The packet goes from the WAN via the virtual MAC to a LAN address that is not translated."""
     inner = site.socket(site.client, family, socket.SOCK_DGRAM, CLIENT[family], 5007)
     site.ip(site.server, f"-{family} route add {CLIENT[family]} via {VIP_WAN[family]}")
     try:

@@ -206,7 +206,7 @@ def say(router, policy, cluster=CLUSTER):
 
 
 def packet(text, family):
-    """[PLACE:]SOURCE DESTINATION PROTOCOL PORT [SOURCE PORT]"""
+    """Parse a packet written as "[PLACE:]SOURCE DESTINATION PROTOCOL PORT [SOURCE PORT]"."""
     place = re.search(r"\w+", text)[0].replace("far", "wan")
     source, to, protocol, *ports = at(text.rpartition(":")[2], family).split()
     number = {"tcp": 6, "udp": 17, "ping": ICMP[family]}[protocol]
@@ -277,7 +277,7 @@ def test_device_wildcard(router, family):
 
 @both
 def test_an_uplink_whose_address_changes(own_router, family):
-    """A device of `devices`, as ppp0 is; without a new load."""
+    """The interface is listed in `devices`, as ppp0 would be, and the policy is not reloaded."""
     say(own_router, OPEN + "nft: dialled.nft")
     for address in ("vpn.77", "vpn.78"):
         own_router.ip(
@@ -289,7 +289,7 @@ def test_an_uplink_whose_address_changes(own_router, family):
 
 
 def test_docker_s_own_chains_beside_the_policy(own_router):
-    """They stay Docker's, and a packet needs the consent of both."""
+    """Docker keeps its chains, and a packet must be accepted by both them and the policy."""
     rules = (RULESETS / "docker.v4").read_text().replace("FORWARD DROP", "FORWARD ACCEPT")
     own_router.run("iptables-restore", text=re.sub(r".*eth\d.*\n", "", rules))
     say(own_router, accept("from: [lan, docker]"))
@@ -310,7 +310,9 @@ NOT_SAYABLE = {
 
 
 def test_what_cannot_be_said_is_refused(router):
-    """The survey does not tell which have these features: at worst each another one."""
+    """The survey does not say which rulesets use these features, so the count assumes no
+    overlap.
+    """
     for _, policy, words in NOT_SAYABLE.values():
         with pytest.raises(ConfigError, match=words):
             say(router, policy)

@@ -225,7 +225,7 @@ def test_devices_that_each_namespace_begins_with_are_not_in_the_way(gateway, mon
 
 
 def made(src, dst, port, *, by=None, to=None, sport=40000, by_port=None, master=None):
-    """A TCP flow that leaves `by` an address, and is led `to` one."""
+    """Return the entry of a TCP flow with optional SNAT to `by` and DNAT to `to`."""
     src, dst, by, to = (ip_address(each).packed for each in (src, dst, by or src, to or dst))
     family = 2 if len(src) == 4 else 10
     reply = inverse(Tuple(family, 6, by, to, by_port or sport, port))

@@ -49,7 +49,7 @@ def ended(node, wanted):
 
 @pytest.fixture
 def pair(lab_alone):
-    """The lab, its ACTIVE gateway and the other one."""
+    """Yield the lab, its ACTIVE gateway and the other gateway."""
     lab = Lab()
     lab.up(heartbeat_ms=100, lease_ms=1000)
     try:

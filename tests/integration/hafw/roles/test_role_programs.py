@@ -150,7 +150,7 @@ def units_follow(site):
 
 
 def the_router_follows(site):
-    """Sooner than BGP's hold time would let it, which is 180 s."""
+    """Require that the router's routes follow the group well before BGP's hold time of 180 s."""
     server = site.hosts["server"]
     for family, prefixes in {
         4: "10.88.0.1/32 10.88.1.0/24",

@@ -51,7 +51,7 @@ class Site(Running):
         return [line.split() for line in (self.folder / node).read_text().splitlines()]
 
     def has(self, node):
-        """How many of the two addresses and six routes."""
+        """Return how many of the role's two addresses and six routes the node has."""
         shown = self.run(node, "sh", "-c", "ip -o address; ip route show table all proto 104")[1]
         return sum("10.88." in line or "fd00:88:" in line for line in shown.splitlines())
 
@@ -117,7 +117,10 @@ def built(lab_alone, tmp_path_factory):
 
 @pytest.fixture
 def site(built):
-    """Whatever happens: the roles alternate, each after its routes, and no epoch comes twice."""
+    """Yield the healed lab, and check the role changes after the test.
+
+    The roles must alternate, each must be reported after its routes, and no epoch may repeat.
+    """
     built.heal()
     yield built
     epochs = []

@@ -26,7 +26,7 @@ READY_S = 60.0
 
 
 class Machine:
-    """A node of the lab's network with an /etc of its own, and somebody who types there."""
+    """A node of the lab's network with its own /etc, on which the test types commands."""
 
     def __init__(self, name, folder):
         self.name = name
@@ -58,7 +58,9 @@ class Machine:
             return self.start(output, *PROGRAM, *arguments, given=text)
 
     def says(self, pattern, timeout_s=READY_S):
-        """All that match in what the last hafwctl has said."""
+        """Wait until the output of the last hafwctl matches the pattern, and return all
+        matches.
+        """
         return wait_for(
             lambda: f"{self.name} says {pattern}:\n{self.output.read_text()}",
             lambda: re.findall(pattern, self.output.read_text(), re.MULTILINE),
@@ -74,7 +76,7 @@ class Machine:
         assert process.returncode == code, self.output.read_text()
 
     def start_hafwd(self):
-        """As hafwctl says, where there is no systemd."""
+        """Start hafwd with the command that hafwctl prints for machines without systemd."""
         (command,) = self.says(r"^start hafwd here: (.+)$")
         self.start(subprocess.DEVNULL, *shlex.split(command))
 
@@ -90,7 +92,7 @@ def machines(bare_lab, tmp_path):
 
 @contextmanager
 def session(host, node, address):
-    """Somebody is logged in on a node: a connection to port 22, and what it hears there."""
+    """Simulate a login on a node, and yield both ends of the connection to its port 22."""
     with entered(namespace_of(node)), socket.create_server((address, 22)) as sshd:
         with entered(namespace_of(host)):
             client = socket.create_connection((address, 22), timeout=5)
@@ -101,7 +103,7 @@ def session(host, node, address):
 
 
 def test_three_bare_machines_become_a_tested_cluster(machines):
-    """By the commands that it says, and whoever was logged in stays so."""
+    """The test uses only the commands that setup prints, and existing logins must survive."""
     gw1, gw2, wit = machines
     for gateway in (gw1, gw2):
         route = ["route", "add", "default", "via", "198.51.100.20"]

@@ -29,7 +29,7 @@ def world(tmp_path):
 
 
 class Host:
-    """A hafwd beside the real raftd of a member; the other daemons are stand-ins."""
+    """A hafwd with the real hafw-raftd of a member. Its other daemons are stubs."""
 
     def __init__(self, world, member):
         self.member = member
@@ -55,7 +55,7 @@ class Host:
         return reply.result
 
     def close(self):
-        """Ends its children, too."""
+        """Stop hafwd, which also stops its children."""
         self.process.terminate()
         self.process.wait(20)
         assert self.member.process is not None

@@ -38,7 +38,7 @@ BY_HAFW = (
 
 class Deaf(LocalConntrackTable):
     def dump(self, only):
-        """As a kernel that knows no filter at all."""
+        """Dump the whole table, like a kernel that supports no dump filter."""
         return super().dump(DumpFilter())
 
 

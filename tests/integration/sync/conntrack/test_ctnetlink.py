@@ -32,7 +32,7 @@ SNAT_BIT, DNAT_BIT, BOTH_DONE = 0x10, 0x20, 0x180
 
 
 def listed_tuple(side, proto):
-    """A tuple as conntrack(8) prints it."""
+    """Return the tuple for one direction of an entry that conntrack(8) has listed."""
     if proto in (1, 58):
         return flow(
             proto, side["src"], side["dst"], int(side["id"]),
@@ -224,7 +224,7 @@ def test_a_child_may_be_created_with_its_master_or_alone(requests):
 @pytest.mark.parametrize("nat", ["plain", "snat", "dnat", "both"])
 @pytest.mark.parametrize("version", [4, 6])
 def test_a_clash_is_eexist_and_never_another_port(requests, version, nat):
-    """A flow whose *reply* tuple is taken by a flow with another original tuple."""
+    """The flow's *reply* tuple is already used by a flow with a different original tuple."""
     entry = entry_of(version, UDP, nat)
     # The plain flow that has the same reply tuple, and one translated onto it.
     owner = inverse(entry.reply)
@@ -240,7 +240,7 @@ def test_a_clash_is_eexist_and_never_another_port(requests, version, nat):
 
 
 def test_the_kernel_speaks_as_the_codec_expects(space, requests):
-    """All of a real message is known: the fast path and the general walk give the same."""
+    """The codec knows every part of a real message, and its fast and general paths agree."""
     for version, proto, nat in CASES:
         entry = entry_of(version, proto, nat)
         requests.execute([build_create(entry)])

@@ -122,7 +122,7 @@ def _ping(opener, version, target, sequence):
 
 @pytest.mark.parametrize("version", [4, 6])
 def test_without_the_replica_nothing_passes(gateways, version):
-    """The tests above can fail."""
+    """This is the control, which shows that the tests above can fail."""
     opener, answerer = connect(path_of(gateways.net, version, "snat"), version)
     with opener, answerer:
         both_ways(opener, answerer, 1000)
@@ -134,7 +134,9 @@ def test_without_the_replica_nothing_passes(gateways, version):
 
 
 def test_a_replica_whose_reply_is_the_events_would_not_translate(gateways):
-    """Why a creation states the plain inverse: the kernel takes the other form, and is silent."""
+    """This is why a creation uses the plain inverse: the kernel silently accepts the other
+    form.
+    """
     opener, answerer = connect(path_of(gateways.net, 4, "snat"), 4)
     with opener, answerer:
         both_ways(opener, answerer, 1000)
@@ -148,7 +150,7 @@ def test_a_replica_whose_reply_is_the_events_would_not_translate(gateways):
 
 
 def _wrong_form(entry):
-    """A creation with CTA_TUPLE_REPLY as the event has it."""
+    """Return a create request whose CTA_TUPLE_REPLY is copied from the event."""
     right = build_create(entry)
     reply = entry.reply
     start = 20 + 52

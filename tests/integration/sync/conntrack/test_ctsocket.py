@@ -179,7 +179,7 @@ def test_a_dump_may_be_left_in_the_middle(requests):
 def test_a_dump_during_which_the_hash_was_made_smaller_is_not_whole(
     space, requests, monkeypatch, before, after
 ):
-    """The hash is the machine's: it is only said here that it was resized."""
+    """The hash table is shared by the whole machine, so the test only simulates its resizing."""
     entries = many(300)
     assert set(requests.execute([build_create(entry) for entry in entries])) == {0}
     sizes = iter((before, after))

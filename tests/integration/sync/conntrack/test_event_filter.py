@@ -34,7 +34,7 @@ GROUPS = CONNTRACK_GROUPS + EXPECTATION_GROUPS
 
 
 class Table:
-    """A conntrack table with a filtered listener, one that hears all, and two that write."""
+    """A conntrack table with a filtered listener, an unfiltered listener and two writers."""
 
     def __init__(self, space):
         with entered(space):
@@ -47,7 +47,7 @@ class Table:
             sock.close()
 
     def heard(self):
-        """(by the one without a filter, by the one with it) since the last call."""
+        """Return the events of the unfiltered and of the filtered listener since the last call."""
         return self.all.drain_all(10_000), self.filtered.drain_all(10_000)
 
 
@@ -61,7 +61,7 @@ def table():
 
 
 def life(sock, entry):
-    """Three events of one flow, asked for by `sock`."""
+    """Create, update and delete a flow through `sock`, which causes three events."""
     bits = entry.status & (IPS_ASSURED | 2)
     made = [
         build_create(entry, pristine=False),

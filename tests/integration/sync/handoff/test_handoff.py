@@ -76,7 +76,7 @@ def run(lab, host, command):
 
 
 def forwarded(lab, node):
-    """Packets, by its kernel's own count."""
+    """Return the number of packets that the node has forwarded, from its kernel's counters."""
     names, values = run(lab, node, "head -2 /proc/net/snmp").splitlines()
     four = values.split()[names.split().index("ForwDatagrams")]
     return int(four) + int(run(lab, node, "grep Ip6OutForwDatagrams /proc/net/snmp6").split()[1])

@@ -75,7 +75,9 @@ def changed(lab, host, change, undo):
 
 
 def dead_port(lab, hook):
-    """The switch drops the frames of gw2's WAN port in one direction. The carrier stays."""
+    """Make the switch drop the frames of gw2's WAN port in one direction, keeping the carrier
+    up.
+    """
     chain = f"chain c {{ type filter hook {hook} device gw2-wan0 priority 0; policy drop; }}"
     cut, heal = f"nft 'table netdev cut {{ {chain}; }}'", "nft delete table netdev cut"
     return changed(lab, "sw", cut, heal)
@@ -106,7 +108,7 @@ def test_flows_stay_if_only_the_active_node_has_their_route(lab, stack, monkeypa
 
 @pytest.mark.parametrize("node", ["gw2", "gw1"])
 def test_flows_come_back_when_a_route_changes(lab, stack, node):
-    """hafwd compares none of these routes: `may_differ` names them."""
+    """hafwd compares none of these routes, because `may_differ` lists them."""
     flows = handed(stack, UDP)
     routes = [f"{SERVER[4]} via 198.51.100.77", f"{SERVER[6]} via 2001:db8:2::77"]
     add, remove = ("; ".join(f"ip route {do} {at}" for at in routes) for do in ("add", "del"))
@@ -180,7 +182,7 @@ def test_a_mac_address_in_an_nft_file_keeps_flows_and_one_in_a_rule_does_not(lab
 
 
 def test_solicitations_show_whether_an_owner_answers_on_a_segment(lab):
-    """As for a segment without IPv4, which heartbeats do not cross."""
+    """Solicitations are needed on a segment without IPv4, which carries no heartbeats."""
     ticks = count()
 
     def unheard(neighbours, wanted):

@@ -32,7 +32,7 @@ CONTEXT = bytes(192)
 
 @pytest.fixture
 def own():
-    """Return a function that has a descriptor closed after the test."""
+    """Yield a function that registers a descriptor to be closed after the test."""
     with ExitStack() as stack:
         yield lambda fd: stack.enter_context(bpf.closing(fd))
 

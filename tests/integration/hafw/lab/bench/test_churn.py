@@ -29,7 +29,7 @@ SEQADJ = (SeqAdj(1000, 0, 6), SeqAdj(0, 0, 0))
 
 
 def entry(number):
-    """A flow with everything."""
+    """Return a flow entry with NAT, TCP state, a helper, labels and sequence adjustment."""
     client, server, vip = (
         ip_address(text).packed for text in ("192.0.2.10", "198.51.100.10", "198.51.100.254")
     )
